@@ -49,28 +49,28 @@ ROOT = Path(__file__).resolve().parents[1]
 BLUE, GREY, RED, BLACK = "#2a6f97", "#b0b7bd", "#c1121f", "#1b1b1b"
 
 
-def figure_of(name: str) -> Figure:
+def draw_figure(name: str) -> Figure:
     """Draw the named figure from the results directory next to the module that defines it."""
     target = FIGURES[name]
     figure: Figure = resolve_name(target)(ROOT / target.partition(".")[0] / "results")
     return figure
 
 
-def save(name: str, file: Path) -> None:
+def save_figure(name: str, file: Path) -> None:
     """Draw the named figure and write it to a file."""
     from matplotlib import pyplot
 
-    figure = figure_of(name)
+    figure = draw_figure(name)
     figure.savefig(file, metadata={"Date": None})
     pyplot.close(figure)
 
 
-def read_record(path: Path) -> dict[str, Any]:
+def read_results(path: Path) -> dict[str, Any]:
     record: dict[str, Any] = json.loads(path.read_text())
     return record
 
 
-def panels_of(
+def create_panels(
     rows: int, columns: int, size: tuple[float, float], title: str, **options: Any
 ) -> tuple[Figure, list[Axes]]:
     """Create a titled figure, and return it with its axes in row-major order."""
@@ -91,7 +91,7 @@ def panels_of(
     return figure, list(panels.flat)
 
 
-def bars(
+def draw_bars(
     panel: Axes, rounds_of: Mapping[str, Sequence[float]], text: Callable[[float], str]
 ) -> None:
     """Draw one horizontal bar per system at the median of its rounds, and each round as a dot."""
@@ -116,7 +116,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=ROOT / "docs/figures")
     args = parser.parse_args()
     for name in args.names or FIGURES:
-        save(name, args.out / f"{name}.svg")
+        save_figure(name, args.out / f"{name}.svg")
 
 
 if __name__ == "__main__":

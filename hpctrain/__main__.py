@@ -7,9 +7,9 @@ import sys
 
 def main() -> None:
     """Run the command line and exit with its documented code."""
-    from hpctrain.trainer.stop_request import note_early_signals
+    from hpctrain.trainer.stop_request import catch_early_sigusr1
 
-    note_early_signals()
+    catch_early_sigusr1()
     from hpctrain.cli.main import run_command_line
 
     sys.exit(run_command_line(sys.argv[1:]))

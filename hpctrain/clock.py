@@ -10,11 +10,11 @@ import torch
 from hpctrain.config_base import Train
 from hpctrain.state import Counter, Placed, State
 
-NO_END = 2**62
+UNBOUNDED_SAMPLES = 2**62
 """The value of `TrainingClock.total_samples` while the length of the run is not known yet."""
 
 
-class Reached(Protocol):
+class TrainingProgress(Protocol):
     """Read-only view of training progress, as reported in metrics.jsonl and status.json."""
 
     @property
@@ -32,7 +32,7 @@ class Reached(Protocol):
 
 
 @dataclass(frozen=True)
-class Stand:
+class ProgressSnapshot:
     """An immutable copy of the training progress (step, samples, epoch) at one moment."""
 
     step: int
@@ -43,7 +43,7 @@ class Stand:
 
 
 @dataclass
-class Clock:
+class TrainingClock:
     """Counts optimizer steps and samples over all ranks. Identical on all ranks.
 
     Learning-rate schedules and the end of the run are measured in samples, so that they do not move
@@ -54,29 +54,29 @@ class Clock:
     total_samples: int
     """The run length that schedules use. Training ends there unless `total_steps` is set."""
     total_steps: int | None
-    released_total: int | None = None
+    legacy_total: int | None = None
     """`total_samples` as release 0.1.0 computed it, as if no epoch ended in a short batch."""
-    as_released: bool = False
+    legacy_schedule: bool = False
     """True if the run began with release 0.1.0 and therefore keeps that release's schedule."""
     step: int = 0
     samples: int = 0
-    own_step: int = 0
+    local_step: int = 0
     """Steps taken by this rank. In asynchronous training, `step` is their mean over ranks."""
-    own_samples: int = 0
+    local_samples: int = 0
     """Samples processed by this rank, not counting `samples_before`."""
     samples_before: int = 0
     """Samples that all ranks had processed before each began to count `local_samples`."""
     seconds: float = 0.0
     """Seconds since the start of this attempt, as of the last control all-reduce."""
-    used: float | None = None
+    budget_used: float | None = None
     """The used fraction of `train.budget` (0 to 1), if a budget sets the length of the run."""
-    own_pace: bool = False
+    asynchronous: bool = False
     """True if ranks take unequal numbers of steps. `step` and `samples` are then derived from the
     all-reduced totals.
     """
 
     @classmethod
-    def of(cls, train: Train, samples_per_epoch: int, batch_global: int) -> Clock:
+    def from_config(cls, train: Train, samples_per_epoch: int, batch_global: int) -> TrainingClock:
         """Create the clock for the run length that the [train] section specifies. Local.
 
         `batch_global` converts a length in steps to samples for the learning-rate schedule. The
@@ -86,11 +86,11 @@ class Clock:
             epochs, extra_steps = divmod(train.steps, -(-samples_per_epoch // batch_global))
             samples = epochs * samples_per_epoch + extra_steps * batch_global
             legacy_total = train.steps * batch_global
-            return cls(samples_per_epoch, samples, train.steps, released_total=legacy_total)
+            return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
         if train.samples is not None:
             return cls(samples_per_epoch, train.samples, None)
         if train.budget is not None:
-            return cls(samples_per_epoch, NO_END, None, used=0.0)
+            return cls(samples_per_epoch, UNBOUNDED_SAMPLES, None, budget_used=0.0)
         assert train.epochs is not None
         return cls(samples_per_epoch, max(1, round(train.epochs * samples_per_epoch)), None)
 
@@ -109,8 +109,8 @@ class Clock:
     @property
     def progress(self) -> float:
         """The completed fraction of the run, from 0 to 1."""
-        if self.used is not None:
-            return min(1.0, self.used)
+        if self.budget_used is not None:
+            return min(1.0, self.budget_used)
         if self.total_steps is not None:
             return min(1.0, self.step / self.total_steps)
         return min(1.0, self.samples / self.total_samples)
@@ -121,25 +121,25 @@ class Clock:
 
         It is not fixed if steps or a budget set the length, or if training is asynchronous.
         """
-        if self.total_steps is not None or self.used is not None or self.own_pace:
+        if self.total_steps is not None or self.budget_used is not None or self.asynchronous:
             return None
         return self.total_samples - self.samples
 
-    def stand(self) -> Stand:
+    def snapshot(self) -> ProgressSnapshot:
         """Return an immutable copy of the current training progress. Local."""
-        return Stand(self.step, self.samples, self.epoch, self.progress, self.done)
+        return ProgressSnapshot(self.step, self.samples, self.epoch, self.progress, self.done)
 
     def advance(self, batch_global: int, batch_local: int) -> None:
         """Count one finished optimizer step with the given global and local batch sizes. Local."""
-        self.own_step += 1
-        self.own_samples += batch_local
-        if not self.own_pace:
+        self.local_step += 1
+        self.local_samples += batch_local
+        if not self.asynchronous:
             self.step += 1
             self.samples += batch_global
 
-    def follow(self, steps_done: float, samples_done: float, size: int) -> None:
+    def update_from_totals(self, steps_done: float, samples_done: float, size: int) -> None:
         """Set `step` and `samples` from their sums over ranks, in asynchronous training. Local."""
-        if self.own_pace:
+        if self.asynchronous:
             self.step = int(steps_done) // size
             self.samples = self.samples_before + int(samples_done)
 
@@ -152,11 +152,13 @@ class Clock:
         counters: dict[str, Counter] = {
             "step": self.step,
             "samples": self.samples,
-            "as_released": self.as_released,
+            "as_released": self.legacy_schedule,
         }
-        if not self.own_pace:
+        if not self.asynchronous:
             return State(counters=counters)
-        steps, samples = torch.tensor([[self.own_step], [self.own_samples]], dtype=torch.float64)
+        steps, samples = torch.tensor(
+            [[self.local_step], [self.local_samples]], dtype=torch.float64
+        )
         tensors = {
             "own_steps": Placed(steps, "per_rank", "mean"),
             "own_samples": Placed(samples, "per_rank", "sum"),
@@ -167,19 +169,19 @@ class Clock:
         """Restore the step and sample counters from a checkpoint of any release. Local."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
-        self.as_released = bool(state.counters.get("as_released", True))
-        if self.as_released and self.released_total is not None:
-            self.total_samples = self.released_total
-        self.own_step, self.own_samples, self.samples_before = self.step, 0, self.samples
+        self.legacy_schedule = bool(state.counters.get("as_released", True))
+        if self.legacy_schedule and self.legacy_total is not None:
+            self.total_samples = self.legacy_total
+        self.local_step, self.local_samples, self.samples_before = self.step, 0, self.samples
         if "own" in state.tensors:  # release 0.1.0 did not store the ranks' sample counts
-            self.own_step = int(state.tensors["own"].tensor[0])
+            self.local_step = int(state.tensors["own"].tensor[0])
         if "own_steps" in state.tensors:
-            self.own_step = int(state.tensors["own_steps"].tensor)
-            self.own_samples = int(state.tensors["own_samples"].tensor)
+            self.local_step = int(state.tensors["own_steps"].tensor)
+            self.local_samples = int(state.tensors["own_samples"].tensor)
             self.samples_before = int(state.counters["samples_before"] or 0)
 
 
-class Every:
+class IntervalTrigger:
     """Fires whenever a counter passes a multiple of a period. A period of 0 or None never fires."""
 
     def __init__(self, period: float | None) -> None:
@@ -187,12 +189,12 @@ class Every:
         self.fired = 0
         """The number of multiples passed so far. It is stored in checkpoints."""
 
-    def due(self, value: float) -> bool:
+    def should_fire(self, value: float) -> bool:
         """Return True if `value` has passed a new multiple of the period since the last call.
 
         Local.
         """
-        passed = self._passed(value)
+        passed = self._count_periods(value)
         fires, self.fired = passed > self.fired, max(passed, self.fired)
         return fires
 
@@ -201,7 +203,7 @@ class Every:
 
         The earlier attempt may have used another period. An event that was due then stays due.
         """
-        self.fired = min(fired, self._passed(value))
+        self.fired = min(fired, self._count_periods(value))
 
-    def _passed(self, value: float) -> int:
+    def _count_periods(self, value: float) -> int:
         return int(value / self._period + 1e-9) if self._period else 0

@@ -32,9 +32,9 @@ from pydantic import (
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from hpctrain.errors import ConfigError
-from hpctrain.units import node_seconds, seconds
+from hpctrain.units import parse_node_seconds, parse_seconds
 
-PATTERN = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
+IMPORT_PATH_RE = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
 """Regular expression for a `kind` that names user code: "module:function", "module:Class.method".
 """
 
@@ -55,26 +55,26 @@ class Table(BaseModel):
     )
 
 
-def parse_duration_s(value: object) -> object:
+def _coerce_duration(value: object) -> object:
     """Convert a string or a TOML time to seconds; leave other values for pydantic to check. Local.
 
     Raises:
         ValueError: The string is not a duration.
     """
-    return seconds(value) if isinstance(value, str | datetime.time) else value
+    return parse_seconds(value) if isinstance(value, str | datetime.time) else value
 
 
-def parse_budget(value: object) -> str:
+def _validate_budget(value: object) -> str:
     """Check that a value is a budget such as "200 node-hours", and return it as a string. Local.
 
     Raises:
         ValueError: The value is not such a budget.
     """
-    node_seconds(value)
+    parse_node_seconds(value)
     return str(value)
 
 
-DurationS = Annotated[float, BeforeValidator(parse_duration_s)]
+DurationS = Annotated[float, BeforeValidator(_coerce_duration)]
 """A duration in seconds, written as a number or as "30m"."""
 MAX_THREADS = 4096
 
@@ -88,7 +88,7 @@ class Train(Table):
     """Number of training samples to process, over all ranks."""
     steps: int | None = Field(default=None, ge=1)
     """Number of optimizer steps to take."""
-    budget: Annotated[str, BeforeValidator(parse_budget)] | None = None
+    budget: Annotated[str, BeforeValidator(_validate_budget)] | None = None
     """Total allocation for all jobs of the run, such as "200 node-hours". The learning rate stays
     constant, then decays so that the decay ends as the budget runs out (docs/jobs.md).
     """
@@ -122,7 +122,7 @@ class Train(Table):
     """Torch threads per rank; by default OMP_NUM_THREADS, else the number of this rank's cores."""
 
     @model_validator(mode="after")
-    def _one_length(self) -> Train:
+    def _check_settings(self) -> Train:
         """Check that exactly one run length is set, and that threads and precision are valid."""
         lengths = ("epochs", "samples", "steps", "budget")
         set_keys = [k for k in lengths if getattr(self, k) is not None]
@@ -163,7 +163,7 @@ class Evaluate(Table):
     """Selects when each replica is evaluated in addition to their average ([[sync]] rules). Every
     replica processes the whole validation set.
     """
-    metrics: str = Field(default="", pattern=f"{PATTERN}|^$")
+    metrics: str = Field(default="", pattern=f"{IMPORT_PATH_RE}|^$")
     """A custom metrics function, as "package.module:function". It receives all outputs and targets
     of the validation set in order, and returns a dictionary of numbers. The outputs come from the
     model's `predict` method, if it has one.
@@ -177,7 +177,7 @@ class Evaluate(Table):
     """Early stopping: end the run after this many evaluations without improvement; 0 = never."""
 
     @model_validator(mode="after")
-    def _best(self) -> Evaluate:
+    def _check_patience(self) -> Evaluate:
         if self.patience and not self.keep_best:
             raise ValueError('patience needs keep_best, such as "loss"')
         return self
@@ -194,7 +194,7 @@ class WatchdogConfig(Table):
     """Abort all ranks (exit code 70) once the run has hung for this long; 0 = never."""
 
     @model_validator(mode="after")
-    def _order(self) -> WatchdogConfig:
+    def _check_timeout_order(self) -> WatchdogConfig:
         if 0 < self.abort_s <= self.warn_s:
             raise ValueError(
                 f"abort_s = {self.abort_s:g}: 0 (never), or more than warn_s = {self.warn_s:g}"
@@ -202,7 +202,7 @@ class WatchdogConfig(Table):
         return self
 
 
-class Method(Table):
+class KindConfig(Table):
     """A configuration section whose `kind` key selects a built-in or custom implementation."""
 
     kind: str = ""
@@ -210,9 +210,9 @@ class Method(Table):
 
     @model_validator(mode="before")
     @classmethod
-    def _is_known_by_its_place(cls, values: Any) -> Any:
+    def _set_default_kind(cls, values: Any) -> Any:
         """Default the `kind` of a user-defined class to its import path, "module:Class"."""
-        if isinstance(values, dict) and _is_own(cls):
+        if isinstance(values, dict) and _is_custom(cls):
             return {"kind": f"{cls.__module__}:{cls.__qualname__}"} | values
         return values
 
@@ -222,7 +222,7 @@ class Method(Table):
         return self.kind.rpartition(":")[2]
 
 
-_CALLED = {
+_CALL_SIGNATURES = {
     "model": "spec, **args",
     "data": "**args",
     "optimiser": "groups, lr=..., **args",
@@ -233,7 +233,7 @@ _CALLED = {
     "lr.schedule": "epoch, epochs",
 }
 """The arguments that hpctrain passes to a user-defined function, for error messages."""
-_OWN = ("exchange", "sync", "regulariser")
+_CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regulariser")
 """Sections whose `kind` may name a user-defined class. [batch] may too; it is listed above."""
 
 
@@ -253,8 +253,8 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
         ConfigError: The module or function is missing or belongs to the standard library
             (os:system), or the arguments do not match.
     """
-    setting = f'{_key(table)} = "{kind}"'
-    function = _named(setting, kind)
+    setting = f'{_kind_key(table)} = "{kind}"'
+    function = _import_object(setting, kind)
     if not callable(function):
         raise ConfigError(f"{setting} is {function!r}, not a function")
     try:
@@ -263,23 +263,23 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
         hint = "" if "." in table else f"; [{table}.args] must match its keyword arguments"
         raise ConfigError(
             f"{setting} does not take these arguments: {error}. It is called as "
-            f"{kind.partition(':')[2]}({_CALLED[table] if positional else '**args'}){hint}"
+            f"{kind.partition(':')[2]}({_CALL_SIGNATURES[table] if positional else '**args'}){hint}"
         ) from error
     except ValueError:
         pass  # some functions written in C have no signature
     return function  # type: ignore[no-any-return] # whatever the user's function is
 
 
-def _named(setting: str, kind: str) -> Any:
+def _import_object(setting: str, kind: str) -> Any:
     """Import and return the user-defined function or class that a `kind` names. Local.
 
     Raises:
         ConfigError: The module or attribute is missing, or belongs to the standard library.
     """
     module_name, _, name = kind.partition(":")
-    _look_in_working_directory()
-    if _is_of_python(module_name):
-        raise _not_made_for_this(setting)
+    _add_cwd_to_sys_path()
+    if _is_stdlib_module(module_name):
+        raise _stdlib_error(setting)
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
@@ -302,8 +302,8 @@ def _named(setting: str, kind: str) -> Any:
     try:
         target: Any = module
         for part in name.split("."):
-            if target is not module and _belongs_to_python(target):
-                raise _not_made_for_this(setting)
+            if target is not module and _is_stdlib_object(target):
+                raise _stdlib_error(setting)
             target = getattr(target, part)
     except AttributeError as error:
         if module_name == "__main__":
@@ -319,15 +319,15 @@ def _named(setting: str, kind: str) -> Any:
     unwrapped = target
     while isinstance(unwrapped, functools.partial):
         unwrapped = unwrapped.func
-    if (inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)) and _is_of_python(
+    if (inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)) and _is_stdlib_module(
         unwrapped.__module__
     ):
-        raise _not_made_for_this(setting)
+        raise _stdlib_error(setting)
     return target
 
 
 @dataclass(frozen=True)
-class Kinds:
+class KindUnion:
     """Pydantic annotation for a union of configuration classes, discriminated by their `kind` key.
 
     A class's validator is built on first use, since a run needs only one member of each union. If a
@@ -349,7 +349,7 @@ class Kinds:
         def validate(value: Any) -> Any:
             if isinstance(value, members):
                 return value
-            return self._class_for(value, members).model_validate(value)
+            return self._select_class(value, members).model_validate(value)
 
         return core_schema.no_info_plain_validator_function(
             validate,
@@ -362,19 +362,23 @@ class Kinds:
     ) -> dict[str, Any]:
         """Return the union's JSON schema: one of the members, with any keys for a custom class."""
         all_members = schema["metadata"]["members"]
-        allows_custom = any(map(_is_own, all_members))
+        allows_custom = any(map(_is_custom, all_members))
         # A member for functions also covers the keys of user-defined classes.
-        members = [m for m in all_members if not (_is_own(m) and any(map(_calls, all_members)))]
-        references = handler(core_schema.union_schema([_by_name(m) for m in members]))["anyOf"]
+        members = [
+            m for m in all_members if not (_is_custom(m) and any(map(_wraps_function, all_members)))
+        ]
+        references = handler(core_schema.union_schema([_schema_with_ref(m) for m in members]))[
+            "anyOf"
+        ]
         for member, reference in zip(members, references, strict=True):
-            if _is_own(member) or (_calls(member) and allows_custom):
+            if _is_custom(member) or (_wraps_function(member) and allows_custom):
                 definition = handler.resolve_ref_schema(reference)
                 definition["additionalProperties"] = True
-                definition["properties"]["kind"] = {"type": "string", "pattern": PATTERN}
+                definition["properties"]["kind"] = {"type": "string", "pattern": IMPORT_PATH_RE}
                 definition["required"] = sorted({*definition.get("required", ()), "kind"})
         return {"oneOf": references}
 
-    def _class_for(self, value: Any, members: Sequence[type[Table]]) -> type[Table]:
+    def _select_class(self, value: Any, members: Sequence[type[Table]]) -> type[Table]:
         """Return the configuration class that the `kind` key of a section selects.
 
         Raises:
@@ -387,45 +391,45 @@ class Kinds:
         builtin = {
             member.model_fields["kind"].default: member
             for member in members
-            if not _calls(member) and not _is_own(member)
+            if not _wraps_function(member) and not _is_custom(member)
         }
         if kind in builtin:
             return builtin[kind]
         if not isinstance(kind, str) or ":" not in kind:
-            word = "function" if any(map(_calls, members)) else "Class"
+            word = "function" if any(map(_wraps_function, members)) else "Class"
             custom = [f"package.module:{word}"] if len(builtin) < len(members) else []
             context = {"discriminator": "kind", "tag": str(kind)}
             context["expected_tags"] = ", ".join(f"'{name}'" for name in [*builtin, *custom])
             raise PydanticKnownError("union_tag_invalid", context)
-        if ".py:" in kind and re.fullmatch(PATTERN, kind):
+        if ".py:" in kind and re.fullmatch(IMPORT_PATH_RE, kind):
             message = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
             raise PydanticCustomError("own", "{why}", {"why": message})
-        function = next(filter(_calls, members), None)
-        base = next(filter(_is_own, members), None)
+        function = next(filter(_wraps_function, members), None)
+        base = next(filter(_is_custom, members), None)
         if base is None:
             assert function is not None
             return function
-        return self._own_class(value, kind, base, function)
+        return self._load_custom_class(value, kind, base, function)
 
-    def _own_class(
+    def _load_custom_class(
         self, value: Mapping[str, Any], kind: str, base: type[Table], function: type[Table] | None
     ) -> type[Table]:
         """Import a user-defined configuration class, or return `function` if `kind` names none."""
         setting = f'{self.table}.kind = "{kind}"'
         try:
-            target = _named(setting, kind)
+            target = _import_object(setting, kind)
         except ConfigError as error:
             if function and function.model_fields.keys() >= value.keys():
                 return function  # the import fails again, and is reported, when training starts
             raise PydanticCustomError("own", "{why}", {"why": str(error)}) from None
         if function and not (inspect.isclass(target) and issubclass(target, Table)):
             return function
-        if problem := _unfit(target, base):
+        if problem := _diagnose_custom_class(target, base):
             raise PydanticCustomError("own", "{why}", {"why": f"{setting} {problem}"})
         return target  # type: ignore[no-any-return] # a subclass of `base`
 
 
-def _by_name(table: type[Table]) -> core_schema.CoreSchema:
+def _schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
     """Return a class's pydantic schema with the `ref` under which the JSON schema defines it."""
     table.model_rebuild()
     schema: Any = dict(table.__pydantic_core_schema__)
@@ -435,7 +439,7 @@ def _by_name(table: type[Table]) -> core_schema.CoreSchema:
     return schema | ref  # type: ignore[no-any-return]
 
 
-def _unfit(target: Any, base: type[Table]) -> str:
+def _diagnose_custom_class(target: Any, base: type[Table]) -> str:
     """Return why an object is not a valid user-defined subclass of `base`, or "" if it is valid."""
     if not inspect.isclass(target) or not issubclass(target, base):
         actual = "another class" if inspect.isclass(target) else f"a {type(target).__name__}"
@@ -444,31 +448,31 @@ def _unfit(target: Any, base: type[Table]) -> str:
             f"is {actual}; write a class that derives from {package}.{base.__name__}, with the "
             "section's keys as its fields"
         )
-    if not _is_own(target):
+    if not _is_custom(target):
         return "has a field `kind`: remove it; the class is identified by its import path"
     if missing := sorted(getattr(target, "__abstractmethods__", ())):
         return f"lacks the method {', '.join(missing)}, which builds the implementation"
     return ""
 
 
-def _is_own(table: type[Table]) -> bool:
+def _is_custom(table: type[Table]) -> bool:
     """Return True for a custom configuration class or its base, whose default `kind` is ""."""
     return bool(table.model_fields["kind"].default == "")
 
 
-def _calls(table: type[Table]) -> bool:
+def _wraps_function(table: type[Table]) -> bool:
     """Return True if the `kind` of this configuration class names a user-defined function."""
     return table.model_fields["kind"].is_required()
 
 
-def own_class(kind: object) -> type[Table] | None:
+def find_custom_class(kind: object) -> type[Table] | None:
     """Return the configuration class that a `kind` names, if its module is imported. Local."""
     module, _, name = str(kind).partition(":")
     target = getattr(sys.modules.get(module), name, None) if name else None
     return target if inspect.isclass(target) and issubclass(target, Table) else None
 
 
-def functions_from_elsewhere(tree: Mapping[str, Any], near: Path) -> Iterator[str]:
+def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str]:
     """Find the functions named in a configuration that come from outside the run's folders. Local.
 
     Nothing is imported.
@@ -480,32 +484,32 @@ def functions_from_elsewhere(tree: Mapping[str, Any], near: Path) -> Iterator[st
     Yields:
         A string with the key, the function and its file, for each such function.
     """
-    _look_in_working_directory()
-    for key in map(_key, (*_CALLED, *_OWN)):
-        for kind in _values(tree, key.split(".")):
-            if isinstance(kind, str) and re.fullmatch(PATTERN, kind):
-                location = _place_of(kind.partition(":")[0])
+    _add_cwd_to_sys_path()
+    for key in map(_kind_key, (*_CALL_SIGNATURES, *_CUSTOM_CLASS_SECTIONS)):
+        for kind in _find_values(tree, key.split(".")):
+            if isinstance(kind, str) and re.fullmatch(IMPORT_PATH_RE, kind):
+                location = _locate_module(kind.partition(":")[0])
                 if location is None or location.parent not in (near.resolve(), Path.cwd()):
                     yield f'{key} = "{kind}"' + (f" ({location})" if location else "")
 
 
-def _values(tree: Any, path: Sequence[str]) -> Iterator[Any]:
+def _find_values(tree: Any, path: Sequence[str]) -> Iterator[Any]:
     """Yield the values at a key path of the configuration, descending into lists of sections."""
     if not path:
         yield tree
     elif isinstance(tree, list):
         for section in tree:
-            yield from _values(section, path)
+            yield from _find_values(section, path)
     elif isinstance(tree, Mapping):
-        yield from _values(tree.get(path[0]), path[1:])
+        yield from _find_values(tree.get(path[0]), path[1:])
 
 
-def _key(table: str) -> str:
+def _kind_key(table: str) -> str:
     """Return "SECTION.kind" for a section's name, and a dotted key unchanged."""
     return table if "." in table else f"{table}.kind"
 
 
-def _look_in_working_directory() -> None:
+def _add_cwd_to_sys_path() -> None:
     """Append the working directory to `sys.path`, unless it is a shared folder such as /tmp."""
     mode = os.stat(".").st_mode
     is_shared = mode & stat.S_ISVTX and mode & stat.S_IWOTH
@@ -513,7 +517,7 @@ def _look_in_working_directory() -> None:
         sys.path.append(os.getcwd())
 
 
-def _place_of(module: str) -> Path | None:
+def _locate_module(module: str) -> Path | None:
     """Return the file or folder of a module's top-level package, or None. Imports nothing."""
     name = module.partition(".")[0]
     try:
@@ -526,22 +530,22 @@ def _place_of(module: str) -> Path | None:
     return Path(file).resolve() if file else None
 
 
-def _is_of_python(module: str | None) -> bool:
+def _is_stdlib_module(module: str | None) -> bool:
     """Return True if a module is in the standard library and no user's file shadows it."""
     if not module or module.partition(".")[0] not in sys.stdlib_module_names:
         return False
-    location = _place_of(module)
+    location = _locate_module(module)
     return location is None or location.is_relative_to(Path(os.__file__).parent.resolve())
 
 
-def _belongs_to_python(owner: Any) -> bool:
+def _is_stdlib_object(owner: Any) -> bool:
     """Return True for a module, class or instance from Python's standard library."""
     if inspect.ismodule(owner):
-        return _is_of_python(owner.__name__)
-    return _is_of_python((owner if inspect.isclass(owner) else type(owner)).__module__)
+        return _is_stdlib_module(owner.__name__)
+    return _is_stdlib_module((owner if inspect.isclass(owner) else type(owner)).__module__)
 
 
-def _not_made_for_this(setting: str) -> ConfigError:
+def _stdlib_error(setting: str) -> ConfigError:
     """Build the error for a `kind` that names something in Python's standard library."""
     return ConfigError(
         f"{setting}: functions of Python's standard library are not allowed. Name your own, in "

@@ -24,8 +24,8 @@ EXIT_STOPPED = 75
 EXIT_CONFIG = 78
 
 
-_COLOUR = re.compile(r"\x1b\[[\d;]*m")
-_SEEN = (
+_ANSI_COLOR = re.compile(r"\x1b\[[\d;]*m")
+_CONTROL_ESCAPES = (
     {code: f"^{chr(code ^ 0x40)}" for code in (*range(0x20), 0x7F) if chr(code) not in "\n\t"}
     | {code: f"\\x{code:02x}" for code in range(0x80, 0xA0)}
     | {code: f"\\u{code:04x}" for code in (0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F))}
@@ -33,17 +33,17 @@ _SEEN = (
 )
 
 
-def printable(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Make untrusted text safe to print on a terminal. Local.
 
     ANSI colors are removed. Other control characters and bidirectional overrides are shown as
     symbols, because they could clear the screen, set the window title or hide text.
     """
-    return _COLOUR.sub("", text).translate(_SEEN)
+    return _ANSI_COLOR.sub("", text).translate(_CONTROL_ESCAPES)
 
 
 class HpctrainError(Exception):
-    """Base class of all errors that the user can act on. `exit_code` is the process's exit code."""
+    """Base class of all errors that the user can act on. `parse_exit_code` is the process's exit code."""
 
     exit_code = EXIT_INTERNAL
 
@@ -93,7 +93,7 @@ class NonFinite(HpctrainError):
     exit_code = EXIT_INTERNAL
 
 
-class NewerFormat(HpctrainError):
+class NewerFormatError(HpctrainError):
     """A file has a format version that only a newer hpctrain can read.
 
     This is not a `DataError`, because nothing is damaged: the launch must fail, instead of skipping
@@ -103,7 +103,7 @@ class NewerFormat(HpctrainError):
     exit_code = EXIT_DATA
 
 
-def require_format(version: object, supported: int, path: Path) -> None:
+def check_format(version: object, supported: int, path: Path) -> None:
     """Raise an error if a file's format version is too new for this hpctrain. Local.
 
     Args:
@@ -117,15 +117,15 @@ def require_format(version: object, supported: int, path: Path) -> None:
     """
     if version is None or (isinstance(version, int) and version <= supported):
         return
-    writer = release_of(path)
-    raise NewerFormat(
+    writer = _read_writer_version(path)
+    raise NewerFormatError(
         f"{path}: written by a newer hpctrain{f', {writer}' if writer else ''} (format {version}; "
         f"this one reads up to {supported}). Nothing was changed; use the hpctrain that wrote it, "
         "or a newer one"
     )
 
 
-def release_of(path: Path) -> str | None:
+def _read_writer_version(path: Path) -> str | None:
     """Return the hpctrain version that last ran in the run folder around `path`, if known.
 
     Local.
@@ -139,6 +139,6 @@ def release_of(path: Path) -> str | None:
     return None
 
 
-def say(text: str) -> None:
+def warn_user(text: str) -> None:
     """Print a message for the user to stderr, prefixed with "hpctrain: ". Local."""
-    print(printable(f"hpctrain: {text}"), file=sys.stderr, flush=True)
+    print(escape_controls(f"hpctrain: {text}"), file=sys.stderr, flush=True)

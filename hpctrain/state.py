@@ -46,7 +46,7 @@ EXTRA = "extra"
 """Counter name and tensor prefix for the entries of a module's `state_dict()` that are neither
 parameters nor buffers, and for an optimizer's parameters that belong to no saved module.
 """
-OWN, OWN_LAYOUT = "own", "own.layout"
+LOCAL, LOCAL_LAYOUT = "own", "own.layout"
 """The prefix of a rank's tensors that differ from rank 0's, and the name of the tensor that holds
 this rank's counters and tensor names as JSON.
 """
@@ -68,7 +68,7 @@ def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
 
 
 @dataclass(frozen=True)
-class Span:
+class StridedRange:
     """A set of indices of a flat vector: `block` out of every `stride`, within [start, stop)."""
 
     start: int
@@ -77,9 +77,9 @@ class Span:
     stride: int
 
     @staticmethod
-    def whole(start: int, stop: int) -> Span:
+    def contiguous(start: int, stop: int) -> StridedRange:
         """Return the range that covers every index in [start, stop)."""
-        return Span(start, stop, max(stop - start, 1), max(stop - start, 1))
+        return StridedRange(start, stop, max(stop - start, 1), max(stop - start, 1))
 
     def indices(self) -> torch.Tensor:
         """Return the indices of this range as an ascending (N,) int64 tensor. Local."""
@@ -91,7 +91,7 @@ class Span:
 
 
 @dataclass(frozen=True)
-class Pieces:
+class PieceLayout:
     """Maps this rank's tensor to ranges of a flat vector that a group of ranks holds together.
 
     The group is a compression group, and the vector is typically its error-feedback residual.
@@ -105,7 +105,7 @@ class Pieces:
     """The index of this rank's group."""
     parties: int
     """The number of groups."""
-    spans: tuple[Span, ...]
+    spans: tuple[StridedRange, ...]
     """The vector ranges that the tensor's elements belong to, in order."""
     spare: int = 0
     """The number of trailing ranges that are restored as zeros if groups or ranges change."""
@@ -118,7 +118,7 @@ class Placed:
     tensor: torch.Tensor
     placement: Placement = "replicated"
     resize: Resize = "keep"
-    pieces: Pieces | None = None
+    pieces: PieceLayout | None = None
     """The tensor's ranges in the flat vector; set only for placement "pieces"."""
     owner: int | None = None
     """The rank that writes the tensor; set only for placement "replica"."""
@@ -198,6 +198,6 @@ class Stateful(Protocol):
         """
 
 
-def plain_name(name: str) -> str:
+def strip_wrappers(name: str) -> str:
     """Remove what torch.compile and activation checkpointing add to a tensor's name. Local."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

@@ -10,10 +10,10 @@ from hpctrain.errors import UsageError
 
 UNKNOWN = "-"
 """The placeholder printed for a value that is NaN or missing."""
-_TIMES_S = {"d": 86400.0, "h": 3600.0, "min": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
-_LETTERS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_NODE_HOURS = r"(\d{1,9}(?:\.\d{1,9})?)\s*node[ -]?(?:hours?|h)"
-_LIMITS = (
+_UNIT_SECONDS = {"d": 86400.0, "h": 3600.0, "min": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+_SUFFIX_SECONDS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_NODE_HOURS_PATTERN = r"(\d{1,9}(?:\.\d{1,9})?)\s*node[ -]?(?:hours?|h)"
+_WALLTIME_FORMATS = (
     (r"(?:(\d{1,9})-)?(\d{1,9}):(\d{1,9}):(\d{1,9})", (86400, 3600, 60, 1)),
     (r"(\d{1,9}):(\d{1,9})", (60, 1)),
     (r"(\d{1,9})-(\d{1,9})(?::(\d{1,9}))?", (86400, 3600, 60)),
@@ -21,39 +21,39 @@ _LIMITS = (
 """SLURM and PBS time formats ([D-]H:M:S, M:S, D-H[:M]), each with the seconds per field."""
 
 
-def size_unit(n_bytes: float) -> tuple[str, int]:
+def choose_size_unit(n_bytes: float) -> tuple[str, int]:
     """Return the largest decimal unit that does not exceed `n_bytes`, and its size. Local, pure."""
-    return _unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
+    return _choose_unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
 
 
-def size_text(n_bytes: float) -> str:
+def format_size(n_bytes: float) -> str:
     """Format a byte count in decimal units, such as "12.3 MB". Local, pure."""
-    unit, size = size_unit(n_bytes)
-    return _with(unit, n_bytes / size)
+    unit, size = choose_size_unit(n_bytes)
+    return _format_with_unit(unit, n_bytes / size)
 
 
-def memory_text(n_bytes: float) -> str:
+def format_memory(n_bytes: float) -> str:
     """Format an amount of memory or disk space in binary units, such as "8 MiB". Local, pure."""
-    unit, size = _unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
-    return _with(unit, n_bytes / size)
+    unit, size = _choose_unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
+    return _format_with_unit(unit, n_bytes / size)
 
 
-def time_text(duration_s: float) -> str:
+def format_duration(duration_s: float) -> str:
     """Format seconds in a suitable unit, such as "2.5 h", "90 s" or "4.2 ms". Local, pure."""
-    for unit, length_s in _TIMES_S.items():
+    for unit, length_s in _UNIT_SECONDS.items():
         if duration_s >= length_s * (2 if length_s > 1 else 1):
-            return _with(unit, duration_s / length_s)
-    return _with("s", duration_s)
+            return _format_with_unit(unit, duration_s / length_s)
+    return _format_with_unit("s", duration_s)
 
 
-def clock_text(duration_s: float, *, days: bool = False) -> str:
+def format_hms(duration_s: float, *, days: bool = False) -> str:
     """Format seconds as HH:MM:SS, or with `days` as D-HH:MM:SS from one day on. Local, pure."""
     n_days, rest = divmod(round(duration_s), 86400) if days else (0, round(duration_s))
     text = f"{rest // 3600:02}:{rest // 60 % 60:02}:{rest % 60:02}"
     return f"{n_days}-{text}" if n_days else text
 
 
-def seconds(value: object) -> float:
+def parse_seconds(value: object) -> float:
     """Convert a number, "90s", "30m", "4h", "2d" or "HH:MM:SS" to seconds. Local, pure.
 
     Raises:
@@ -63,19 +63,19 @@ def seconds(value: object) -> float:
         return value
     text = str(value).strip()  # TOML parses an unquoted 01:30:00 as a datetime.time
     if match := re.fullmatch(r"(\d{1,12}(?:\.\d+)?)([smhd]?)", text):
-        return float(match[1]) * _LETTERS_S[match[2]]
+        return float(match[1]) * _SUFFIX_SECONDS[match[2]]
     if re.fullmatch(r"(\d{1,9}-)?\d{1,9}:\d{2}:\d{2}", text):
-        return float(limit_seconds(text))
+        return float(parse_walltime(text))
     limit = " of at most 12 digits" if re.match(r"\d{13}", text) else ""
     forms = '90, "90s", "30m", "4h" or "HH:MM:SS"'
     raise ValueError(f'"{text}" is not a duration{limit}; write {forms}')
 
 
 @overload
-def argument_seconds(argument: str, value: None) -> None: ...
+def parse_duration_arg(argument: str, value: None) -> None: ...
 @overload
-def argument_seconds(argument: str, value: str | float) -> float: ...
-def argument_seconds(argument: str, value: str | float | None) -> float | None:
+def parse_duration_arg(argument: str, value: str | float) -> float: ...
+def parse_duration_arg(argument: str, value: str | float | None) -> float | None:
     """Convert a function's argument, such as 600 or "10m", to seconds; None stays None. Local.
 
     Args:
@@ -89,7 +89,7 @@ def argument_seconds(argument: str, value: str | float | None) -> float | None:
         return None
     call = argument.replace("...", repr(value))
     try:
-        duration_s = seconds(value)
+        duration_s = parse_seconds(value)
     except ValueError as error:
         raise UsageError(f"{call}: {error}") from None
     if not duration_s > 0:
@@ -97,54 +97,54 @@ def argument_seconds(argument: str, value: str | float | None) -> float | None:
     return duration_s
 
 
-def node_seconds(text: object) -> float:
+def parse_node_seconds(text: object) -> float:
     """Convert a budget such as "200 node-hours" to node-seconds. Local, pure.
 
     Raises:
         ValueError: The text is not a positive number of node-hours.
     """
-    match = re.fullmatch(_NODE_HOURS, str(text).strip(), re.IGNORECASE)
+    match = re.fullmatch(_NODE_HOURS_PATTERN, str(text).strip(), re.IGNORECASE)
     if not match or not float(match[1]):
         raise ValueError('write "200 node-hours": the hours of all jobs times their nodes')
-    return float(match[1]) * _TIMES_S["h"]
+    return float(match[1]) * _UNIT_SECONDS["h"]
 
 
-def node_hours_text(duration_s: float) -> str:
+def format_node_hours(duration_s: float) -> str:
     """Format node-seconds as node-hours, such as "35.2 node-hours". Local, pure."""
-    return _with("node-hours", duration_s / _TIMES_S["h"])
+    return _format_with_unit("node-hours", duration_s / _UNIT_SECONDS["h"])
 
 
-def limit_seconds(text: str) -> int:
+def parse_walltime(text: str) -> int:
     """Convert a time limit in SLURM or PBS notation to seconds. Local, pure.
 
     Raises:
         ValueError: The text is in no such notation.
     """
-    for pattern, field_seconds in _LIMITS:
+    for pattern, field_seconds in _WALLTIME_FORMATS:
         if match := re.fullmatch(pattern, text.strip()):
             parts = (int(part or 0) for part in match.groups())
             return sum(part * unit_s for part, unit_s in zip(parts, field_seconds, strict=True))
     raise ValueError(f'"{text}" is not a SLURM or PBS time limit')
 
 
-def option_seconds(option: str, text: str | float) -> float:
+def parse_duration_option(option: str, text: str | float) -> float:
     """Convert the value of a command-line option, such as "30m", to seconds. Local, pure.
 
     Raises:
         UsageError: The value is not a duration. The message names `option`.
     """
     try:
-        return seconds(text)
+        return parse_seconds(text)
     except ValueError as error:
         raise UsageError(f"{option} {text}: {error}") from None
 
 
-def _unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:
+def _choose_unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:
     power = max((p for p in range(len(names)) if n_bytes >= step**p), default=0)
     return names[power], step**power
 
 
-def _with(unit: str, value: float) -> str:
+def _format_with_unit(unit: str, value: float) -> str:
     """Format a value and its unit with three significant digits, or as an integer from 100 on."""
     if isnan(value):
         return UNKNOWN

@@ -20,12 +20,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hpctrain.config.run_config import Run
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Sam
-from hpctrain.sync.gossip_mixing import mixing_matrix
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.sync.gossip_mixing import build_mixing_matrix
+from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 
@@ -54,7 +54,7 @@ class Replicas:
     """
 
     def __init__(self, run: Run, task: Task, count: int) -> None:
-        RandomState(run.seed, 0).seed_model()
+        RngState(run.seed, 0).seed_model()
         self.flat = FlatModel(run.model.build(task.data.spec))
         rows = self.flat.params_P[None]
         self.params_RP = rows if count == 1 else rows.repeat(count, 1)
@@ -122,10 +122,12 @@ def train(
     batch, steps = run.batch.batch_global, run.train.steps
     assert steps is not None
     inputs, targets = task.train
-    order = SampleOrder(len(targets), run.seed, 0, 1)
+    order = GlobalBatchSampler(len(targets), run.seed, 0, 1)
     noise = None
     for step in range(steps):
-        indices = torch.from_numpy(order.next(batch).indices.astype(np.int64)).view(count, -1)
+        indices = torch.from_numpy(order.next_indices(batch).indices.astype(np.int64)).view(
+            count, -1
+        )
         lr = run.lr.lr_at(step * batch, steps * batch, len(targets), batch)
         if lengths and step in lengths:
             noise = Sam(form="average", rho=lengths[step]).build(replicas.flat, run.seed)
@@ -138,7 +140,7 @@ def train(
             if noise is not None:
                 noise.restore()
             if rule:
-                weights = mixing_matrix(rule.graph, count, step)
+                weights = build_mixing_matrix(rule.graph, count, step)
                 params_RP.copy_(torch.from_numpy(weights).float() @ params_RP)
             grads_RP = grads_RP.add(params_RP, alpha=optimiser.weight_decay)
             velocity_RP.mul_(optimiser.momentum).add_(grads_RP)

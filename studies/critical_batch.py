@@ -33,12 +33,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.figures import BLACK, BLUE, RED, panels_of, read_record
+from benchmarks.figures import BLACK, BLUE, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.batch.lr_schedule import LrConfig
-from hpctrain.config.loader import from_mapping
-from hpctrain.data.sampler import SampleOrder
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -135,7 +135,7 @@ PROBLEMS = {
 }
 
 
-def iterations(
+def iterations_to_target(
     problem: Problem, batch: int, delay: int, lrs_G: Array, seed: int, *, first: bool = False
 ) -> list[int | None]:
     """Return the iterations to the target by learning rate; None beyond 8 times the expected.
@@ -191,7 +191,7 @@ def expected_losses(lr: float, noise: float, batch: int, delay: int, steps: int)
     return total
 
 
-def expected(batch: int, delay: int, noise: float = D - 1) -> dict[str, Any]:
+def expected_iterations(batch: int, delay: int, noise: float = D - 1) -> dict[str, Any]:
     """Return the iterations that the expected loss needs at the grid's best learning rate."""
     best: dict[str, Any] = {"iterations": 10**6}
     scale = 1 + noise / batch + delay
@@ -204,17 +204,21 @@ def expected(batch: int, delay: int, noise: float = D - 1) -> dict[str, Any]:
     return best
 
 
-def tuned(problem: Problem, noise: float, batch: int, delay: int, seed: int) -> dict[str, Any]:
+def tuned_iterations(
+    problem: Problem, noise: float, batch: int, delay: int, seed: int
+) -> dict[str, Any]:
     """Return the iterations at the grid's best learning rate, and that rate times L."""
     scaled_G = 2.0**GRID / (1 + noise / batch + delay)
-    result = iterations(problem, batch, delay, scaled_G / problem.smoothness, seed, first=True)
+    result = iterations_to_target(
+        problem, batch, delay, scaled_G / problem.smoothness, seed, first=True
+    )
     count, place = min((count, place) for place, count in enumerate(result) if count)
     if place in (0, len(GRID) - 1):
         raise RuntimeError(f"the best learning rate at B = {batch}, tau = {delay} ends the grid")
     return {"iterations": count, "lr_L": float(scaled_G[place])}
 
 
-def rules(base: float, noise: float, batch: int, delay: int) -> dict[str, float]:
+def rule_learning_rates(base: float, noise: float, batch: int, delay: int) -> dict[str, float]:
     """Return learning rates times L by [lr] kind = "stich", and with the delay counted once.
 
     Both start from the best rate for one sample and no delay. The second also starts from the
@@ -232,7 +236,7 @@ def rules(base: float, noise: float, batch: int, delay: int) -> dict[str, float]
     }
 
 
-def limit(noise: float, delay: int) -> float:
+def stability_limit(noise: float, delay: int) -> float:
     """Return the largest learning rate times L at B = 1 at which the expected loss falls.
 
     For small rates, the delayed recursion e' = -a e(t - tau) answers a pulse with squares of sum
@@ -247,7 +251,7 @@ def limit(noise: float, delay: int) -> float:
     return low
 
 
-def knee(places: list[int], counts: list[float], *, delay: bool) -> float:
+def fit_knee(places: list[int], counts: list[float], *, delay: bool) -> float:
     """M in counts ~ c (1 + M / B), or c (1 + M + tau), by least squares of logarithms."""
     candidates = np.geomspace(0.5, 2000, 8000)[:, None]
     x = np.array(places, float)
@@ -267,12 +271,14 @@ def study(name: str, log: Any) -> dict[str, Any]:
         ranges.append(problem.noise_range())
         base = math.nan
         for batch, delay in pairs():
-            best = tuned(problem, noise, batch, delay, seed)
+            best = tuned_iterations(problem, noise, batch, delay, seed)
             if (batch, delay) == (1, 0):
                 base = best["lr_L"]
-            lrs = rules(base, noise, batch, delay)
+            lrs = rule_learning_rates(base, noise, batch, delay)
             lrs_G = np.array(list(lrs.values())) / problem.smoothness
-            measured = dict(zip(lrs, iterations(problem, batch, delay, lrs_G, seed), strict=True))
+            measured = dict(
+                zip(lrs, iterations_to_target(problem, batch, delay, lrs_G, seed), strict=True)
+            )
             row = rows.setdefault((batch, delay), {})
             for key, value in (best | measured).items():
                 row.setdefault(key, []).append(value)
@@ -283,8 +289,8 @@ def study(name: str, log: Any) -> dict[str, Any]:
     result: dict[str, Any] = {
         "M": {"least": [r[0] for r in ranges], "at_start": noises,
               "at_target": ends, "largest": [r[1] for r in ranges]},
-        "knee_of_batch": [knee(BATCHES, counts, delay=False) for counts in by_batch],
-        "knee_of_delay": [knee(DELAYS, counts, delay=True) for counts in by_delay],
+        "knee_of_batch": [fit_knee(BATCHES, counts, delay=False) for counts in by_batch],
+        "knee_of_delay": [fit_knee(DELAYS, counts, delay=True) for counts in by_delay],
         "rows": [{"batch": b, "delay": t} | row for (b, t), row in rows.items()],
     }  # fmt: skip
     return result
@@ -349,20 +355,22 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
         "evaluate": {"every_epochs": 0.0},
         "record": {"progress": "none"},
     }  # fmt: skip
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     lr = loaded.run.lr.lr_at(0, 1, N, batch, delay=delay)
 
     def train(comm: Communicator) -> tuple[Array, float]:
-        with open_trainer(loaded, World(comm), Options(out=Path(parent) / "run")) as trainer:
+        with open_trainer(
+            loaded, ProcessGroupInfo(comm), StartOptions(out=Path(parent) / "run")
+        ) as trainer:
             trainer.train()
             return trainer.ctx.flat.params_P.numpy().copy(), trainer.evaluator.results["loss"]
 
     with tempfile.TemporaryDirectory() as parent:
         params_D, loss = run_threads(ranks, train, only_waits=True)[0]
-    order = SampleOrder(N, 0, 0, 1)
+    order = GlobalBatchSampler(N, 0, 0, 1)
     errors_D, sums, losses = -problem.solution.copy(), [], []
     for step in range(steps):
-        rows = problem.rows[order.next(batch).indices]
+        rows = problem.rows[order.next_indices(batch).indices]
         sums.append(rows.T @ (rows @ errors_D) / batch)
         if step >= delay:
             errors_D -= lr * sums[step - delay]
@@ -380,9 +388,9 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
 
 def draw(results: Path) -> Figure:
     """Iterations by batch and by delay beside the laws; hpctrain's rule beside the best step."""
-    record = read_record(results / "critical_batch.json")
+    record = read_results(results / "critical_batch.json")
     title = "Interpolating least squares: iterations to 1/1000 of the first loss, best step size"
-    figure, (batches, delays, rules) = panels_of(1, 3, (12, 3.8), title)
+    figure, (batches, delays, rules) = create_panels(1, 3, (12, 3.8), title)
     shown = {"blocks": ("M = 31 at every w", BLUE), "gaussian": ("Gaussian rows", BLACK)}
     for name, (label, color) in shown.items():
         problem = record["problems"][name]
@@ -442,16 +450,16 @@ def main() -> None:
     np.seterr(over="ignore", invalid="ignore")
     log = partial(print, file=sys.stderr, flush=True)
     problems = {name: study(name, log) for name in PROBLEMS}
-    without_chance = [{"batch": b, "delay": t} | expected(b, t) for b, t in pairs()]
+    without_chance = [{"batch": b, "delay": t} | expected_iterations(b, t) for b, t in pairs()]
     by = {(row["batch"], row["delay"]): row["iterations"] for row in without_chance}
     record = {
         "settings": {"n": N, "d": D, "condition": CONDITION, "target": TARGET, "seeds": SEEDS,
                      "trajectories": TRAJECTORIES},
         "expected": {
-            "limit_lr_L": {delay: limit(D - 1, delay) for delay in DELAYS},
+            "limit_lr_L": {delay: stability_limit(D - 1, delay) for delay in DELAYS},
             "rows": without_chance,
-            "knee_of_batch": knee(BATCHES, [by[b, 0] for b in BATCHES], delay=False),
-            "knee_of_delay": knee(DELAYS, [by[1, t] for t in DELAYS], delay=True),
+            "knee_of_batch": fit_knee(BATCHES, [by[b, 0] for b in BATCHES], delay=False),
+            "knee_of_delay": fit_knee(DELAYS, [by[1, t] for t in DELAYS], delay=True),
         },
         "problems": problems,
         "hpctrain": [

@@ -33,11 +33,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from studies.sharpness import examine
@@ -52,7 +52,7 @@ STEPS = 200
 WARMUP_STEPS = 2
 PHASES = [80, 160, 200]
 """Steps after which a phase of constant learning rate ends."""
-LOOK_AT = [80, 200]
+MEASURE_AT = [80, 200]
 """Steps after which replicas are examined: the end of the first phase, and of training."""
 CURVE_EVERY = 4
 """Steps between two points of a recorded curve."""
@@ -131,7 +131,7 @@ def noise_lengths(ring: dict[str, Any]) -> dict[int, float]:
 
 def measure(tree: dict[str, Any], task: batched.Task, lengths: dict[int, float]) -> dict[str, Any]:
     """Train in batched form, and evaluate the result."""
-    run = from_mapping(tree).run
+    run = load_config_from_dict(tree).run
     result: dict[str, Any] = {"evaluations": {}, "landscape": {}, "distances": [], "losses": []}
     for moment in batched.train(run, task, REPLICAS, lengths):
         if moment.steps % CURVE_EVERY == 0:
@@ -139,7 +139,7 @@ def measure(tree: dict[str, Any], task: batched.Task, lengths: dict[int, float])
             result["losses"].append([moment.steps, moment.training_loss])
         if not math.isfinite(moment.training_loss):
             return {"diverged": moment.steps}
-        if moment.steps in LOOK_AT:
+        if moment.steps in MEASURE_AT:
             result["evaluations"][str(moment.steps)] = evaluations(moment.replicas, task)
             result["landscape"][str(moment.steps)] = landscape(moment.replicas, task, run.seed)
     return result
@@ -201,7 +201,7 @@ def run_all(log: Path, seeds: int) -> None:
         if (name, system, seed) in done:
             continue
         tree = tables(SETTINGS[name][0], system, seed)
-        task = task or batched.Task.of(from_mapping(tree).run)
+        task = task or batched.Task.of(load_config_from_dict(tree).run)
         lengths = noise_lengths(done[name, "ring", seed]) if system == "sam" else {}
         result = measure(tree, task, lengths)
         done[name, system, seed] = append(log, name, system, seed, result)
@@ -218,14 +218,18 @@ def check_all(log: Path) -> None:
 
 def by_hpctrain(tree: dict[str, Any]) -> dict[str, Any]:
     """Evaluations by step."""
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     with (
         tempfile.TemporaryDirectory() as parent,
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
     ):
-        options = Options(out=Path(parent) / "run")
-        run_threads(REPLICAS, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+        options = StartOptions(out=Path(parent) / "run")
+        run_threads(
+            REPLICAS,
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),
+            only_waits=True,
+        )
         text = (Path(parent) / "run" / "metrics.jsonl").read_text()
     lines = [line for line in map(json.loads, text.splitlines()) if line["kind"] == "eval"]
     return {str(line["step"]): {k: line[k] for k in ("loss", "accuracy")} for line in lines}
@@ -281,7 +285,7 @@ def describe(runs: dict[int, Any], exact: dict[int, Any]) -> dict[str, Any]:
     for measure_name in ("evaluations", "landscape"):
         result[measure_name] = {
             str(step): intervals([run[measure_name][str(step)] for run in ended.values()])
-            for step in LOOK_AT
+            for step in MEASURE_AT
         }
     curves = [run["distances"] for run in ended.values()]
     if curves[0][-1][1]:
@@ -323,9 +327,9 @@ def intervals(result: list[dict[str, float]]) -> dict[str, Any]:
 
 def draw(results: Path) -> Figure:
     """Accuracy of decentralised SGD less that of exact averaging; the consensus distance."""
-    record = read_record(results / "decentralised.json")
+    record = read_results(results / "decentralised.json")
     title = f"Decentralised SGD, {record['replicas']} replicas, Fashion-MNIST"
-    figure, (gaps, distances) = panels_of(1, 2, (10, 4.4), title)
+    figure, (gaps, distances) = create_panels(1, 2, (10, 4.4), title)
     rows = [
         (f"{name}: {system}", result["minus_csgd"]["accuracy"], system)
         for name, setting in record["settings"].items()

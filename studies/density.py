@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.exchange.topk.density_cost import (
     BitCost,
     PacketCost,
-    best_count,
-    descent,
+    expected_descent,
+    find_best_k,
     payload_bits,
 )
 from studies.logistic import L2, Logistic, read_w8a
@@ -62,7 +62,7 @@ Rule = Callable[[np.ndarray], int]
 
 
 def tuned(compressor: Any, cost: Any) -> Rule:
-    return lambda magnitudes: best_count(magnitudes, len(magnitudes), compressor, cost)
+    return lambda magnitudes: find_best_k(magnitudes, len(magnitudes), compressor, cost)
 
 
 def compress(compressor: str, a: np.ndarray, counts: np.ndarray, rng: Any) -> np.ndarray:
@@ -181,7 +181,7 @@ def patient(power: float, cost: Any) -> Rule:
 
     def rule(magnitudes: np.ndarray) -> int:
         counts = np.arange(1.0, len(magnitudes) + 1)
-        gain = descent("top", np.sort(magnitudes)[::-1], counts) ** power
+        gain = expected_descent("top", np.sort(magnitudes)[::-1], counts) ** power
         return 1 + int(np.argmax(gain / cost.cost(payload_bits("top", counts, len(magnitudes)))))
 
     return rule
@@ -217,7 +217,7 @@ def seconds_of_a_proposal() -> dict[str, float]:
         took = []
         for _ in range(9):
             start = time.perf_counter()
-            best_count(sample, 10_000_000, compressor, BitCost(1.0, 1e6))  # type: ignore[arg-type]
+            find_best_k(sample, 10_000_000, compressor, BitCost(1.0, 1e6))  # type: ignore[arg-type]
             took.append(time.perf_counter() - start)
         result[compressor] = round(float(np.median(took)), 5)
     return result
@@ -257,10 +257,10 @@ def table(record: dict[str, Any]) -> str:
 
 def draw(results: Path) -> Figure:
     """Bits to the middle target by fixed count; a line marks what the tuned count needed."""
-    record = read_record(results / "density.json")
+    record = read_results(results / "density.json")
     target = str(record["problem"]["targets"][1])
     title = f"w8a, 4 nodes, gap {target}; dotted: tuned count"
-    figure, panels = panels_of(1, len(record["cases"]), (11, 3.4), title, sharey=True)
+    figure, panels = create_panels(1, len(record["cases"]), (11, 3.4), title, sharey=True)
     for panel, (name, case) in zip(panels, record["cases"].items(), strict=True):
         for label, color in zip(record["costs"], (GREY, BLUE, RED), strict=True):
             result = case[label][target]

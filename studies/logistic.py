@@ -53,7 +53,7 @@ def read_w8a(folder: Path, nodes: int) -> list[Any]:
 
     examples = read_examples(folder / "libsvm" / "w8a.bz2", first_index=1, n_features=None)
     rows, signs = examples.rows, np.sign(examples.labels)
-    values = rows.values * np.repeat(signs, rows.counts())
+    values = rows.values * np.repeat(signs, rows.nnz_per_row())
     shape = len(signs), examples.n_features
     rows = csr_matrix((values, rows.indices, np.append(0, rows.ends)), shape)
     return [rows[node : len(signs) // 4 * 4 : nodes] for node in range(nodes)]

@@ -33,14 +33,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 
-from benchmarks.figures import BLACK, BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.compress.quantiser import Quantiser
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.diversity import of_matrix
+from hpctrain.noise.diversity import diversity_from_matrix
 from hpctrain.regularise import Noise
 from hpctrain.transport.threads import run_threads
 
@@ -118,16 +118,16 @@ def quantised(g_NP: Tensor, bits: int) -> Draw:
     """Return a function that draws an unbiased quantization of every sample's gradient."""
     quantiser = Quantiser(g_NP.shape[1], "qsgd", bits, CHUNK, unbiased=True)
     random = np.random.default_rng(0)
-    padded = np.zeros((len(g_NP), quantiser.padded), np.float32)
+    padded = np.zeros((len(g_NP), quantiser.padded_length), np.float32)
     padded[:, : quantiser.n] = g_NP.numpy()
     message = np.zeros(quantiser.message_bytes, np.uint8)
 
     def draw() -> Tensor:
         read = np.empty_like(padded)
         for sent, received in zip(padded, read, strict=True):
-            quantiser.write(sent, message, random)
-            for block in quantiser.blocks():
-                quantiser.read(message, block, received[quantiser.entries(block)])
+            quantiser.encode(sent, message, random)
+            for block in quantiser.chunk_blocks():
+                quantiser.decode_block(message, block, received[quantiser.element_slice(block)])
         return torch.from_numpy(read[:, : quantiser.n])
 
     return draw
@@ -152,7 +152,7 @@ def independent(draw: Draw, draws: int) -> tuple[float, float, float]:
 def compare(draw: Draw) -> Row:
     """Prediction from some draws, measurement on others."""
     sum_v, sum_sq, norm_sq = independent(draw, OTHER_DRAWS)
-    result = [of_matrix(draw()).b_s for _ in range(DRAWS)]
+    result = [diversity_from_matrix(draw()).b_s for _ in range(DRAWS)]
     predicted = N * (sum_sq + sum_v) / (norm_sq + sum_v)
     measured = statistics.fmean(result)
     return {
@@ -186,7 +186,7 @@ def study(images: Tensor, labels: Tensor, steps: int) -> Row:
     for mechanism, value, draw in cases(flat, images[chosen], labels[chosen], exact):
         rows.append({"mechanism": mechanism, "value": value} | compare(draw))
         print(steps, rows[-1], file=sys.stderr, flush=True)
-    return {"steps": steps, "b_s": of_matrix(exact).b_s, "rows": rows}
+    return {"steps": steps, "b_s": diversity_from_matrix(exact).b_s, "rows": rows}
 
 
 def table(record: Row) -> str:
@@ -205,9 +205,9 @@ def table(record: Row) -> str:
 
 def draw(results: Path) -> Figure:
     """Measured B_S against the predicted one."""
-    record = read_record(results / "mechanisms.json")
+    record = read_results(results / "mechanisms.json")
     title = "Diversity-inducing mechanisms: B_S, predicted and measured"
-    figure, panels = panels_of(1, len(record["stages"]), (11, 3.8), title)
+    figure, panels = create_panels(1, len(record["stages"]), (11, 3.8), title)
     colors = {"langevin": BLUE, "quantise": BLACK, "dropout": "C2", "one mask": RED}
     for panel, stage in zip(panels, record["stages"], strict=True):
         rows = stage["rows"]

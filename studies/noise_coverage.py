@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.noise.confidence_interval import BLOCKS, ratio_of
+from hpctrain.noise.confidence_interval import N_BLOCKS, windowed_ratio_intervals
 from hpctrain.noise.estimate import GroupSums
 from hpctrain.noise.running_average import NoiseAverage
 
@@ -47,17 +47,17 @@ def draw(rng: Any, b_simple_t: np.ndarray, d: int, groups: int) -> np.ndarray:
 def jackknife(top_n: np.ndarray, bottom_n: np.ndarray) -> tuple[float, float]:
     """90 % interval of log N / D over blocks; a bound where D does not stand out."""
     top, bottom = (
-        x[: STEPS // BLOCKS * BLOCKS].reshape(BLOCKS, -1).mean(1) for x in (top_n, bottom_n)
+        x[: STEPS // N_BLOCKS * N_BLOCKS].reshape(N_BLOCKS, -1).mean(1) for x in (top_n, bottom_n)
     )
     n, d = top.mean(), bottom.mean()
-    error = T_95 * bottom.std(ddof=1) / math.sqrt(BLOCKS)
+    error = T_95 * bottom.std(ddof=1) / math.sqrt(N_BLOCKS)
     if d <= error:
         return n / (max(d, 0.0) + error), math.inf
-    without = (BLOCKS * n - top) / (BLOCKS * d - bottom)
+    without = (N_BLOCKS * n - top) / (N_BLOCKS * d - bottom)
     if (without <= 0).any():
         return n / (d + error), math.inf
     logs = np.log(without)
-    half = T_95 * math.sqrt((BLOCKS - 1) * logs.var())
+    half = T_95 * math.sqrt((N_BLOCKS - 1) * logs.var())
     return n / d * math.exp(-half), n / d * math.exp(half)
 
 
@@ -81,7 +81,7 @@ def simulate() -> dict[str, Any]:
             hits["within_2x"] += result.resolved and 0.5 <= result.b_s / (1 + path[-1]) <= 2
             if drift == "none":
                 s2_n, mu2_n = np.array([sums.moments() for sums in steps]).T
-                full = ratio_of(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
+                full = windowed_ratio_intervals(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
                 hits["fieller"] += bool(full.low[0] <= path[-1] <= full.high[0])
                 low, high = jackknife(s2_n, mu2_n)
                 hits["jackknife"] += low <= path[-1] <= high

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.noise.estimate import GroupSums
 from hpctrain.noise.running_average import NoiseAverage
@@ -229,9 +229,9 @@ def spread(values: list[float]) -> dict[str, float]:
 
 def draw(results: Path) -> Figure:
     """The measured B_S, and DiveBatch's, over the whole training set's."""
-    problems = read_record(results / "noise_scale.json")["problems"]
+    problems = read_results(results / "noise_scale.json")["problems"]
     title = "Measured B_S over the whole training set's: median and range of all trials"
-    figure, panels = panels_of(1, len(problems), (12, 3.2), title, sharey=True)
+    figure, panels = create_panels(1, len(problems), (12, 3.2), title, sharey=True)
     kinds = {
         "over_truth": (BLUE, "groups, where resolved"),
         "divebatch_over_truth": (RED, "DiveBatch"),

@@ -28,11 +28,11 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import NonFinite
-from hpctrain.runs.metrics.jsonl import read
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.runs.metrics.jsonl import read_jsonl
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 Tree = dict[str, Any]
@@ -50,7 +50,7 @@ LENGTHS: dict[str, Tree] = {
 PULLS, PERIODS = [0.1, 0.5, 1.0], [4, 16, 64]
 
 
-def alone(**rule: Any) -> Tree:
+def single_rank_replicas(**rule: Any) -> Tree:
     """Return a config of single-rank replicas with one rule, by default every EVERY steps."""
     return {"exchange": {"kind": "none"}, "sync": [{"every": EVERY} | rule]}
 
@@ -67,16 +67,16 @@ def leader(score: str, pull: float, every: int = EVERY) -> Tree:
 
 
 def fedaware(form: str, **keys: Any) -> Tree:
-    return alone(kind="fedaware", form=form, **keys)
+    return single_rank_replicas(kind="fedaware", form=form, **keys)
 
 
 SYSTEMS: dict[str, Tree] = {
-    "averaging": alone(kind="average"),
+    "averaging": single_rank_replicas(kind="average"),
     "FedAWARE, direction": fedaware("direction"),
     "FedAWARE, projection": fedaware("projection"),
     "FedAWARE, alpha 1": fedaware("direction", alpha=1.0),
-    "EASGD": alone(kind="elastic"),
-    "SlowMo": alone(kind="average", outer={"kind": "slowmo"}),
+    "EASGD": single_rank_replicas(kind="elastic"),
+    "SlowMo": single_rank_replicas(kind="average", outer={"kind": "slowmo"}),
     "synchronous SGD": {},
 }
 """The systems that are compared at every learning rate."""
@@ -88,7 +88,7 @@ LEADERS = {
     if score == "probe" or pull == 0.5
 }
 TRIES: dict[str, Tree] = {
-    "averaging, every 4": alone(kind="average", every=4),
+    "averaging, every 4": single_rank_replicas(kind="average", every=4),
     "FedAWARE, alpha 0.1": fedaware("direction", alpha=0.1),
     "FedAWARE, lr 2": fedaware("direction", lr=2.0),
     "FedAWARE, alpha 1, lr 1.5": fedaware("direction", alpha=1.0, lr=1.5),
@@ -97,8 +97,8 @@ TRIES: dict[str, Tree] = {
     "FedAWARE, alpha 1, every 4": fedaware("direction", alpha=1.0, every=4),
 }
 MORE: dict[str, Tree] = {
-    "averaging, every 64": alone(kind="average", every=64),
-    "averaging, momentum reset": alone(kind="average", momentum="reset"),
+    "averaging, every 64": single_rank_replicas(kind="average", every=64),
+    "averaging, momentum reset": single_rank_replicas(kind="average", momentum="reset"),
     "FedAWARE, every 64": fedaware("direction", every=64),
     "FedAWARE, length unit": fedaware("direction", length="unit"),
     "FedAWARE, lr 2, momentum reset": fedaware("direction", lr=2.0, momentum="reset"),
@@ -155,17 +155,19 @@ PARTS: dict[str, list[Case]] = {
 
 def train(case: Case) -> Tree:
     """Run one training and return its results; a diverged one has no accuracy."""
-    loaded, began = from_mapping(case.tree()), time.process_time()
+    loaded, began = load_config_from_dict(case.tree()), time.process_time()
     result: Tree = asdict(case) | {"configuration": case.tree()}
     with tempfile.TemporaryDirectory() as name:
-        options = Options(out=Path(name) / "run")
+        options = StartOptions(out=Path(name) / "run")
         try:
-            run_threads(case.replicas, lambda comm: run_on(World(comm), loaded, options))
+            run_threads(
+                case.replicas, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options)
+            )
         except RankError as error:
             if not isinstance(error.__cause__, NonFinite):
                 raise
             return result | {"diverged": str(error.__cause__)}
-        lines = list(read(Path(name) / "run" / "metrics.jsonl"))
+        lines = list(read_jsonl(Path(name) / "run" / "metrics.jsonl"))
     evaluations = [line for line in lines if line["kind"] == "eval"]
     last = evaluations[-1]
     ends = [f"replica_accuracy_{which}" for which in ("min", "mean", "max")]

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from scipy import stats
 
-from benchmarks.figures import BLACK, BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.config.loader import from_mapping
-from hpctrain.data.partition import shards_of
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.data.partition import partition_dataset
 from hpctrain.data.spec import DataSets
-from hpctrain.trainer.build_distributed import reserve_probe
+from hpctrain.trainer.build_distributed import reserve_probe_set
 from hpctrain.transport.threads import run_threads
 from studies.non_iid import (
     ALL,
@@ -106,7 +106,7 @@ def interval(by_seed: dict[int, float]) -> Summary:
     }
 
 
-def of_leaders(runs: Runs, case: Case) -> Summary:
+def summarise_leaders(runs: Runs, case: Case) -> Summary:
     """Return how evenly a case's elections were spread, and which replica won most."""
     shares, shards = [], []
     for seed, line in runs.by_seed(case).items():
@@ -123,11 +123,11 @@ def of_leaders(runs: Runs, case: Case) -> Summary:
 
 def shard_of(case: Case, rank: int) -> tuple[int, float]:
     """A rank's samples, and the share that its most frequent class has of them."""
-    run = from_mapping(case.tree()).run
-    train, _ = reserve_probe(run, load(case.length))
+    run = load_config_from_dict(case.tree()).run
+    train, _ = reserve_probe_set(run, load(case.length))
     labels = train.labels()
     assert labels is not None
-    shards = shards_of(run.data, train, case.replicas, case.seed)
+    shards = partition_dataset(run.data, train, case.replicas, case.seed)
     shard = labels if shards is None else labels[shards[rank]]
     return len(shard), float(np.bincount(shard).max() / len(shard))
 
@@ -135,7 +135,7 @@ def shard_of(case: Case, rank: int) -> tuple[int, float]:
 @cache
 def load(length: str) -> DataSets:
     """The data; the same for all cases of a length."""
-    run = from_mapping(Case("averaging", length=length).tree()).run
+    run = load_config_from_dict(Case("averaging", length=length).tree()).run
     (data,) = run_threads(1, lambda comm: run.data.load(comm, 0))
     return data
 
@@ -155,12 +155,12 @@ def elections(runs: Runs) -> Summary:
             for score, case in zip(("probe", "train_loss"), cases, strict=True):
                 ends = {f"end, {name}": runs.mean(case, m) for name, m in ENDS.items()}
                 entry[score] = {"accuracy": runs.mean(case)} | ends
-                entry[score]["leaders"] = of_leaders(runs, case)
+                entry[score]["leaders"] = summarise_leaders(runs, case)
             result[f"{replicas} replicas, {partition}"] = entry
     return result
 
 
-def beside(runs: Runs, case: Case, other: Case) -> Summary:
+def compare_cases(runs: Runs, case: Case, other: Case) -> Summary:
     """Return a case's result and its gain over another case and over equally frequent averaging."""
     period = case.system.partition(", every ")[2]
     same = replace(other, system=f"averaging, every {period}") if period else other
@@ -179,7 +179,10 @@ def systems(runs: Runs) -> Summary:
         best[system] = max(LRS, key=lambda lr: means[lr] or 0.0)
     result: Summary = {}
     for system, lr_best in best.items():
-        at = {f"lr {lr}": beside(runs, Case(system, lr=lr), Case("averaging", lr=lr)) for lr in LRS}
+        at = {
+            f"lr {lr}": compare_cases(runs, Case(system, lr=lr), Case("averaging", lr=lr))
+            for lr in LRS
+        }
         both = (Case(system, lr=lr_best), Case("averaging", lr=best["averaging"]))
         result[system] = at | {"best lr": lr_best, "at the best of each": runs.less(*both)}
     return result
@@ -193,7 +196,7 @@ def summarise(lines: Sequence[Line]) -> Summary:
 
     def compared(plain: Case) -> Summary:
         names = [*SYSTEMS, *TRIES, *MORE]
-        entries = {name: beside(runs, replace(plain, system=name), plain) for name in names}
+        entries = {name: compare_cases(runs, replace(plain, system=name), plain) for name in names}
         return {name: entry for name, entry in entries.items() if entry["accuracy"]["seeds"]}
 
     plain = Case("averaging")
@@ -213,7 +216,7 @@ def summarise(lines: Sequence[Line]) -> Summary:
     }
 
 
-def text(result: Summary) -> str:
+def format_interval(result: Summary) -> str:
     """Format a mean with its confidence interval."""
     if not result["seeds"]:
         return ""
@@ -230,7 +233,9 @@ def table(record: Summary) -> str:
     rows += ["|---|---|---|---|---|---|---|"]
     for name, entry in record["elections"].items():
         for score in ("probe", "train_loss", "probe less train_loss"):
-            cells = [text(result) for key, result in entry[score].items() if key != "leaders"][:4]
+            cells = [
+                format_interval(result) for key, result in entry[score].items() if key != "leaders"
+            ][:4]
             leads = entry[score].get("leaders", {})
             share = f"{leads['share_of_the_most_frequent']:.0%}" if leads else ""
             rows.append(f"| {name} | {score} | {' | '.join(cells)} | {share} |")
@@ -238,13 +243,16 @@ def table(record: Summary) -> str:
     rows += ["", f"| | {steps} | less averaging at lr 0.03 | at the best of each |"]
     rows += ["|---|" + "---|" * (len(LRS) + 2)]
     for system, entry in record["systems"].items():
-        cells = [text(entry[f"lr {lr}"]["accuracy"]) for lr in LRS]
-        cells += [text(entry["lr 0.03"]["less averaging"]), text(entry["at the best of each"])]
+        cells = [format_interval(entry[f"lr {lr}"]["accuracy"]) for lr in LRS]
+        cells += [
+            format_interval(entry["lr 0.03"]["less averaging"]),
+            format_interval(entry["at the best of each"]),
+        ]
         rows.append(f"| {system} | {' | '.join(cells)} |")
     for part in ("compared", "one pass", "shard", "four replicas"):
         rows += ["", f"| {part} | accuracy | less averaging | as often |", "|---|---|---|---|"]
         for system, entry in record[part].items():
-            rows.append(f"| {system} | {' | '.join(map(text, entry.values()))} |")
+            rows.append(f"| {system} | {' | '.join(map(format_interval, entry.values()))} |")
     rows += [
         "",
         "| | " + " | ".join(f"every {every}" for every in PERIODS) + " |",
@@ -253,16 +261,18 @@ def table(record: Summary) -> str:
     for score in ("probe", "train_loss"):
         for pull in PULLS:
             names = [f"{score}, pull {pull}, every {every}" for every in PERIODS]
-            cells = [text(record["knobs"][n]) if n in record["knobs"] else "" for n in names]
+            cells = [
+                format_interval(record["knobs"][n]) if n in record["knobs"] else "" for n in names
+            ]
             rows.append(f"| {score}, pull {pull} | {' | '.join(cells)} |")
     return "\n".join(rows)
 
 
 def draw(results: Path) -> Figure:
     """Replicas with unlike data: who is elected, what they are reconciled by, pull and period."""
-    record = read_record(results / "non_iid.json")
+    record = read_results(results / "non_iid.json")
     title = "Fashion-MNIST, 8 replicas, accuracy of their average (%); dots: seeds"
-    figure, (data, rules, knobs) = panels_of(1, 3, (12, 3.8), title)
+    figure, (data, rules, knobs) = create_panels(1, 3, (12, 3.8), title)
     partitions = [p for p in ("iid", "dirichlet") if f"8 replicas, {p}" in record["elections"]]
     for score, color, aside in (("probe", BLUE, -0.08), ("train_loss", RED, 0.08)):
         result = [record["elections"][f"8 replicas, {p}"][score]["accuracy"] for p in partitions]

@@ -37,7 +37,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from benchmarks.figures import BLACK, BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
@@ -48,8 +48,8 @@ from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.regularise import Spectral, Wasserstein
-from hpctrain.regularise.regularisers import Regularisers
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.regularise.regularisers import RegulariserChain
+from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:
@@ -120,7 +120,9 @@ class Penalised:
         tables = {"spectral": Spectral, "wasserstein": Wasserstein}
         table = tables.get(choice.method)
         running = [table(strength=choice.strength).build(flat, 0)] if table else []
-        self.regularisers = Regularisers([(choice.method, regulariser) for regulariser in running])
+        self.regularisers = RegulariserChain(
+            [(choice.method, regulariser) for regulariser in running]
+        )
         self.lr = choice.lr
 
     def step(self, step: int, samples: int) -> None:
@@ -148,7 +150,7 @@ def probe(flat: FlatModel, inputs: Tensor, targets: Tensor) -> Run:
 
 def learn(choice: Choice, seed: int, images: Tensor, labels: Tensor) -> Run:
     """All tasks of one training on (N, features) images: a list per measure."""
-    RandomState(seed, 0).seed_model()
+    RngState(seed, 0).seed_model()
     flat = FlatModel(Mlp(widths=WIDTHS).build(Spec("classification", (784,), "float32", 10)))
     penalised = Penalised(choice, flat)
     random = torch.Generator().manual_seed(seed)
@@ -257,9 +259,11 @@ def gains(results: Run) -> Run:
 
 def draw(results: Path) -> Figure:
     """Accuracy over a task, task by task: mean over seeds, and every seed."""
-    records = [read_record(results / f"{name}.json") for name in ("plasticity", "plasticity_names")]
+    records = [
+        read_results(results / f"{name}.json") for name in ("plasticity", "plasticity_names")
+    ]
     title = "MNIST, labels permuted before every task, SGD: accuracy while a task is learned (%)"
-    figure, panels = panels_of(1, len(records) + 1, (12, 3.8), title)
+    figure, panels = create_panels(1, len(records) + 1, (12, 3.8), title)
     colors = {"none": RED, "l2": GREY, "spectral": BLUE, "wasserstein": BLACK}
     titles = ("labels permuted over the images", "names of the digits permuted")
     for panel, record, text in zip(panels, records, titles, strict=False):

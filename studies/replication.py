@@ -40,7 +40,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.data import Idx
 from hpctrain.data.array_dataset import ArraySamples
@@ -349,9 +349,9 @@ def table(record: dict[str, Any]) -> str:
 
 def draw(results: Path) -> Figure:
     """B_S by copies against its closed form; efficiency by batch, with the batch expected."""
-    record = read_record(results / "replication.json")
+    record = read_results(results / "replication.json")
     title = f"{record['n']:,} samples, of which every r are equal"
-    figure, (bound, *curves) = panels_of(1, 3, (11, 3.6), title)
+    figure, (bound, *curves) = create_panels(1, 3, (11, 3.6), title)
     result = [record["closed_form"][str(copies)] for copies in record["copies"]]
     bound.plot(
         record["copies"], [entry["expected"] for entry in result], color=GREY, label="closed form"

@@ -28,12 +28,12 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import panels_of, read_record
+from benchmarks.figures import create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.config.loader import Loaded, from_mapping
-from hpctrain.runs.metrics.jsonl import read
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import LoadedConfig, load_config_from_dict
+from hpctrain.runs.metrics.jsonl import read_jsonl
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def topk(density: float, **extra: Any) -> Tree:
     return {"exchange": {"kind": "topk", "density": density, "dense_below": 0} | extra}
 
 
-def apart(every: int, kind: str, partition: str = "iid", **extra: Any) -> Tree:
+def local_sgd(every: int, kind: str, partition: str = "iid", **extra: Any) -> Tree:
     """Return the configuration of replicas that synchronize every `every` steps."""
     data = {"partition": partition} | ({"alpha": 0.1} if partition == "dirichlet" else {})
     rule = {"kind": kind, "every": every} | extra
@@ -89,7 +89,7 @@ STUDIES: dict[str, tuple[int, Tree, dict[str, Tree]]] = {
         8,
         {"lr": {"base": 0.05}, "batch": {"batch_global": 256}, "train": {"steps": 384}},
         {
-            f"{name}, every {every}": apart(every, "average", partition)
+            f"{name}, every {every}": local_sgd(every, "average", partition)
             for name, partition in (("like", "iid"), ("unlike", "dirichlet"))
             for every in (1, 4, 16, 64)
         },
@@ -99,7 +99,7 @@ STUDIES: dict[str, tuple[int, Tree, dict[str, Tree]]] = {
         {"lr": {"base": 0.1}, "batch": {"batch_global": 128}, "train": {"steps": 480}},
         {"synchronous": {}}
         | {
-            f"{name}, every {every}": apart(every, kind, **extra)
+            f"{name}, every {every}": local_sgd(every, kind, **extra)
             for every in (4, 64)
             for name, kind, extra in (
                 ("Leader SGD", "leader", {"pull": 0.1}),
@@ -117,13 +117,13 @@ EVALUATED = {"sparsified": 40, "divebatch": 100, "local": 32, "leader": 40}
 """Steps from one evaluation to the next."""
 
 
-def configuration(study: str, system: str, seed: int) -> Loaded:
+def configuration(study: str, system: str, seed: int) -> LoadedConfig:
     """Return the configuration of one training."""
     _, shared, systems = STUDIES[study]
     overrides = systems[system]
     tree = {"model": {"kind": "mlp", "widths": [64]}} | shared | overrides
     data = {"kind": "idx", "folder": "fashion-mnist", "prefetch": 0}
-    return from_mapping(
+    return load_config_from_dict(
         tree
         | {
             "seed": seed,
@@ -140,14 +140,14 @@ def train(study: str, system: str, seed: int) -> Tree:
     """Run one training and return its results."""
     ranks, loaded = STUDIES[study][0], configuration(study, system, seed)
     with tempfile.TemporaryDirectory() as name:
-        options = Options(out=Path(name) / "run")
+        options = StartOptions(out=Path(name) / "run")
         run_threads(
             ranks,
-            lambda comm: run_on(World(comm), loaded, options),
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),
             node_of=range(ranks),
             only_waits=True,
         )
-        lines = list(read(Path(name) / "run" / "metrics.jsonl"))
+        lines = list(read_jsonl(Path(name) / "run" / "metrics.jsonl"))
     evaluations = [line for line in lines if line["kind"] == "eval"]
     steps = [line for line in lines if line["kind"] == "step"]
     curve = [[line[key] for key in ("step", "loss", "accuracy")] for line in evaluations]
@@ -185,13 +185,13 @@ def table(runs: list[Tree]) -> list[Tree]:
 
 def draw(study: str, results: Path) -> Figure:
     """Accuracy against steps, the mean over seeds; half of the systems in each panel."""
-    runs = [run for run in read_record(results / "sources.json")["runs"] if run["study"] == study]
+    runs = [run for run in read_results(results / "sources.json")["runs"] if run["study"] == study]
     systems = list(dict.fromkeys(run["system"] for run in runs))
     halves = [systems] if len(systems) < 6 else [systems[: -(-len(systems) // 2)], []]
     if len(halves) > 1:
         halves[1] = systems[len(halves[0]) :]
     size = (4.6 * len(halves), 3.2)
-    figure, panels = panels_of(1, len(halves), size, TITLES[study], sharey=True)
+    figure, panels = create_panels(1, len(halves), size, TITLES[study], sharey=True)
     for panel, names in zip(panels, halves, strict=True):
         for system in names:
             curves = [run["curve"] for run in runs if run["system"] == system]
@@ -237,7 +237,7 @@ def main() -> None:
         for row in table([run for run in runs if run["study"] == study]):
             print(study, json.dumps(row), flush=True)
     if args.out:
-        old = read_record(args.out)["runs"] if args.out.exists() else []
+        old = read_results(args.out)["runs"] if args.out.exists() else []
         runs = [run for run in old if run["study"] not in requested] + runs
         args.out.write_text(json.dumps({"machine": describe_machine(), "runs": runs}) + "\n")
 

@@ -35,9 +35,9 @@ from sklearn.datasets import load_digits
 from torch import Tensor
 from torch.func import grad, vmap
 
-from benchmarks.figures import BLACK, BLUE, GREY, RED, panels_of, read_record
+from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.noise.diversity import of_matrix
+from hpctrain.noise.diversity import diversity_from_matrix
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -186,7 +186,7 @@ def on_the_way(
             race.step()
             done += 1
         layers = [layer[place].detach() for layer in race.layers]
-        result.append(of_matrix(per_sample(shape, layers, data)).b_s)
+        result.append(diversity_from_matrix(per_sample(shape, layers, data)).b_s)
     return result
 
 
@@ -266,9 +266,9 @@ def table(rows: list[dict[str, Any]]) -> str:
 
 def draw(results: Path) -> Figure:
     """B_S and the critical batch by depth, and one against the other."""
-    record = read_record(results / "width_depth.json")
+    record = read_results(results / "width_depth.json")
     title = "Digits, 8,000 parameters: what batch a shape bears; dots: seeds"
-    figure, panels = panels_of(1, 3, (11, 3.6), title)
+    figure, panels = create_panels(1, 3, (11, 3.6), title)
     for panel, activation in zip(panels, ("linear", "relu"), strict=False):
         shapes = [row for row in record["shapes"] if row["activation"] == activation]
         depths = [row["depth"] for row in shapes]

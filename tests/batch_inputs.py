@@ -10,7 +10,7 @@ from hpctrain.noise.estimate import NoiseEstimate
 N = 10_000
 
 
-def noise(b_s, low=None, high=None, *, s2=1000.0):
+def make_noise(b_s, low=None, high=None, *, s2=1000.0):
     """Return a resolved noise estimate; without `b_s`, an unresolved one of at least `low`."""
     if b_s is None:
         return NoiseEstimate(math.nan, low, math.inf, False, s2, -0.1, 20)
@@ -18,20 +18,20 @@ def noise(b_s, low=None, high=None, *, s2=1000.0):
     return NoiseEstimate(b_s, low, high, True, s2, s2 / (b_s - 1.0), 20)
 
 
-def seen(step, *, samples=None, ranks=4, **known):
+def make_inputs(step, *, samples=None, ranks=4, **known):
     samples = 128 * step if samples is None else samples
     return Seen(step, samples, samples / N, N, ranks, **known)
 
 
-def times(b_half, per_sample_s=1e-4):
+def make_times(b_half, per_sample_s=1e-4):
     return StepTimes(b_half * per_sample_s, per_sample_s)
 
 
-def restored(table, policy):
+def restore_policy(table, policy):
     again = table.build()
     again.load_state(policy.state())
     return again
 
 
-def one_size(b_half):
+def one_size_times(b_half):
     return StepTimes(b_half * 1e-4, 1e-4, from_one_size=True)

@@ -25,9 +25,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils import dlpack
 
-from hpctrain.custom_loop.grad_sync.backward_hooks import Passes
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.models.dtensor import is_spread
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.models.dtensor import is_dtensor
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
 
@@ -52,7 +52,7 @@ class FakeGpu:
         self.strays: set[str] = set()
         """Code locations at which threads created a context on another GPU."""
         self._free_at = 0.0
-        self._here = threading.local()
+        self._local = threading.local()
 
     @property
     def free_at(self) -> float:
@@ -66,21 +66,21 @@ class FakeGpu:
 
     @property
     def _waits_here(self) -> list[int]:
-        if not hasattr(self._here, "waits"):
-            self._here.waits = [0]
-        return self._here.waits
+        if not hasattr(self._local, "waits"):
+            self._local.waits = [0]
+        return self._local.waits
 
     def start_elsewhere(self) -> None:
         """Make this thread default to the first GPU, which belongs to another rank."""
-        self._here.elsewhere = True
+        self._local.elsewhere = True
 
     def set_device(self, *_: object) -> None:
         """Make this thread use its rank's GPU."""
-        self._here.elsewhere = False
+        self._local.elsewhere = False
 
     def touch(self) -> None:
         """Simulate a CUDA call, and note if it would create a context on another rank's GPU."""
-        if getattr(self._here, "elsewhere", False):
+        if getattr(self._local, "elsewhere", False):
             frame = sys._getframe()
             while "hpctrain" not in frame.f_globals["__name__"]:
                 frame = frame.f_back
@@ -88,19 +88,19 @@ class FakeGpu:
 
     def run_backward(self, *args: Any, **kwargs: Any) -> Any:
         """Run a backward pass in a separate thread, as torch does for a GPU."""
-        if getattr(self._here, "computes", False):
+        if getattr(self._local, "computes", False):
             return self._engine.run_backward(*args, **kwargs)
-        if not hasattr(self._here, "thread"):
-            self._here.thread = ThreadPoolExecutor(1, AUTOGRAD)
+        if not hasattr(self._local, "thread"):
+            self._local.thread = ThreadPoolExecutor(1, AUTOGRAD)
         waits, with_grad = self._waits_here, torch.is_grad_enabled()
 
         def run() -> Any:
             self.set_device()
-            self._here.waits, self._here.computes = waits, True
+            self._local.waits, self._local.computes = waits, True
             with torch.set_grad_enabled(with_grad):
                 return self._engine.run_backward(*args, **kwargs)
 
-        return self._here.thread.submit(run).result()
+        return self._local.thread.submit(run).result()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)  # stands in for torch's engine
@@ -119,13 +119,13 @@ class FakeGpu:
 
 def on_gpu(value: Any) -> bool:
     """Return whether a value is a tensor on the simulated GPU; every DTensor counts as one."""
-    return isinstance(value, OnGpu) or is_spread(value)
+    return isinstance(value, OnGpu) or is_dtensor(value)
 
 
 def move(value: Any, kind: type[Tensor]) -> Any:
     """Recast tensors, also inside tuples and lists, as another tensor subclass."""
     if isinstance(value, Tensor):
-        return value if type(value) is kind or is_spread(value) else value.as_subclass(kind)
+        return value if type(value) is kind or is_dtensor(value) else value.as_subclass(kind)
     if type(value) in (tuple, list):
         return type(value)(move(part, kind) for part in value)
     if isinstance(value, tuple) and not isinstance(value, torch.Size):  # as torch.topk returns
@@ -133,31 +133,31 @@ def move(value: Any, kind: type[Tensor]) -> Any:
     return value
 
 
-def tensors(values: Iterable[Any]) -> list[Tensor]:
+def collect_tensors(values: Iterable[Any]) -> list[Tensor]:
     """All tensors in nested arguments."""
     result = []
     for value in values:
         if isinstance(value, Tensor):
             result.append(value)
         elif isinstance(value, (list, tuple)):
-            result += tensors(value)
+            result += collect_tensors(value)
         elif isinstance(value, slice):
-            result += tensors([value.start, value.stop])
+            result += collect_tensors([value.start, value.stop])
     return result
 
 
-WAITS = {Tensor.item, Tensor.tolist, Tensor.__bool__, Tensor.__float__, Tensor.__int__}
-WAITS |= {Tensor.__index__, Tensor.nonzero, torch.nonzero, Tensor.equal, torch.equal}
+SYNCHRONIZING = {Tensor.item, Tensor.tolist, Tensor.__bool__, Tensor.__float__, Tensor.__int__}
+SYNCHRONIZING |= {Tensor.__index__, Tensor.nonzero, torch.nonzero, Tensor.equal, torch.equal}
 FROM_HOST = {torch.tensor, torch.as_tensor}
 """Functions that copy Python numbers to the GPU, and synchronize for it."""
-ACROSS = {Tensor.copy_, Tensor.__setitem__, Tensor.__getitem__, Tensor.set_}
+CROSS_DEVICE = {Tensor.copy_, Tensor.__setitem__, Tensor.__getitem__, Tensor.set_}
 """Functions that accept tensors on two devices."""
-ACROSS |= {Tensor.view_as, torch._has_compatible_shallow_copy_type}
+CROSS_DEVICE |= {Tensor.view_as, torch._has_compatible_shallow_copy_type}
 """What takes tensors of two devices."""
 AUTOGRAD = "autograd"
 """Name prefix of the threads that compute backward passes."""
 HOOKS = {Tensor.register_hook, Tensor.register_post_accumulate_grad_hook}
-JOINS = {"cat", "stack", "dot", "mm", "index_add_", "_fused_sgd_", "_fused_adamw_"}
+SAME_DEVICE_ONLY = {"cat", "stack", "dot", "mm", "index_add_", "_fused_sgd_", "_fused_adamw_"}
 """Functions that reject a tensor on another device even if it is a scalar."""
 WITHOUT_KERNEL = {
     *("_add_relu", "_add_relu_", "_empty_affine_quantized", "_empty_per_channel_affine_quantized"),
@@ -170,7 +170,7 @@ WITHOUT_KERNEL = {
 native_functions.yaml, those with a dispatch key for the one and none for the other."""
 
 
-class Pretending(TorchFunctionMode):
+class FakeGpuMode(TorchFunctionMode):
     """Intercepts every torch call in this thread, and applies the rules of the simulated GPU."""
 
     def __init__(self, gpu: FakeGpu) -> None:
@@ -193,7 +193,7 @@ class Pretending(TorchFunctionMode):
                 return attributes[attribute]
             return move(func(*args, **kwargs), OnGpu) if from_gpu else func(*args, **kwargs)
         if func in HOOKS:  # autograd calls them outside any mode
-            return func(first, self._inside(args[1], OnGpu if from_gpu else Tensor))
+            return func(first, self._wrap_hook(args[1], OnGpu if from_gpu else Tensor))
         if func in (Tensor.numpy, Tensor.__array__) and from_gpu:
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if func is Tensor.is_pinned:
@@ -206,14 +206,16 @@ class Pretending(TorchFunctionMode):
         if kwargs.pop("pin_memory", None):
             self._gpu.pinned += 1
             self._gpu.touch()
-        inputs = tensors([*args, *kwargs.values()])
+        inputs = collect_tensors([*args, *kwargs.values()])
         uses_gpu = any(map(on_gpu, inputs))
-        if uses_gpu and func not in ACROSS:
-            on_cpu = [t for t in inputs if not on_gpu(t) and (t.dim() or name in JOINS)]
+        if uses_gpu and func not in CROSS_DEVICE:
+            on_cpu = [t for t in inputs if not on_gpu(t) and (t.dim() or name in SAME_DEVICE_ONLY)]
             assert not on_cpu, f"{name}: tensors on cuda:0 and cpu in one call"
         if uses_gpu and name in WITHOUT_KERNEL:
             raise NotImplementedError(f"{name} has no CUDA kernel in torch 2.4")
-        if uses_gpu and (func in WAITS or (func is Tensor.copy_ and self._blocks(args, kwargs))):
+        if uses_gpu and (
+            func in SYNCHRONIZING or (func is Tensor.copy_ and self._is_blocking_copy(args, kwargs))
+        ):
             self._gpu.wait()
         device = kwargs.get("device")
         if device is not None:
@@ -225,9 +227,9 @@ class Pretending(TorchFunctionMode):
             uses_gpu = from_gpu
         return move(func(*args, **kwargs), OnGpu if uses_gpu else Tensor)
 
-    def _inside(self, hook: Callable[[Any], Any], kind: type[Tensor]) -> Callable[[Any], Any]:
+    def _wrap_hook(self, hook: Callable[[Any], Any], kind: type[Tensor]) -> Callable[[Any], Any]:
         def run(tensor: Tensor) -> Any:
-            with Pretending(self._gpu):
+            with FakeGpuMode(self._gpu):
                 return hook(move(tensor, kind))
 
         return run
@@ -249,9 +251,9 @@ class Pretending(TorchFunctionMode):
         result = Tensor.to(tensor, dtype or tensor.dtype, memory_format=order)
         if to_gpu != from_gpu and result.data_ptr() == tensor.data_ptr():
             result = result.clone()
-        return result if is_spread(result) else result.as_subclass(OnGpu if to_gpu else Tensor)
+        return result if is_dtensor(result) else result.as_subclass(OnGpu if to_gpu else Tensor)
 
-    def _blocks(self, args: Any, kwargs: Any) -> bool:
+    def _is_blocking_copy(self, args: Any, kwargs: Any) -> bool:
         kinds = {isinstance(t, OnGpu) for t in args[:2]}
         return len(kinds) == 2 and not (kwargs.get("non_blocking") or args[2:] == (True,))
 
@@ -294,7 +296,7 @@ def hooked(gpu: FakeGpu, method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a hook in the simulation, since autograd calls hooks outside of any mode."""
 
     def call(self, *args):
-        with Pretending(gpu):
+        with FakeGpuMode(gpu):
             return method(self, *(move(arg, OnGpu) for arg in args))
 
     return call
@@ -315,7 +317,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
     def run_simulated(thread: threading.Thread) -> None:
         if thread in rank_threads:
             gpu.start_elsewhere()
-        with contextlib.nullcontext() if thread.name.startswith(AUTOGRAD) else Pretending(gpu):
+        with contextlib.nullcontext() if thread.name.startswith(AUTOGRAD) else FakeGpuMode(gpu):
             run(thread)
 
     stubs = {
@@ -342,7 +344,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         groups = group(lists, with_indices)
         return {(lists[0][0].device, dtype): rest for (_, dtype), rest in groups.items()}
 
-    watch, from_dlpack = AttachedModel.watch, dlpack.from_dlpack
+    watch, from_dlpack = GradientReducer.register_grad_hooks, dlpack.from_dlpack
 
     def watched(model, parameters):
         """Graph nodes are looked up as they are, without the alias that every result here is."""
@@ -365,12 +367,20 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         patch.setattr(dlpack, "from_dlpack", shared)
         patch.setattr(threading.Thread, "run", run_simulated)
         patch.setattr(threading.Thread, "start", start_tracked)
-        patch.setattr(AttachedModel, "watch", watched)
-        patch.setattr(AttachedModel, "_reached", hooked(gpu, AttachedModel._reached))
-        patch.setattr(Passes, "_end", hooked(gpu, Passes._end))
+        patch.setattr(GradientReducer, "register_grad_hooks", watched)
+        patch.setattr(
+            GradientReducer,
+            "_accumulate_grad_pre_hook",
+            hooked(gpu, GradientReducer._accumulate_grad_pre_hook),
+        )
+        patch.setattr(
+            BackwardCoordinator,
+            "_on_backward_end",
+            hooked(gpu, BackwardCoordinator._on_backward_end),
+        )
         torch.__future__.set_overwrite_module_params_on_conversion(True)
         try:
-            with Pretending(gpu):
+            with FakeGpuMode(gpu):
                 yield gpu
             assert not gpu.strays, f"contexts on another rank's GPU, opened by {gpu.strays}"
         finally:

@@ -45,28 +45,28 @@ class Work:
     """Handle of a simulated collective that is in flight."""
 
     def __init__(self, handle: Handle, into: Tensor, result: np.ndarray, divisor: int = 1) -> None:
-        self._handle, self._into, self._found, self._divisor = handle, into, result, divisor
+        self._handle, self._into, self._result, self._divisor = handle, into, result, divisor
         self._done = False
 
     def wait(self) -> None:
         self._handle.wait()
         if self._divisor != 1:
-            self._found /= self._divisor
-        plain(self._into).copy_(torch.from_numpy(self._found).view(self._into.shape))
+            self._result /= self._divisor
+        as_plain_tensor(self._into).copy_(torch.from_numpy(self._result).view(self._into.shape))
         self._done = True
 
     def is_completed(self) -> bool:
         return self._done
 
 
-def plain(tensor: Tensor) -> Tensor:
+def as_plain_tensor(tensor: Tensor) -> Tensor:
     """Return a view of a simulated GPU tensor as a plain CPU tensor."""
     return tensor.detach().as_subclass(Tensor)
 
 
-def host(tensor: Tensor) -> np.ndarray:
+def to_numpy_copy(tensor: Tensor) -> np.ndarray:
     """Return a flat numpy copy that a communicator accepts."""
-    full = plain(tensor).contiguous()
+    full = as_plain_tensor(tensor).contiguous()
     return (full.float() if full.dtype.itemsize == 2 else full).clone().view(-1).numpy()
 
 
@@ -77,12 +77,12 @@ class FakeDistributed:
     ReduceOp = torch.distributed.ReduceOp
 
     def __init__(self) -> None:
-        self._here = threading.local()
+        self._local = threading.local()
         self.group = self  # dist.group.WORLD
 
     @property
     def WORLD(self) -> Group | None:  # noqa: N802 - torch's name
-        return getattr(self._here, "world", None)
+        return getattr(self._local, "world", None)
 
     is_available = staticmethod(lambda: True)
     is_backend_available = staticmethod(lambda _: True)
@@ -98,7 +98,7 @@ class FakeDistributed:
         return self.WORLD.comm.size
 
     def init_process_group(self, _backend: str, *, store: Communicator, **_: Any) -> None:
-        self._here.world = Group(store.duplicate())
+        self._local.world = Group(store.duplicate())
 
     def new_group(self, ranks: list[int] | None = None, **_: Any) -> Group | SimpleNamespace:
         world = self.WORLD.comm
@@ -108,7 +108,7 @@ class FakeDistributed:
 
     def destroy_process_group(self, group: Group | None = None) -> None:
         if group is None:
-            self._here.world = None
+            self._local.world = None
 
     def _begin(self, work: Work, group: Group, async_op: bool) -> Work | None:
         if async_op:
@@ -120,7 +120,7 @@ class FakeDistributed:
         self, tensor: Tensor, op: Any = ReduceOp.SUM, *, group: Group, async_op: bool = False
     ) -> Work | None:
         group.use(f"all-reduce {op}", tensor)
-        total = host(tensor)
+        total = to_numpy_copy(tensor)
         divisor = group.comm.size if op == self.ReduceOp.AVG else 1
         work = Work(group.comm.iallreduce(total), tensor, total, divisor)
         return self._begin(work, group, async_op)
@@ -129,19 +129,21 @@ class FakeDistributed:
         self, part: Tensor, full: Tensor, *, group: Group, async_op: bool = False
     ) -> Work | None:
         group.use("reduce-scatter", full)
-        total = host(full)
+        total = to_numpy_copy(full)
         shard = total.reshape(group.comm.size, -1)[group.comm.rank]
         return self._begin(Work(group.comm.iallreduce(total), part, shard), group, async_op)
 
     def all_gather(self, full: Tensor, part: Tensor, *, group: Group) -> None:
         group.use("all-gather", full)
-        result = np.empty_like(host(full))
-        self._begin(Work(group.comm.iallgather(host(part), result), full, result), group, False)
+        result = np.empty_like(to_numpy_copy(full))
+        self._begin(
+            Work(group.comm.iallgather(to_numpy_copy(part), result), full, result), group, False
+        )
 
     def all_to_all_single(self, recv: Tensor, send: Tensor, *, group: Group) -> None:
         group.use("all-to-all", send)
-        result = np.empty_like(host(recv))
-        work = Work(group.comm.ialltoall(host(send), result), recv, result)
+        result = np.empty_like(to_numpy_copy(recv))
+        work = Work(group.comm.ialltoall(to_numpy_copy(send), result), recv, result)
         self._begin(work, group, False)
 
 
@@ -151,5 +153,5 @@ def with_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nccl_reducer, "dist", distributed)
     monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter)
     monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather)
-    monkeypatch.setattr(nccl_reducer, "_rendezvous", lambda comm, timeout_s: comm)
+    monkeypatch.setattr(nccl_reducer, "_create_store", lambda comm, timeout_s: comm)
     monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)

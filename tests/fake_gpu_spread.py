@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from hpctrain.custom_loop.grad_sync.fsdp import LocalParts
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShards
 from tests.fake_gpu import FakeGpu, OnGpu, hooked, move
 
 
@@ -23,7 +23,7 @@ class Linear(nn.Linear):
         return F.linear(inputs, *move([self.weight, self.bias], OnGpu))
 
 
-def with_spread_tensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
+def with_dtensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `DTensor` accept and return local shards on the simulated GPU."""
     from_local = DTensor.from_local
 
@@ -42,4 +42,4 @@ def with_spread_tensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DTensor, "to_local", returning_on_gpu(DTensor.to_local))
     monkeypatch.setattr(DTensor, "full_tensor", returning_on_gpu(DTensor.full_tensor))
     monkeypatch.setattr(DTensor, "from_local", staticmethod(from_gpu))
-    monkeypatch.setattr(LocalParts, "take_gradients", hooked(gpu, LocalParts.take_gradients))
+    monkeypatch.setattr(LocalShards, "grads_from_model", hooked(gpu, LocalShards.grads_from_model))

@@ -51,13 +51,13 @@ def folder(name: str) -> Path:
 def rendered(arguments: str) -> str:
     """The script for these arguments, for an hpctrain installed in /home/me/hpctrain."""
     from hpctrain.cli.main import run_command_line
-    from hpctrain.launch.job_spec import Program
+    from hpctrain.launch.job_spec import HpctrainExecutable
 
     argv = ["submit", "--dry-run", *arguments.split()]
-    program = Program(path="/home/me/hpctrain/bin")
+    program = HpctrainExecutable(path="/home/me/hpctrain/bin")
     printed = io.StringIO()
     with (
-        mock.patch("hpctrain.launch.job_request.this_program", return_value=program),
+        mock.patch("hpctrain.launch.job_request.find_hpctrain_executable", return_value=program),
         mock.patch.object(sys, "argv", ["hpctrain", *argv]),
         mock.patch.dict(os.environ, {"PATH": "/nowhere", "HOME": str(ROOT)}, clear=True),
         contextlib.redirect_stdout(printed),

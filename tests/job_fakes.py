@@ -71,7 +71,7 @@ exit "$(cat "$FAKE/${0##*/}-code" 2>/dev/null || echo 0)"
 """
 
 
-class Fakes:
+class FakePrograms:
     """A folder of fake executables that record the arguments they are called with."""
 
     def __init__(self, folder: Path) -> None:
@@ -94,12 +94,12 @@ class Fakes:
         (self.folder / "starts").unlink(missing_ok=True)
 
     @property
-    def starts(self) -> int:
+    def count_launches(self) -> int:
         """Return how often the fake hpctrain was launched."""
         path = self.folder / "starts"
         return int(path.read_text()) if path.exists() else 0
 
-    def words(self, name: str) -> list[str]:
+    def recorded_argv(self, name: str) -> list[str]:
         """Return the arguments that a fake program received, concatenated over all calls."""
         path = self.folder / name
         data = path.read_bytes() if path.exists() else b""
@@ -107,14 +107,14 @@ class Fakes:
 
     def arguments(self, start: int = 1) -> list[str]:
         """Return the arguments of one launch of the fake hpctrain."""
-        return self.words(f"arguments-{start}")
+        return self.recorded_argv(f"arguments-{start}")
 
     def environment(self, start: int = 1) -> dict[str, str]:
         """Return the environment variables of one launch of the fake hpctrain."""
-        pairs = (word.partition("=") for word in self.words(f"environment-{start}"))
+        pairs = (word.partition("=") for word in self.recorded_argv(f"environment-{start}"))
         return {name: value for name, _, value in pairs}
 
-    def variables(self, **extra: object) -> dict[str, str]:
+    def batch_environment(self, **extra: object) -> dict[str, str]:
         """Return the part of a SLURM batch script's environment that the job scripts read."""
         return {
             "PATH": f"{self.bin}:{system_path()}",
@@ -135,7 +135,7 @@ class Fakes:
         return subprocess.Popen(
             ["bash", str(path)],
             cwd=cwd,
-            env=self.variables(**extra),
+            env=self.batch_environment(**extra),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.custom_loop.handle import script_on
+from hpctrain.custom_loop.handle import get_script_context
 from hpctrain.errors import EXIT_STOPPED
 
 
@@ -61,15 +61,15 @@ def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
     given = {"loader": loader, "out": out, "comm": comm, **script.given}
     try:
         with hpctrain.track(script.model, script.optimizer, **given) as track:
-            tracking = script_on(comm).tracking
+            tracking = get_script_context(comm).resume_manager
             for epoch in track.epochs(epochs):
                 script.begin_epoch(epoch)
                 for (inputs,) in loader:
                     script.batch(inputs, tracking.step)
                     if tracking.step == stop_at and request:
-                        request(tracking._keeper.stop)
+                        request(tracking._run_manager.stop)
                     elif tracking.step == stop_at:
-                        tracking._keeper.stop._stop_file_seen = True  # looked for every 2 s
+                        tracking._run_manager.stop._stop_file_seen = True  # looked for every 2 s
     except SystemExit as stop:
         if stop.code != EXIT_STOPPED:
             raise

@@ -32,11 +32,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Leader, Nesterov
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadCommunicator, run_threads
@@ -162,9 +162,13 @@ def recorded_collectives(calls: list[str], device: str) -> Iterator[None]:
 def train_configured(case: str, ranks: int, device: str, folder: Path, steps: int) -> None:
     """Train a configured run up to `steps`, resuming from the folder's checkpoint."""
     train = {"steps": steps, "device": device, "share_gpus": device == "cuda"}
-    config = from_mapping(BASE | CASES[case] | {"train": train})
-    options = Options(out=folder, resume="auto")
-    run_threads(ranks, lambda comm: run_on(World(comm), config, options), node_of=NODES[ranks])
+    config = load_config_from_dict(BASE | CASES[case] | {"train": train})
+    options = StartOptions(out=folder, resume="auto")
+    run_threads(
+        ranks,
+        lambda comm: run_training(ProcessGroupInfo(comm), config, options),
+        node_of=NODES[ranks],
+    )
 
 
 def train_custom_loop(case: str, ranks: int, device: str, folder: Path, steps: int) -> None:

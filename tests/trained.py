@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.threads import run_threads
 
 
@@ -48,10 +48,10 @@ def trained(tree: dict[str, Any], node_of: list[int]) -> Trained:
     """The run of this configuration, on threads that are ranks of these nodes."""
     key = json.dumps([tree, node_of], sort_keys=True)
     if key not in _RUNS:
-        loaded, folder = from_mapping(tree), _ROOM / str(len(_RUNS)) / "run"
+        loaded, folder = load_config_from_dict(tree), _ROOM / str(len(_RUNS)) / "run"
         outcomes = run_threads(
             len(node_of),
-            lambda comm: run_on(World(comm), loaded, Options(out=folder)),
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder)),
             node_of=node_of,
         )
         _RUNS[key] = Trained(folder, outcomes)

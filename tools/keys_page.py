@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.loader import file_schema
+from hpctrain.config.loader import config_json_schema
 from hpctrain.runs.metrics.metrics_file import FIELDS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "keys.md"
@@ -26,18 +26,22 @@ Schema = Mapping[str, Any]
 
 def make_page(schema: Schema) -> str:
     """Render the page as Markdown. Keys that all kinds of a section share are listed once."""
-    tables = {name: _tables(key, schema) for name, key in schema["properties"].items()}
+    tables = {name: _section_schemas(key, schema) for name, key in schema["properties"].items()}
     top = {name: schema["properties"][name] for name, kinds in tables.items() if not kinds}
-    lines = [START, "## At the top of the file\n", *_rows({"properties": top, "required": []})]
+    lines = [
+        START,
+        "## At the top of the file\n",
+        *_render_key_table({"properties": top, "required": []}),
+    ]
     for name, kinds in tables.items():
         if kinds:
             is_list = schema["properties"][name].get("type") == "array"
             lines += [f"## [[{name}]]\n" if is_list else f"## [{name}]\n"]
-            lines += _table(name, kinds, schema)
-    return "\n".join([*lines, *_record()]).rstrip() + "\n"
+            lines += _render_section(name, kinds, schema)
+    return "\n".join([*lines, *_render_metrics_fields()]).rstrip() + "\n"
 
 
-def _record() -> list[str]:
+def _render_metrics_fields() -> list[str]:
     """Render the fields of metrics.jsonl, starting with those that all rows share."""
     first, *others = FIELDS.values()
     shared = [name for name in first if all(fields.get(name) == first[name] for fields in others)]
@@ -52,17 +56,17 @@ def _record() -> list[str]:
     return lines
 
 
-def _table(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
+def _render_section(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
     """Render a configuration section: its shared keys, then its kinds and subsections."""
     if len(kinds) == 1:
-        return _rows(kinds[0])
+        return _render_key_table(kinds[0])
     first = kinds[0]["properties"]
     shared = [
         key
         for key in first
         if key != "kind" and all(kind["properties"].get(key) == first[key] for kind in kinds)
     ]
-    lines = ["Keys of every kind:\n", *_rows(kinds[0], shared)] if shared else []
+    lines = ["Keys of every kind:\n", *_render_key_table(kinds[0], shared)] if shared else []
     rendered: list[tuple[str, dict[str, Any]]] = []
     for kind in kinds:
         kind_keys = {k: v for k, v in kind["properties"].items() if k != "kind" and k not in shared}
@@ -74,27 +78,27 @@ def _table(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
                 lines.append(f'The keys of "{earlier}", and:\n')
                 kind_keys = {key: value for key, value in kind_keys.items() if key not in keys}
         rendered.append((kind_name, kind_keys))
-        rows = _rows(kind, list(kind_keys)) if kind_keys else []
+        rows = _render_key_table(kind, list(kind_keys)) if kind_keys else []
         if kind.get("additionalProperties"):
             rows.append(f"{'A' if named == 'function' else 'Your'} class has keys of its own.\n")
         lines += rows or ["No more keys.\n"]
         for key in kind_keys:
-            if inner := _tables(kind["properties"][key], schema):
+            if inner := _section_schemas(kind["properties"][key], schema):
                 many = kind["properties"][key].get("type") == "array"
                 heading = f"[[{name}.{key}]]" if many else f"[{name}.{key}]"
-                lines += [f"#### {heading}\n", *_table(f"{name}.{key}", inner, schema)]
+                lines += [f"#### {heading}\n", *_render_section(f"{name}.{key}", inner, schema)]
     return lines
 
 
-def _tables(key: Schema, schema: Schema) -> list[Schema]:
+def _section_schemas(key: Schema, schema: Schema) -> list[Schema]:
     """Return the schemas of the sections that a key may hold; none for a plain value."""
     if "$ref" in key:
         return [schema["$defs"][key["$ref"].rpartition("/")[2]]]
     choices = key.get("oneOf", key.get("anyOf", [key["items"]] if "items" in key else []))
-    return [table for choice in choices for table in _tables(choice, schema)]
+    return [table for choice in choices for table in _section_schemas(choice, schema)]
 
 
-def _rows(table: Schema, keys: list[str] | None = None) -> list[str]:
+def _render_key_table(table: Schema, keys: list[str] | None = None) -> list[str]:
     """Render the given keys of a section, or all of them, as a Markdown table."""
     lines = ["| key | default | |", "|---|---|---|"]
     for name in table["properties"] if keys is None else keys:
@@ -111,4 +115,4 @@ def _rows(table: Schema, keys: list[str] | None = None) -> list[str]:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(make_page(file_schema()))
+    PAGE.write_text(make_page(config_json_schema()))

@@ -28,15 +28,15 @@ sys.path.insert(0, str(ROOT))  # nothing is installed yet
 
 from hpctrain.launch.install import mpi_detection  # noqa: E402
 from hpctrain.launch.install.command_runner import (  # noqa: E402
-    Clock,
-    Commands,
+    CommandRunner,
     SetupError,
+    Stopwatch,
     check_compiler,
     clean_environment,
-    digest,
     exit_on_signals,
-    locked,
-    say,
+    hold_file_lock,
+    print_progress,
+    short_hash,
 )
 
 VENV = ROOT / ".venv"
@@ -50,7 +50,7 @@ NO_HOROVOD = "no horovod"
 """Key of the stamp that records why Horovod is missing; tests/needs.py reads it."""
 CHECKOUT = "checkout"
 """Key of the stamp that records which checkout the environment was created for."""
-FOR_TRAINING = ("environment", "torch", "hpctrain")
+TRAINING_STAGES = ("environment", "torch", "hpctrain")
 BUILD_HOROVOD = """
 import sys
 from hpctrain.launch.install.command_runner import SetupError, exit_on_signals
@@ -61,7 +61,7 @@ try:
 except SetupError as error:
     sys.exit(error.line)
 """
-PROVE = """
+HOROVOD_SMOKE_TEST = """
 import os
 from mpi4py import MPI
 import horovod.torch as hvd
@@ -73,7 +73,7 @@ assert (hvd.size(), MPI.COMM_WORLD.size, total.item()) == (2, 2, 3.0), (
 )
 hvd.shutdown()
 """
-COMPILE = """
+COMPILE_BYTECODE = """
 import compileall, sysconfig
 compileall.compile_dir(sysconfig.get_path("purelib"), quiet=2, workers=0)
 """
@@ -89,7 +89,7 @@ class Stamps:
         except (OSError, ValueError):
             self.done = {}
 
-    def put(self, name: str, key: str | None) -> None:
+    def set_stamp(self, name: str, key: str | None) -> None:
         """Store one stamp, or remove it if `key` is None, and rewrite the file atomically."""
         self.done.pop(name, None)
         if key is not None:
@@ -99,11 +99,11 @@ class Stamps:
         os.replace(temporary, self._path)
 
     @contextlib.contextmanager
-    def changing(self) -> Iterator[None]:
+    def mark_in_progress(self) -> Iterator[None]:
         """Mark the environment as being modified; the mark remains if the process dies."""
-        self.put("changing", "yes")
+        self.set_stamp("changing", "yes")
         yield
-        self.put("changing", None)
+        self.set_stamp("changing", None)
 
 
 def base_python() -> Path:
@@ -111,23 +111,23 @@ def base_python() -> Path:
     return Path(getattr(sys, "_base_executable", None) or sys.executable)
 
 
-def plan(site: mpi_detection.SiteMpi | None) -> dict[str, str]:
+def compute_stage_hashes(site: mpi_detection.SiteMpi | None) -> dict[str, str]:
     """Return the hash of each setup stage's inputs, in the order of the stages."""
-    mpi = site.identity() if site else (LOCK / "openmpi.txt").read_text()
+    mpi = site.fingerprint() if site else (LOCK / "openmpi.txt").read_text()
     python = [str(VENV), str(base_python().resolve()), sys.version]
-    environment = digest("", *python, mpi)
-    torch = digest(environment, LOCK / "torch.txt")
-    packages = digest(torch, LOCK / "dev.txt", LOCK / "openmpi.txt")
+    environment = short_hash("", *python, mpi)
+    torch = short_hash(environment, LOCK / "torch.txt")
+    packages = short_hash(torch, LOCK / "dev.txt", LOCK / "openmpi.txt")
     return {
         "environment": environment,
         "torch": torch,
-        "hpctrain": digest(packages, ROOT / "pyproject.toml"),
+        "hpctrain": short_hash(packages, ROOT / "pyproject.toml"),
         "packages": packages,
-        "horovod": digest(packages, *HOROVOD_SOURCES),
+        "horovod": short_hash(packages, *HOROVOD_SOURCES),
     }
 
 
-def intact(stamps: Stamps, keys: dict[str, str]) -> bool:
+def is_reusable(stamps: Stamps, keys: dict[str, str]) -> bool:
     """Return True if the existing .venv is undamaged and was made for this Python and MPI."""
     return (
         "changing" not in stamps.done
@@ -136,7 +136,7 @@ def intact(stamps: Stamps, keys: dict[str, str]) -> bool:
     )
 
 
-def require_own(stamps: Stamps) -> None:
+def check_venv_owner(stamps: Stamps) -> None:
     """Check that .venv is not a link to the environment of another checkout.
 
     Raises:
@@ -154,7 +154,7 @@ def require_own(stamps: Stamps) -> None:
         )
 
 
-def make_environment(commands: Commands) -> None:
+def make_environment(commands: CommandRunner) -> None:
     """Create an empty virtual environment, first removing one that an earlier setup made.
 
     Raises:
@@ -182,21 +182,21 @@ def make_environment(commands: Commands) -> None:
             shutil.rmtree(old, ignore_errors=True)
     # Write the stamp file first: it marks the folder as one that the next setup may remove.
     VENV.mkdir(exist_ok=True)
-    Stamps().put("changing", "yes")
+    Stamps().set_stamp("changing", "yes")
     commands.run("making .venv", [base_python(), "-m", "venv", VENV.resolve()])  # no link for venv
 
 
-def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: Commands) -> None:
+def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: CommandRunner) -> None:
     """Make sure that mpi4py loads the MPI that mpicxx links, recompiling it if necessary.
 
     Raises:
         SetupError: it does not, even when compiled here.
     """
     mpicxx = site.mpicxx if site else BIN / "mpicxx"
-    expected = mpi_detection.version_of_compiler(mpicxx, commands.env)
-    if mpi_detection.version_of_mpi4py(BIN / "python", commands.env) == expected:
+    expected = mpi_detection.query_mpicxx_library(mpicxx, commands.env)
+    if mpi_detection.query_mpi4py_library(BIN / "python", commands.env) == expected:
         return
-    say(f"setup: compiling mpi4py for {expected}; takes a few minutes")
+    print_progress(f"setup: compiling mpi4py for {expected}; takes a few minutes")
     pinned = next(
         line.split(";")[0].strip()
         for line in (LOCK / "dev.txt").read_text().splitlines()
@@ -208,7 +208,7 @@ def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: Commands) -> None
         [*pip, "--force-reinstall", "--no-deps", "--no-binary", "mpi4py", pinned],
         extra={"MPI4PY_BUILD_MPICC": str(mpicxx.with_name("mpicc"))},
     )
-    loaded = mpi_detection.version_of_mpi4py(BIN / "python", commands.env)
+    loaded = mpi_detection.query_mpi4py_library(BIN / "python", commands.env)
     if loaded != expected:
         raise SetupError(
             f"{mpicxx} builds for {expected}, but mpi4py loads {loaded or 'no MPI library'}.\n"
@@ -217,18 +217,20 @@ def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: Commands) -> None
         )
 
 
-def add_horovod(stamps: Stamps, commands: Commands) -> None:
+def add_horovod(stamps: Stamps, commands: CommandRunner) -> None:
     """Install Horovod and test it on two ranks; on failure record the reason and continue."""
-    failure = commands.talk([BIN / "python", "-c", BUILD_HOROVOD])
+    failure = commands.run_with_live_output([BIN / "python", "-c", BUILD_HOROVOD])
     if not failure:
         launch: list[str | Path] = [TOOLS / "launch", "2", "--", BIN / "python", "-W", "ignore"]
         try:
-            commands.run("a run of two ranks with Horovod", [*launch, "-c", PROVE], limit_s=120)
+            commands.run(
+                "a run of two ranks with Horovod", [*launch, "-c", HOROVOD_SMOKE_TEST], limit_s=120
+            )
         except SetupError as error:
-            failure = error.line
+            failure = error.summary
             remove: list[str | Path] = [BIN / "python", "-m", "pip", "uninstall", "-q", "-y"]
             commands.run("removing Horovod", [*remove, "horovod"])
-    stamps.put(NO_HOROVOD, failure or None)
+    stamps.set_stamp(NO_HOROVOD, failure or None)
 
 
 def run_stages(
@@ -238,16 +240,16 @@ def run_stages(
     locks: list[int],
 ) -> None:
     """Run those of the requested setup stages that are not up to date."""
-    clock = Clock()
+    clock = Stopwatch()
     env = clean_environment(BIN)
     check_compiler(env)
     if site:
-        mpi_detection.version_of_compiler(site.mpicxx, env)
+        mpi_detection.query_mpicxx_library(site.mpicxx, env)
     for old in ROOT.glob(".venv.old-*"):
         shutil.rmtree(old, ignore_errors=True)
     log = ROOT / ".venv.log"
     log.unlink(missing_ok=True)
-    commands = Commands(log, env, locks)
+    commands = CommandRunner(log, env, locks)
     # Compiling all that is installed takes as long as installing it; for training, Python compiles
     # the part that it loads.
     pip: list[str | Path] = [BIN / "python", "-m", "pip", "install", "-q", "--no-compile"]
@@ -255,76 +257,82 @@ def run_stages(
     venv_mpi: list[str | Path] = [] if site else ["-r", LOCK / "openmpi.txt"]
 
     stamps = Stamps()
-    if not intact(stamps, keys):
-        say(f"setup: environment {VENV} with {base_python()}")
+    if not is_reusable(stamps, keys):
+        print_progress(f"setup: environment {VENV} with {base_python()}")
         make_environment(commands)
         stamps = Stamps()
-        stamps.put("changing", None)
-        stamps.put("environment", keys["environment"])
-        stamps.put(CHECKOUT, str(ROOT))
+        stamps.set_stamp("changing", None)
+        stamps.set_stamp("environment", keys["environment"])
+        stamps.set_stamp(CHECKOUT, str(ROOT))
 
     def missing(stage: str) -> bool:
         return stage in stages and stamps.done.get(stage) != keys[stage]
 
     if missing("torch"):
-        say("setup: torch")
-        with stamps.changing():
+        print_progress("setup: torch")
+        with stamps.mark_in_progress():
             # hpctrain is built with this setuptools, which not every torch requires.
             commands.run(
                 "installing torch", [*pip, "setuptools", "-r", LOCK / "torch.txt", *pinned]
             )
-        stamps.put("torch", keys["torch"])
+        stamps.set_stamp("torch", keys["torch"])
 
     if missing("hpctrain"):
-        say(f"setup: hpctrain, MPI: {site.mpirun if site else 'own (package openmpi)'} ({clock})")
-        with stamps.changing():
+        print_progress(
+            f"setup: hpctrain, MPI: {site.mpirun if site else 'own (package openmpi)'} ({clock})"
+        )
+        with stamps.mark_in_progress():
             editable = [*pip, "--no-build-isolation", "-e", ROOT, *venv_mpi, *pinned]
             commands.run("installing hpctrain", editable)
             match_mpi4py(site, commands)
-        stamps.put("hpctrain", keys["hpctrain"])
+        stamps.set_stamp("hpctrain", keys["hpctrain"])
 
     if missing("packages"):
-        say(f"setup: packages for tests ({clock})")
-        with stamps.changing():
+        print_progress(f"setup: packages for tests ({clock})")
+        with stamps.mark_in_progress():
             commands.run("installing packages", [*pip, "-r", LOCK / "dev.txt", *venv_mpi, *pinned])
-        commands.run("compiling packages", [BIN / "python", "-c", COMPILE])
-        stamps.put("packages", keys["packages"])
+        commands.run("compiling packages", [BIN / "python", "-c", COMPILE_BYTECODE])
+        stamps.set_stamp("packages", keys["packages"])
 
     if missing("horovod"):
-        say(f"setup: Horovod ({clock})")
+        print_progress(f"setup: Horovod ({clock})")
         add_horovod(stamps, commands)
-        stamps.put("horovod", keys["horovod"])
+        stamps.set_stamp("horovod", keys["horovod"])
     log.unlink(missing_ok=True)
-    say(f"setup: done in {clock}")
+    print_progress(f"setup: done in {clock}")
 
 
 def main(arguments: Sequence[str]) -> int:
     """Bring .venv up to date and return the exit code; fast if there is nothing to do."""
     if len(arguments) > 1 or not {*arguments} <= {"train", "--ready"}:
         raise SetupError(f"{' '.join(arguments)}: unknown; usage: tools/setup [train | --ready]")
-    site, note = mpi_detection.find(VENV, os.environ.get("PATH", os.defpath))
-    keys = plan(site)
-    stages = FOR_TRAINING if "train" in arguments else tuple(keys)
+    site, note = mpi_detection.find_site_mpi(VENV, os.environ.get("PATH", os.defpath))
+    keys = compute_stage_hashes(site)
+    stages = TRAINING_STAGES if "train" in arguments else tuple(keys)
 
     def ready() -> bool:
         stamps = Stamps()
         program = (BIN / "hpctrain").exists()
         return (
-            intact(stamps, keys) and program and all(stamps.done.get(s) == keys[s] for s in stages)
+            is_reusable(stamps, keys)
+            and program
+            and all(stamps.done.get(s) == keys[s] for s in stages)
         )
 
     if "--ready" in arguments:
         return 0 if ready() else 1
     if not ready():
-        require_own(Stamps())
+        check_venv_owner(Stamps())
         if note:
-            say(note)
-        with locked(ROOT / ".venv.lock", "set-up") as locks:
+            print_progress(note)
+        with hold_file_lock(ROOT / ".venv.lock", "set-up") as locks:
             if not ready():
                 run_stages(site, keys, stages, locks)
     failure = Stamps().done.get(NO_HOROVOD)
     if failure and "horovod" in stages and not any(VENV.glob("lib/python*/site-packages/horovod")):
-        say(f"note: no Horovod, so MPI all-reduces; once fixed, `make horovod` adds it: {failure}")
+        print_progress(
+            f"note: no Horovod, so MPI all-reduces; once fixed, `make horovod` adds it: {failure}"
+        )
     return 0
 
 

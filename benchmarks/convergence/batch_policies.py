@@ -30,9 +30,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from benchmarks.convergence.batch import cluster, report
-from benchmarks.convergence.batch.runs import Case, Log, chosen_lr, once, target_of, tuning
-from benchmarks.convergence.batch.tasks import FIXED_START, SEEDS, TASKS, methods
-from benchmarks.figures import BLACK, BLUE, panels_of, read_record
+from benchmarks.convergence.batch.runs import (
+    Case,
+    Log,
+    best_lr,
+    lr_grid_cases,
+    run_once,
+    target_loss,
+)
+from benchmarks.convergence.batch.tasks import FIXED_START, SEEDS, TASKS, methods_for
+from benchmarks.figures import BLACK, BLUE, create_panels, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -40,42 +47,42 @@ if TYPE_CHECKING:
 FINAL_SEEDS = range(5)
 
 
-def choose_lr(args: argparse.Namespace, log: Log, task: str) -> None:
+def lr_stage(args: argparse.Namespace, log: Log, task: str) -> None:
     """Run the learning rate grid at the initial batch size."""
-    for case in tuning(task):
-        once(log, case)
+    for case in lr_grid_cases(task):
+        run_once(log, case)
 
 
-def start(args: argparse.Namespace, log: Log, task: str) -> None:
+def start_stage(args: argparse.Namespace, log: Log, task: str) -> None:
     """Train at the initial batch size, which defines the target loss."""
     for seed in args.seeds:
-        once(log, Case("start", task, FIXED_START, seed, chosen_lr(log, task)))
+        run_once(log, Case("start", task, FIXED_START, seed, best_lr(log, task)))
 
 
-def run(args: argparse.Namespace, log: Log, task: str) -> None:
+def run_stage(args: argparse.Namespace, log: Log, task: str) -> None:
     """Train all other methods to the target, seed by seed, so that early results come soon."""
-    lr, target = chosen_lr(log, task), target_of(log, task, SEEDS)
+    lr, target = best_lr(log, task), target_loss(log, task, SEEDS)
     for seed in args.seeds:
-        for method in args.methods or methods(TASKS[task]):
-            if method != FIXED_START and method in methods(TASKS[task]):
+        for method in args.methods or methods_for(TASKS[task]):
+            if method != FIXED_START and method in methods_for(TASKS[task]):
                 case = Case("run", task, method, seed, lr)
-                times = cluster.fitted(log, task) if case.of_method.timed else None
-                once(log, case, times=times, target=target)
+                times = cluster.fit_step_times(log, task) if case.of_method.timed else None
+                run_once(log, case, times=times, target=target)
 
 
-def final(args: argparse.Namespace, log: Log, task: str) -> None:
+def final_stage(args: argparse.Namespace, log: Log, task: str) -> None:
     """Train the initial batch size and the policy on equal samples, with learning rate decay."""
     for seed in FINAL_SEEDS:
         for method in (FIXED_START, "goodput"):
-            case = Case("final", task, method, seed, chosen_lr(log, task))
-            once(log, case, times=cluster.fitted(log, task))
+            case = Case("final", task, method, seed, best_lr(log, task))
+            run_once(log, case, times=cluster.fit_step_times(log, task))
 
 
 def draw(results: Path) -> Figure:
     """Plot each task's time to the target by fixed batch size and policy, and the batch sizes."""
-    tasks = read_record(results / "batch_policies.json")["tasks"]
+    tasks = read_results(results / "batch_policies.json")["tasks"]
     title = "Time to a common loss, 4 nodes x 1 rank at 1 Gbit/s (dotted: misses it)"
-    figure, panels = panels_of(2, len(tasks), (3.1 * len(tasks), 5.6), title)
+    figure, panels = create_panels(2, len(tasks), (3.1 * len(tasks), 5.6), title)
     kinds = {"AdaBatch": "C1", "DiveBatch": "C2", "AdaptDL": "C4", "goodput": BLUE}
     for column, (task, result) in enumerate(tasks.items()):
         above, below = panels[column], panels[len(tasks) + column]
@@ -112,7 +119,7 @@ def draw(results: Path) -> Figure:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    unshaped = {"lr": choose_lr, "start": start, "run": run, "final": final}
+    unshaped = {"lr": lr_stage, "start": start_stage, "run": run_stage, "final": final_stage}
     shaped = {"times": cluster.time_steps, "shaped": cluster.train_shaped}
     parser.add_argument("command", choices=[*unshaped, *shaped, "table"])
     parser.add_argument("--log", type=Path, required=True)
@@ -134,7 +141,7 @@ def main() -> None:
         record = report.summarise(log, args.tasks)
         if args.out:
             args.out.write_text(json.dumps(record, indent=1) + "\n")
-        print(report.table(record))
+        print(report.format_table(record))
 
 
 if __name__ == "__main__":

@@ -41,10 +41,10 @@ from benchmarks.convergence.ablation.cases import (
     Case,
     Log,
 )
-from benchmarks.convergence.ablation.count import count, count_bytes
+from benchmarks.convergence.ablation.count import count_bytes, count_steps
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.virtual_cluster import start_cluster
-from benchmarks.figures import BLUE, RED, bars, panels_of, read_record
+from benchmarks.figures import BLUE, RED, create_panels, draw_bars, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -54,11 +54,11 @@ def bytes_stage(args: argparse.Namespace, log: Log) -> None:
     """Count the inter-node bytes of every variant, with 1 and 2 ranks per node."""
     for per_node in (1, 2):
         for variant in VARIANTS if per_node > 1 else TRAINED:
-            key = Case(variant).key("bytes") | {"per_node": per_node}
-            log.once(key, partial(count_bytes, variant, per_node))
+            key = Case(variant).log_key("bytes") | {"per_node": per_node}
+            log.run_once(key, partial(count_bytes, variant, per_node))
 
 
-def shaped(args: argparse.Namespace, log: Log) -> None:
+def shaped_stage(args: argparse.Namespace, log: Log) -> None:
     """Time steps on the cluster without synchronization rounds, and with frequent ones."""
     timings = [(batch, cluster.NEVER) for batch in args.batches]
     with start_cluster(NODES, **NETWORK) as (up, folder):
@@ -67,50 +67,50 @@ def shaped(args: argparse.Namespace, log: Log) -> None:
                 continue
             with_rounds = [(args.batches[0], cluster.OFTEN)] if variant == FLAGSHIP else []
             for batch, every in timings + with_rounds:
-                key = Case(variant).key("shaped") | NETWORK | {"batch": batch, "every": every}
+                key = Case(variant).log_key("shaped") | NETWORK | {"batch": batch, "every": every}
                 time = partial(cluster.time_steps, up, folder, variant, batch, every, args.shorter)
-                log.once(key, time)
+                log.run_once(key, time)
 
 
 def count_stage(args: argparse.Namespace, log: Log) -> None:
     """Run the learning rate grid on the first seed, then the other seeds at the best rate."""
     for variant in args.variants:
         times = None
-        if Case(variant).loaded().run.batch.adaptive:
-            times = report.fitted(log, variant)
+        if Case(variant).load_config().run.batch.adaptive:
+            times = report.fit_step_times(log, variant)
             if times is None:
                 print(f"{variant}: its policy needs step times; run shaped first", file=sys.stderr)
                 continue
-        times_key = report.told(times)
+        times_key = report.format_times_key(times)
         cases = [Case(variant, lr, SEEDS[0]) for lr in args.lrs]
         for case in cases:
-            log.once(case.key("count", *times_key), partial(count, case, times))
-        lr = report.chosen_lr(log, variant)
+            log.run_once(case.log_key("count", *times_key), partial(count_steps, case, times))
+        lr = report.best_lr(log, variant)
         for seed in args.seeds if lr is not None else ():
             case = Case(variant, lr or 0.0, seed)
-            log.once(case.key("count", *times_key), partial(count, case, times))
+            log.run_once(case.log_key("count", *times_key), partial(count_steps, case, times))
 
 
-def whole(args: argparse.Namespace, log: Log) -> None:
+def whole_stage(args: argparse.Namespace, log: Log) -> None:
     """Train the flagship to the target on the virtual cluster."""
-    case = Case(FLAGSHIP, report.chosen_lr(log, FLAGSHIP) or LRS[1])
+    case = Case(FLAGSHIP, report.best_lr(log, FLAGSHIP) or LRS[1])
     with start_cluster(NODES, **NETWORK) as (up, folder):
-        key = case.key("whole") | NETWORK
-        log.once(key, partial(cluster.train_whole, up, folder, case))
+        key = case.log_key("whole") | NETWORK
+        log.run_once(key, partial(cluster.train_to_target, up, folder, case))
 
 
 def draw(results: Path) -> Figure:
     """Plot each variant's bytes per step, and its accuracy over time where that is known."""
-    record = read_record(results / "flagship.json")
+    record = read_results(results / "flagship.json")
     variants = record["variants"]
     curves = {name: result for name, result in variants.items() if result.get("curves")}
     title = "configs/flagship.toml, and each of its axes switched off"
     count = 2 if curves else 1
-    figure, panels = panels_of(1, count, (5.5 * count, 2.8), title)
+    figure, panels = create_panels(1, count, (5.5 * count, 2.8), title)
     panels[0].set_xscale("log")
     panels[0].set_xlim(0.1, 100.0)
     sent = {name: [result["bytes_per_node"]["4 x 2"] / 1e6] for name, result in variants.items()}
-    bars(panels[0], sent, "{:.2f}".format)
+    draw_bars(panels[0], sent, "{:.2f}".format)
     panels[0].set_xlabel("MB that a node sends per step, 4 nodes x 2 ranks")
     for index, (name, result) in enumerate(curves.items()):
         for seed, curve in enumerate(result["curves"]):
@@ -134,7 +134,12 @@ def draw(results: Path) -> Figure:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    stages = {"bytes": bytes_stage, "shaped": shaped, "count": count_stage, "whole": whole}
+    stages = {
+        "bytes": bytes_stage,
+        "shaped": shaped_stage,
+        "count": count_stage,
+        "whole": whole_stage,
+    }
     parser.add_argument("command", choices=[*stages, "table"])
     parser.add_argument("--log", type=Path, required=True)
     parser.add_argument("--variants", nargs="+", choices=TRAINED, default=TRAINED)
@@ -153,7 +158,7 @@ def main() -> None:
     record = report.summarise(log)
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")
-    print(report.table(record))
+    print(report.format_table(record))
 
 
 if __name__ == "__main__":

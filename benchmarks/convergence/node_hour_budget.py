@@ -20,14 +20,14 @@ from unittest import mock
 import numpy as np
 
 from benchmarks.machine import describe_machine
-from hpctrain.batch.controller import Next
-from hpctrain.clock import Clock
-from hpctrain.config.loader import from_mapping
-from hpctrain.runs.node_hours import Meter
+from hpctrain.batch.controller import NextBatch
+from hpctrain.clock import TrainingClock
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
-from hpctrain.trainer.node_hour_budget import Budget
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.transport.threads import run_threads
 
 HOUR_S = 3600.0
@@ -46,7 +46,7 @@ class Killed(Exception):
     """Raised when the simulated job loses its nodes."""
 
 
-class Cluster:
+class SimulatedCluster:
     """Runs a training as a sequence of jobs on a simulated clock."""
 
     def __init__(self, seed: int) -> None:
@@ -65,12 +65,14 @@ class Cluster:
             self.used_s += self._nodes * self._rng.uniform(30, 600)
             self._began_s = self.used_s
             with (
-                mock.patch.object(Meter, "used", return_value=self.used_s),
-                mock.patch.object(Budget, "decide", self._step(Budget.decide)),
+                mock.patch.object(NodeHourMeter, "total_node_seconds", return_value=self.used_s),
+                mock.patch.object(
+                    NodeHourBudget, "update_schedule", self._step(NodeHourBudget.update_schedule)
+                ),
                 mock.patch.object(stop_request.StopRequest, "poll", self._poll),
             ):
                 try:
-                    outcome = trained(folder, tree)
+                    outcome = launch_run(folder, tree)
                 except Exception as error:
                     if not isinstance(error.__cause__, Killed):
                         raise
@@ -79,7 +81,7 @@ class Cluster:
                 return outcome
 
     def _step(self, decide: Any) -> Any:
-        def step(budget: Budget, following: Next, clock: Clock) -> Any:
+        def step(budget: NodeHourBudget, following: NextBatch, clock: TrainingClock) -> Any:
             clock.seconds = (self.used_s - self._began_s) / budget.nodes
             decision = decide(budget, following, clock)
             took_s = 32 * self._sample_s * self._speed * float(np.exp(self._rng.normal(0, 0.05)))
@@ -96,21 +98,21 @@ class Cluster:
         return stop_request.USR1
 
 
-def trained(folder: Path, tree: dict[str, Any]) -> RunOutcome:
+def launch_run(folder: Path, tree: dict[str, Any]) -> RunOutcome:
     """Launch or resume a run on one rank."""
-    loaded, options = from_mapping(TREE | tree), Options(out=folder, resume="auto")
-    return run_threads(1, lambda comm: run_on(World(comm), loaded, options))[0]
+    loaded, options = load_config_from_dict(TREE | tree), StartOptions(out=folder, resume="auto")
+    return run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[0]
 
 
-def pair(seed: int) -> dict[str, Any]:
+def run_pair(seed: int) -> dict[str, Any]:
     """Run the budgeted training and its reference for one seed."""
     lr = {"base": 0.2, "schedule": "wsd", "warmup_epochs": 1.0}
-    cluster = Cluster(seed)
+    cluster = SimulatedCluster(seed)
     with tempfile.TemporaryDirectory() as folder:
         budget = {"budget": f"{BUDGET_H} node-hours"}
         run = cluster.train(Path(folder, "budget"), {"seed": seed, "lr": lr, "train": budget})
         length = {"samples": run.samples}
-        known = trained(Path(folder, "known"), {"seed": seed, "lr": lr, "train": length})
+        known = launch_run(Path(folder, "known"), {"seed": seed, "lr": lr, "train": length})
     return {
         "seed": seed,
         "jobs": cluster.jobs,
@@ -126,7 +128,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=10)
     parser.add_argument("--out", type=Path, required=True)
     args = parser.parse_args()
-    runs = [pair(seed) for seed in range(args.seeds)]
+    runs = [run_pair(seed) for seed in range(args.seeds)]
     args.out.write_text(json.dumps({"machine": describe_machine(), "runs": runs}, indent=1) + "\n")
 
 

@@ -47,10 +47,10 @@ import numpy as np
 from benchmarks.convergence.peers import report, sittings
 from benchmarks.convergence.peers.job import Job
 from benchmarks.convergence.peers.log import Log
-from benchmarks.convergence.peers.once import linked_nodes, once
+from benchmarks.convergence.peers.once import cluster_options, run_once
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS
-from benchmarks.figures import BLUE, RED, panels_of, read_record
+from benchmarks.figures import BLUE, RED, create_panels, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -60,22 +60,22 @@ DEFAULTS = {"systems": list(SYSTEMS), "seeds": [0, 1, 2], "nodes": 4, "rounds": 
 
 def count_steps(args: argparse.Namespace) -> None:
     """Train to the target without traffic shaping, seed by seed."""
-    side_by_side(args, "steps", jobs(args, shaped=False))
+    run_concurrently(args, "steps", iter_jobs(args, shaped=False))
 
 
 def count_final(args: argparse.Namespace) -> None:
     """Train for equal steps with the learning rate decaying to 0, and evaluate at the end."""
     change: dict[str, Any] = {"evaluate": False, "to_target": False, "schedule": "cosine"}
     change["steps"] = args.steps or TASKS[args.task].final_steps
-    changed = (dataclasses.replace(job, **change) for job in jobs(args, shaped=False))
-    side_by_side(args, "final", changed)
+    changed = (dataclasses.replace(job, **change) for job in iter_jobs(args, shaped=False))
+    run_concurrently(args, "final", changed)
 
 
-def side_by_side(args: argparse.Namespace, stage: str, pending: Iterable[Job]) -> None:
+def run_concurrently(args: argparse.Namespace, stage: str, pending: Iterable[Job]) -> None:
     """Run unshaped jobs, `--at-once` of them at a time."""
     log = Log(args.log)
     with ThreadPoolExecutor(args.at_once) as pool:
-        for done in [pool.submit(once, log, stage, job) for job in pending]:
+        for done in [pool.submit(run_once, log, stage, job) for job in pending]:
             done.result()
 
 
@@ -83,25 +83,25 @@ def time_steps(args: argparse.Namespace) -> None:
     """Time steps on the virtual cluster, alternating the order of the systems between rounds."""
     log, task = Log(args.log), TASKS[args.task]
     middle = task.lrs[len(task.lrs) // 2]
-    with linked_nodes(args.nodes, args.rate) as where:
+    with cluster_options(args.nodes, args.rate) as where:
         for turn in range(args.rounds):
             for system in args.systems[:: 1 if turn % 2 == 0 else -1]:
                 ranks = args.nodes * args.per_node
                 steps = args.steps or 200
                 job = Job(args.task, system, middle, turn, ranks, args.per_node, steps)
                 job = dataclasses.replace(job, evaluate=False, to_target=False)
-                once(log, "shaped", job, links=list(map(str, where["cluster"].links)), **where)
+                run_once(log, "shaped", job, links=list(map(str, where["cluster"].links)), **where)
 
 
 def train_fully(args: argparse.Namespace) -> None:
     """Train end to end on the virtual cluster, including evaluations."""
     log = Log(args.log)
-    with linked_nodes(args.nodes, args.rate) as where:
-        for job in jobs(args, shaped=True):
-            once(log, "full", job, **where)
+    with cluster_options(args.nodes, args.rate) as where:
+        for job in iter_jobs(args, shaped=True):
+            run_once(log, "full", job, **where)
 
 
-def jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
+def iter_jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
     """Yield the requested jobs seed by seed, so that early results come soon."""
     for seed in args.seeds:
         for lr in args.lrs or TASKS[args.task].lrs:
@@ -119,14 +119,14 @@ def jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
 def draw(results: Path, record: str = "time_to_target.json") -> Figure:
     """Plot the target metric against seconds and against MB sent per node, one line per seed."""
     groups, drawn = [], []
-    for group in read_record(results / record)["groups"]:
+    for group in read_results(results / record)["groups"]:
         systems = group["systems"].items()
         shown = {n: result for n, result in systems if "curves" in result and "step_s" in result}
         if group["rate"] and shown:
             groups.append(group)
             drawn.append(shown)
     title = "Whole trainings: steps of the unshaped run x the shaped step"
-    figure, panels = panels_of(len(groups), 2, (10, 3.6 * len(groups)), title, sharey="row")
+    figure, panels = create_panels(len(groups), 2, (10, 3.6 * len(groups)), title, sharey="row")
     peers = dict.fromkeys(
         name for g in groups for name in g["systems"] if not name.startswith("hpctrain")
     )
@@ -217,7 +217,7 @@ def tabulate(args: argparse.Namespace) -> None:
     record = report.summarise(Log(args.log))
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")
-    print(report.table(record))
+    print(report.format_table(record))
 
 
 if __name__ == "__main__":

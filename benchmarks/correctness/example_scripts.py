@@ -27,21 +27,21 @@ from hpctrain.transport.communicator import Communicator
 SCRIPTS = sorted((Path(__file__).resolve().parents[2] / "docs" / "examples" / "own").glob("*.py"))
 
 
-def plain(text: str) -> str:
+def strip_hpctrain_lines(text: str) -> str:
     """Return the single-process version of a script, which keeps only hpctrain's data order."""
     text = re.sub(r"loader = hpctrain.share\(loader\).*\n", "loader = SHARE(loader)\n", text)
     text = re.sub(r".*  # \+.*\n", "", text)
     return re.sub(r"in \S+:  # was: (.*)\n", r"in \1:\n", text)
 
 
-def lines(text: str) -> tuple[int, int]:
+def count_changed_lines(text: str) -> tuple[int, int]:
     """Return the number of lines added or changed: for training, and with checkpoint and resume."""
     marked = re.findall(r"  # (\+|was:)(.*)\n", text)
     saving = [kind for kind, rest in marked if kind == "was:" or "saves" in rest]
     return len(marked) - len(saving), len(marked)
 
 
-def weights(text: str, name: str, dtype: torch.dtype, alone: Communicator) -> Tensor:
+def run_script(text: str, name: str, dtype: torch.dtype, alone: Communicator) -> Tensor:
     """Execute a script and return the parameters of all its models as one float64 vector."""
     before = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
@@ -57,23 +57,25 @@ def weights(text: str, name: str, dtype: torch.dtype, alone: Communicator) -> Te
     return torch.cat([p.detach().flatten().double() for obj in models for p in obj.parameters()])
 
 
-def distance(script: Path, dtype: torch.dtype) -> float:
+def relative_weight_distance(script: Path, dtype: torch.dtype) -> float:
     """Return the relative distance between distributed and single-process weights. Collective."""
     text, world = script.read_text(), mpi.start()
     alone_comm = world.split(world.rank)
     assert alone_comm is not None
     with TemporaryDirectory() as tmp, mock.patch.dict(os.environ, HPCTRAIN_OUT=f"{tmp}/run"):
-        distributed = weights(text, str(script), dtype, alone_comm)
-    single = weights(plain(text), str(script), dtype, alone_comm)
+        distributed = run_script(text, str(script), dtype, alone_comm)
+    single = run_script(strip_hpctrain_lines(text), str(script), dtype, alone_comm)
     return float((distributed - single).norm() / single.norm())
 
 
 def main() -> None:
     """Print each script's changed lines and weight distances."""
     for script in SCRIPTS:
-        distances = [distance(script, dtype) for dtype in (torch.float64, torch.float32)]
+        distances = [
+            relative_weight_distance(script, dtype) for dtype in (torch.float64, torch.float32)
+        ]
         if hpctrain.rank() == 0:
-            to_train, to_save = lines(script.read_text())
+            to_train, to_save = count_changed_lines(script.read_text())
             texts = " ".join(f"{value:8.1e}" for value in distances)
             print(f"{script.stem:10} ranks {hpctrain.size()}  lines {to_train} {to_save}  {texts}")
             sys.stdout.flush()

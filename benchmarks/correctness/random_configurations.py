@@ -39,23 +39,23 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from benchmarks.machine import describe_machine
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import RankError, run_threads
 
-HERE = "benchmarks.correctness.random_configurations"
+MODULE = "benchmarks.correctness.random_configurations"
 Tree = dict[str, Any]
-LIMIT_S = 600.0
+TIMEOUT_S = 600.0
 """A trial that takes longer counts as failed."""
 
 SAM, NOISE = {"kind": "sam"}, {"kind": "noise", "variance": 0.01}
 SAM_AVERAGE, WASSERSTEIN = SAM | {"form": "average"}, {"kind": "wasserstein", "strength": 0.1}
 REGULARISERS = [[SAM], [SAM_AVERAGE], [{"kind": "spectral"}], [WASSERSTEIN], [NOISE], [SAM, NOISE]]
 
-OF_TIME = re.compile(
+TIMING_FIELDS = re.compile(
     r"time_s|attempt|.*_s$|bytes_sent_.*|samples_per_s|measure_share|measure_every|retry_share"
 )
 """Matches the metrics fields that depend on timing or on the attempt."""
@@ -109,26 +109,26 @@ def span(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     return {"span": float(outputs.max() - outputs.min()), "count": float(len(targets))}
 
 
-class Draw:
+class RandomTrial:
     """A randomly sampled run configuration, with its world size and the step at which it stops."""
 
     def __init__(self, seed: int, number: int) -> None:
-        self.chance = random.Random(f"{seed} {number}")
+        self.rng = random.Random(f"{seed} {number}")
         self.redrawn = 0
         while True:
-            self.ranks = self.chance.choice([1, 2, 2, 3, 4, 4])
-            self.per_node = self.chance.choice([1, 2])
-            self.tree = self._tree()
+            self.ranks = self.rng.choice([1, 2, 2, 3, 4, 4])
+            self.per_node = self.rng.choice([1, 2])
+            self.tree = self._sample_config()
             try:
-                self.loaded = from_mapping(deepcopy(self.tree))
+                self.loaded = load_config_from_dict(deepcopy(self.tree))
                 break
             except ConfigError:
                 self.redrawn += 1
         # Replicas learn of a stop request at least 16 steps later.
-        self.stop_at = self.chance.randint(1, 30 if "sync" in self.tree else 12)
+        self.stop_at = self.rng.randint(1, 30 if "sync" in self.tree else 12)
 
     @property
-    def clocked(self) -> bool:
+    def is_timing_dependent(self) -> bool:
         """True if the run's behaviour depends on how long its steps take."""
         tree = self.tree
         return (
@@ -138,7 +138,7 @@ class Draw:
             or any(r["kind"] == "downpour" for r in tree.get("sync", []))
         )
 
-    def kinds(self) -> dict[str, str]:
+    def summarize_choices(self) -> dict[str, str]:
         """Return the sampled kind of each configuration section."""
         tree = self.tree
         return {
@@ -155,17 +155,17 @@ class Draw:
             "regulariser": " + ".join(r["kind"] for r in tree.get("regulariser", [])) or "none",
         }
 
-    def _some(self, share: float, **keys: Any) -> Tree:
+    def _sample_keys(self, share: float, **keys: Any) -> Tree:
         """Include each key with probability `share`, with a random value from its list."""
-        pick = self.chance.choice
-        return {k: pick(v) for k, v in keys.items() if self.chance.random() < share}
+        pick = self.rng.choice
+        return {k: pick(v) for k, v in keys.items() if self.rng.random() < share}
 
-    def _tree(self) -> Tree:
-        pick, chance = self.chance.choice, self.chance.random
+    def _sample_config(self) -> Tree:
+        pick, chance = self.rng.choice, self.rng.random
         task = pick(["classes", "numbers", "tokens"])
         data: Tree = {
-            "kind": f"{HERE}:samples",
-            "args": {"task": task, "n": self.chance.randint(60, 150)},
+            "kind": f"{MODULE}:samples",
+            "args": {"task": task, "n": self.rng.randint(60, 150)},
             "ignore_index": -100 if task == "tokens" else None,
             "n_outputs": {"tokens": 9, "classes": 3}.get(task),
             "prefetch": pick([0, 1]),
@@ -173,119 +173,129 @@ class Draw:
         if chance() < 0.3:
             data |= pick([{"partition": "shard"}, {"partition": "dirichlet", "alpha": 0.8}])
         tree: Tree = {
-            "seed": self.chance.randrange(1000),
+            "seed": self.rng.randrange(1000),
             "data": {key: value for key, value in data.items() if value is not None},
             "model": {
-                "kind": f"{HERE}:net",
+                "kind": f"{MODULE}:net",
                 "args": {
                     "norm": pick(["batch", "layer", "none"]),
                     "dropout": pick([0.0, 0.2]),
                     "spare": pick(["none", "none", "never", "sometimes"]),
                 },
             },
-            "optimiser": self._optimiser(),
-            "batch": self._batch(),
-            "exchange": self._exchange(),
-            "evaluate": self._some(0.5, every_steps=[3, 7, 10], batch=[1, 5, 40], patience=[2, 4])
-            | {"keep_best": pick(["", "loss", "-span"]), "metrics": f"{HERE}:span"}
+            "optimiser": self._sample_optimizer(),
+            "batch": self._sample_batch(),
+            "exchange": self._sample_exchange(),
+            "evaluate": self._sample_keys(
+                0.5, every_steps=[3, 7, 10], batch=[1, 5, 40], patience=[2, 4]
+            )
+            | {"keep_best": pick(["", "loss", "-span"]), "metrics": f"{MODULE}:span"}
             | {"replicas": pick(["never", "end", "always"])},
             "train": pick([{"epochs": 2}, {"epochs": 2.3}, {"steps": 27}, {"samples": 311}])
-            | self._some(0.3, dtype=["float64"], average=[0.9], recompute=[True]),
-            "checkpoint": self._some(0.3, every_steps=[4, 9]),
+            | self._sample_keys(0.3, dtype=["float64"], average=[0.9], recompute=[True]),
+            "checkpoint": self._sample_keys(0.3, every_steps=[4, 9]),
             "record": {"every_steps": 1, "progress": "none"},
         }
-        tree["lr"] = self._lr()
+        tree["lr"] = self._sample_lr()
         if tree["exchange"].get("gives") == "update":
-            tree["optimiser"] = self._sgd() | self._some(0.3, clip_norm=[0.5])
+            tree["optimiser"] = self._sample_sgd() | self._sample_keys(0.3, clip_norm=[0.5])
         if tree["exchange"].get("scope", "world") != "world" or tree["exchange"]["kind"] == "none":
-            tree["sync"] = [self._rule() for _ in range(pick([1, 1, 1, 2]))]
+            tree["sync"] = [self._sample_sync_rule() for _ in range(pick([1, 1, 1, 2]))]
             tree["train"] = pick([{"epochs": 9}, {"steps": 75}])
-            tree["train"] |= self._some(0.3, dtype=["float64"], recompute=[True])
+            tree["train"] |= self._sample_keys(0.3, dtype=["float64"], recompute=[True])
         if chance() < 0.3:
             tree["regulariser"] = deepcopy(pick(REGULARISERS))
         return tree
 
-    def _optimiser(self) -> Tree:
+    def _sample_optimizer(self) -> Tree:
         names = ["Adam", "RMSprop", "Adagrad", "Adadelta", "NAdam", "RAdam", "Adamax", "ASGD"]
         torch_kinds = [f"torch.optim:{name}" for name in names]
-        kind = self.chance.choice(["sgd"] * 8 + ["adamw"] * 4 + torch_kinds)
-        config: Tree = {"kind": kind} | self._some(0.3, clip_norm=[0.5])
+        kind = self.rng.choice(["sgd"] * 8 + ["adamw"] * 4 + torch_kinds)
+        config: Tree = {"kind": kind} | self._sample_keys(0.3, clip_norm=[0.5])
         if ":" in kind:
-            return config | {"args": self._some(0.5, weight_decay=[0.01])}
-        config |= self._some(0.6, weight_decay=[0.01, 0.1]) | self._some(0.2, sharded=[True])
-        config |= self._sgd() if kind == "sgd" else {}
-        return config | self._some(0.15, half_life_batch=[16])
+            return config | {"args": self._sample_keys(0.5, weight_decay=[0.01])}
+        config |= self._sample_keys(0.6, weight_decay=[0.01, 0.1]) | self._sample_keys(
+            0.2, sharded=[True]
+        )
+        config |= self._sample_sgd() if kind == "sgd" else {}
+        return config | self._sample_keys(0.15, half_life_batch=[16])
 
-    def _sgd(self) -> Tree:
-        config: Tree = {"kind": "sgd"} | self._some(0.7, momentum=[0.9, 0.5], weight_decay=[0.01])
-        return config | (self._some(0.3, nesterov=[True]) if config.get("momentum") else {})
+    def _sample_sgd(self) -> Tree:
+        config: Tree = {"kind": "sgd"} | self._sample_keys(
+            0.7, momentum=[0.9, 0.5], weight_decay=[0.01]
+        )
+        return config | (self._sample_keys(0.3, nesterov=[True]) if config.get("momentum") else {})
 
-    def _lr(self) -> Tree:
-        schedule = self.chance.choice(["constant", "cosine", "onecycle", "wsd", "step"])
-        kind = self.chance.choice(["none", "none", "linear", "sqrt", "adascale", "stich"])
-        base = self.chance.choice([0.003, 0.02])
+    def _sample_lr(self) -> Tree:
+        schedule = self.rng.choice(["constant", "cosine", "onecycle", "wsd", "step"])
+        kind = self.rng.choice(["none", "none", "linear", "sqrt", "adascale", "stich"])
+        base = self.rng.choice([0.003, 0.02])
         config: Tree = {"kind": kind, "schedule": schedule, "base": base}
         config |= {"milestones": [0.5, 1.2]} if schedule == "step" else {}
         config |= {"reference_batch": 16} if kind != "none" else {}
         config |= {"critical_batch": 40} if kind == "stich" else {}
-        return config | self._some(0.3, warmup_epochs=[0.4])
+        return config | self._sample_keys(0.3, warmup_epochs=[0.4])
 
-    def _batch(self) -> Tree:
+    def _sample_batch(self) -> Tree:
         others = ["normtest", "cosine", "divebatch", "goodput"]
-        kind = self.chance.choice(["fixed"] * 5 + ["adabatch"] * 2 + others)
-        config: Tree = {"kind": kind, "batch_global": self.chance.randint(4, 24)}
+        kind = self.rng.choice(["fixed"] * 5 + ["adabatch"] * 2 + others)
+        config: Tree = {"kind": kind, "batch_global": self.rng.randint(4, 24)}
         # Noise is measured less often where that takes long, and decisions follow it.
-        config |= {"measure": "on"} | self._some(0.3, micro_batch=[1, 2, 3, 5])
+        config |= {"measure": "on"} | self._sample_keys(0.3, micro_batch=[1, 2, 3, 5])
         if kind != "fixed":
-            config |= {"batch_max": 40} | self._some(0.3, batch_min=[4])
+            config |= {"batch_max": 40} | self._sample_keys(0.3, batch_min=[4])
         config |= {"every_epochs": 0.7, "factor": 1.5} if kind == "adabatch" else {}
         config |= {"resize_every": 1, "delta": 0.3} if kind == "divebatch" else {}
         return config | ({"check_every": 4} if kind not in ("fixed", "adabatch") else {})
 
-    def _exchange(self) -> Tree:
-        pick = self.chance.choice
+    def _sample_exchange(self) -> Tree:
+        pick = self.rng.choice
         others = ["powersgd", "quantise", "delayed", "auto"]
         kind = pick(["dense"] * 4 + ["topk"] * 5 + ["none"] * 8 + others)
         config: Tree = {"kind": kind}
         if kind in ("topk", "auto"):
             config |= {"dense_below": pick([0, 100]), "density": pick([0.05, 0.2])}
             config |= {"gives": pick(["update", "gradient"])}
-            config |= self._some(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
-            config |= self._some(0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"])
-            config |= self._some(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
+            config |= self._sample_keys(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
+            config |= self._sample_keys(
+                0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"]
+            )
+            config |= self._sample_keys(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
         config |= {"start_step": pick([0, 5])} if kind == "powersgd" else {}
         config |= pick([{"chunk": 32}, {"scheme": "qsgd", "bits": 4}]) if kind == "quantise" else {}
         config |= {"delay": pick([1, 2])} if kind == "delayed" else {}
         if kind != "none":
-            config |= self._some(0.2, scope=["node"])
+            config |= self._sample_keys(0.2, scope=["node"])
         return config
 
-    def _rule(self) -> Tree:
+    def _sample_sync_rule(self) -> Tree:
         others = ["elastic", "gossip", "fedaware", "qsparse", "downpour"]
-        kind = self.chance.choice(["average"] * 3 + ["leader"] * 2 + others)
-        config: Tree = {"kind": kind, "every": self.chance.choice([1, 3, 5])}
-        config |= self._some(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
+        kind = self.rng.choice(["average"] * 3 + ["leader"] * 2 + others)
+        config: Tree = {"kind": kind, "every": self.rng.choice([1, 3, 5])}
+        config |= self._sample_keys(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
         if kind == "average":
-            config |= self._some(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
-            config |= self._some(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
-            config |= self._some(0.1, unit=["total_steps"], adapt=["diversity"])
+            config |= self._sample_keys(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
+            config |= self._sample_keys(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
+            config |= self._sample_keys(0.1, unit=["total_steps"], adapt=["diversity"])
         if kind == "leader":
-            config |= self._some(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
+            config |= self._sample_keys(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
             config |= {"probe_samples": 9} if config.get("score") else {}
         if kind in ("leader", "elastic"):
-            config |= self._some(0.2, asynchronous=[True])
+            config |= self._sample_keys(0.2, asynchronous=[True])
         if kind == "gossip":
-            config |= self._some(0.5, graph=["ring", "full"], order=["after"], measure_every=[3])
+            config |= self._sample_keys(
+                0.5, graph=["ring", "full"], order=["after"], measure_every=[3]
+            )
         if kind == "qsparse":
             config |= {"density": 0.2}
         return config
 
 
-def train(
-    draw: Draw, tree: Tree, out: Path, stop_at: int = 0
+def train_trial(
+    draw: RandomTrial, tree: Tree, out: Path, stop_at: int = 0
 ) -> tuple[bool, list[dict[str, Tensor]]]:
     """Start or resume a run; return its completion and each rank's parameters and buffers."""
-    loaded = from_mapping(deepcopy(tree))
+    loaded = load_config_from_dict(deepcopy(tree))
 
     def body(comm: Any) -> tuple[bool, dict[str, Tensor]]:
         polls = 0
@@ -295,7 +305,9 @@ def train(
             polls += 1
             return stop_request.STOP_FILE if polls == stop_at else stop_request.NONE
 
-        with open_trainer(loaded, World(comm), Options(out=out, resume="auto")) as trainer:
+        with open_trainer(
+            loaded, ProcessGroupInfo(comm), StartOptions(out=out, resume="auto")
+        ) as trainer:
             with mock.patch.object(trainer.ctx.run_manager.stop, "poll", poll):
                 complete = trainer.train() is None
             trainer.ctx.logger.close()
@@ -307,21 +319,21 @@ def train(
     return results[0][0], [state for _, state in results]
 
 
-def record(run: Path) -> list[tuple[str, int, str]]:
+def read_metrics(run: Path) -> list[tuple[str, int, str]]:
     """Return (kind, step, other fields) of each step and evaluation row, without timing fields."""
     rows = []
     path = run / "metrics.jsonl"
     for text in path.read_text().splitlines() if path.exists() else ():
         line = json.loads(text)
         if line["kind"] in ("step", "eval"):
-            rest = {k: v for k, v in line.items() if not OF_TIME.fullmatch(k)}
+            rest = {k: v for k, v in line.items() if not TIMING_FIELDS.fullmatch(k)}
             rows.append((line["kind"], line["step"], json.dumps(rest, sort_keys=True)))
     return rows
 
 
-def differences(reference: Path, resumed: Path) -> list[str]:
+def diff_metrics(reference: Path, resumed: Path) -> list[str]:
     """Describe the first row in which the metrics of two runs differ; [] if they are equal."""
-    first, second = record(reference), record(resumed)
+    first, second = read_metrics(reference), read_metrics(resumed)
     steps, others = ([line[:2] for line in lines] for lines in (first, second))
     if steps != others:
         extra, lacking = (
@@ -335,7 +347,7 @@ def differences(reference: Path, resumed: Path) -> list[str]:
     return []
 
 
-def remedied(tree: Tree, refusal: str) -> Tree | None:
+def apply_remedy(tree: Tree, refusal: str) -> Tree | None:
     """Return the configuration changed as its error message suggests; None if that is unknown."""
     changed = deepcopy(tree)
     pattern = r"batch\.(batch_global|batch_min|micro_batch) = .*?set it to (\d+) or more"
@@ -357,49 +369,49 @@ def remedied(tree: Tree, refusal: str) -> Tree | None:
     return changed
 
 
-def one(draw: Draw, folder: Path) -> dict[str, Any]:
+def check_resume(draw: RandomTrial, folder: Path) -> dict[str, Any]:
     """Train a configuration with and without an interruption, and return the verdict."""
     tree = draw.tree
     for refusals in range(4):
         try:
-            complete, reference = train(draw, tree, folder / f"whole-{refusals}")
+            complete, reference = train_trial(draw, tree, folder / f"whole-{refusals}")
             break
         except RankError as error:
             cause = error.__cause__
-            begun = any(map(record, folder.glob("whole-*")))
+            begun = any(map(read_metrics, folder.glob("whole-*")))
             if begun or not isinstance(cause, ConfigError):
                 raise
-            changed = remedied(tree, str(cause))
+            changed = apply_remedy(tree, str(cause))
             if changed is None or changed == tree:
                 return {"found": "refused without a remedy that works", "said": str(cause)}
             tree = changed
     else:
         return {"found": "refused again and again"}
     after = {"refusals": refusals} if refusals else {}
-    losses = [json.loads(rest)["loss"] for *_, rest in record(folder / f"whole-{refusals}")]
+    losses = [json.loads(rest)["loss"] for *_, rest in read_metrics(folder / f"whole-{refusals}")]
     if not complete or not all(math.isfinite(loss or 0.0) for loss in losses):
         return after | {"found": "no finite end"}
-    first, resumed = train(draw, tree, folder / "parts", draw.stop_at)
+    first, resumed = train_trial(draw, tree, folder / "parts", draw.stop_at)
     if not first:
-        complete, resumed = train(draw, tree, folder / "parts")
+        complete, resumed = train_trial(draw, tree, folder / "parts")
     if not complete:
         return after | {"found": "not complete after a stop"}
-    if draw.clocked:
+    if draw.is_timing_dependent:
         return after | {"found": "ended"}
     for rank, (a, b) in enumerate(zip(reference, resumed, strict=True)):
         unequal = [n for n in a if not torch.equal(a[n].nan_to_num(7.7), b[n].nan_to_num(7.7))]
         if unequal:
             return after | {"found": "other parameters", "said": f"rank {rank}: {unequal}"}
-    if diffs := differences(folder / f"whole-{refusals}", folder / "parts"):
+    if diffs := diff_metrics(folder / f"whole-{refusals}", folder / "parts"):
         return after | {"found": "another record", "said": "; ".join(diffs)[:2000]}
     return after | {"found": "equal" if not first else "equal, over before the stop"}
 
 
-def alone(seed: int, number: int, pipe: Any) -> None:
+def run_trial(seed: int, number: int, pipe: Any) -> None:
     """Run one trial with its output silenced, and send the result through a pipe."""
     torch.set_num_threads(1)
     began_s = time.monotonic()
-    draw = Draw(seed, number)
+    draw = RandomTrial(seed, number)
     with (
         tempfile.TemporaryDirectory(prefix="configuration.") as name,
         (Path(name) / "said").open("w") as log,
@@ -407,7 +419,7 @@ def alone(seed: int, number: int, pipe: Any) -> None:
         contextlib.redirect_stderr(log),
     ):
         try:
-            result = one(draw, Path(name))
+            result = check_resume(draw, Path(name))
         except Exception as error:
             root = error.__cause__ or error
             where = "".join(traceback.format_exception(root)[-3:])
@@ -416,19 +428,19 @@ def alone(seed: int, number: int, pipe: Any) -> None:
     good = result["found"].startswith(("equal", "ended"))
     summary: Tree = {"number": number, "good": good, "redrawn": draw.redrawn, "seconds": seconds}
     details: Tree = {} if good else {"tree": draw.tree, "stop_at": draw.stop_at}
-    pipe.send(summary | {"kinds": draw.kinds()} | result | details)
+    pipe.send(summary | {"kinds": draw.summarize_choices()} | result | details)
 
 
-def forked(seed: int, number: int) -> dict[str, Any]:
+def run_trial_in_fork(seed: int, number: int) -> dict[str, Any]:
     """Run one trial in a fork of this process, with a timeout, and return its result."""
     context = multiprocessing.get_context("fork")
     reader, writer = context.Pipe(duplex=False)
-    child = context.Process(target=alone, args=(seed, number, writer))
+    child = context.Process(target=run_trial, args=(seed, number, writer))
     child.start()
     writer.close()
     result: dict[str, Any] = {"number": number, "good": False, "found": "no answer", "kinds": {}}
     try:
-        if reader.poll(LIMIT_S):
+        if reader.poll(TIMEOUT_S):
             result = reader.recv()
     except EOFError:
         result["found"] = "the process died"
@@ -438,7 +450,7 @@ def forked(seed: int, number: int) -> dict[str, Any]:
     return result
 
 
-def table(results: list[dict[str, Any]]) -> str:
+def format_summary(results: list[dict[str, Any]]) -> str:
     """Format the number of trials by verdict and by sampled configuration kind."""
     verdicts = collections.Counter(result["found"] for result in results)
     refused = sum(bool(result.get("refusals")) for result in results)
@@ -462,18 +474,18 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for the results")
     args = parser.parse_args()
     if args.only is not None:
-        print(json.dumps(Draw(args.seed, args.only).tree, indent=1))
-        print(json.dumps(forked(args.seed, args.only), indent=1))
+        print(json.dumps(RandomTrial(args.seed, args.only).tree, indent=1))
+        print(json.dumps(run_trial_in_fork(args.seed, args.only), indent=1))
         return
     results = []
     with ThreadPoolExecutor(args.beside) as pool:
         numbers = range(args.first, args.first + args.count)
-        for result in pool.map(lambda number: forked(args.seed, number), numbers):
+        for result in pool.map(lambda number: run_trial_in_fork(args.seed, number), numbers):
             results.append(result)
             if not result["good"]:
                 message = f"{result['found']}: {result.get('said', '')}"
                 print(f"draw {result['number']}: {message}", flush=True)
-    print(table(results))
+    print(format_summary(results))
     if args.out:
         record = {"machine": describe_machine(), "seed": args.seed, "results": results}
         args.out.write_text(json.dumps(record, indent=1) + "\n")

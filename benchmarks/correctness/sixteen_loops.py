@@ -58,26 +58,32 @@ LOOPS: list[Loop] = [
 ]
 
 
-def dense(model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any) -> Any:
+def attach_dense(
+    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any
+) -> Any:
     return hpctrain.attach(model, optimizer, comm=comm, **options)
 
 
-def topk(model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any) -> Any:
+def attach_topk(
+    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any
+) -> Any:
     exchange = Topk(gives="gradient", density=0.1, dense_below=0, hierarchy=False)
     return hpctrain.attach(model, optimizer, exchange, comm, **options)
 
 
-def reconcile(model: nn.Module, optimizer: Any = None, *, comm: Communicator, **_: Any) -> Any:
+def reconcile_average(
+    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **_: Any
+) -> Any:
     """Use periodic model averaging, ignoring the options: loss and batch norm are per replica."""
     return hpctrain.reconcile(model, optimizer, Average(every=3), comm=comm)
 
 
-DOORS = {"dense": dense, "topk": topk, "reconcile": reconcile}
-ASKED_AFTER = {"dense": 17, "topk": 17, "reconcile": 2}
+MODES = {"dense": attach_dense, "topk": attach_topk, "reconcile": reconcile_average}
+STOP_AFTER = {"dense": 17, "topk": 17, "reconcile": 2}
 """Number of losses after which a stop is requested; replicas react up to 32 steps later."""
 
 
-class OneProcess:
+class SingleProcessStub:
     """A stand-in for the `hpctrain` module in one process, which keeps only the data order."""
 
     def __init__(self, comm: Communicator) -> None:
@@ -87,7 +93,7 @@ class OneProcess:
     epochs = steps = staticmethod(range)
     mean = sum = staticmethod(lambda value: value)
 
-    def attach(self, *_: Any, **__: Any) -> OneProcess:
+    def attach(self, *_: Any, **__: Any) -> SingleProcessStub:
         return self
 
     def backward(self, loss: Tensor, samples: int) -> None:
@@ -98,7 +104,7 @@ class OneProcess:
     def record(self, **_: Any) -> None: ...
 
 
-class Ranks:
+class MultiRankApi:
     """A stand-in for the `hpctrain` module on one of several ranks, with a selectable sync mode.
 
     Args:
@@ -111,13 +117,13 @@ class Ranks:
     def __init__(self, comm: Communicator, mode: str, out: Path, *, stops: bool) -> None:
         self.share = partial(hpctrain.share, comm=comm)
         self.rank, self.size = (lambda: comm.rank), (lambda: comm.size)
-        self._comm, self._door, self._out = comm, DOORS[mode], out
-        self._stops_after = ASKED_AFTER[mode] if stops else -1
+        self._comm, self._attach, self._out = comm, MODES[mode], out
+        self._stops_after = STOP_AFTER[mode] if stops else -1
         self.syncs: list[Any] = []
         self.losses: list[float] = []
 
     def attach(self, model: nn.Module, optimizer: Any = None, **options: Any) -> Any:
-        sync = self._door(model, optimizer, comm=self._comm, **options)
+        sync = self._attach(model, optimizer, comm=self._comm, **options)
         sync.track = partial(sync.track, out=self._out, every=1000)
         sync.record = partial(self._record, sync, sync.record)
         self.syncs.append(sync)
@@ -128,30 +134,30 @@ class Ranks:
         if "loss" in values:
             self.losses.append(values["loss"].item())
             if len(self.losses) == self._stops_after:
-                sync._script.tracking._keeper.stop._stop_file_seen = True
+                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
 
 
-Trained = list[Tensor]
+Weights = list[Tensor]
 
 
-def trained(models: list[nn.Module]) -> Trained:
+def clone_weights(models: list[nn.Module]) -> Weights:
     """Return copies of all parameters and buffers of the models."""
     return [t.detach().clone() for model in models for t in (*model.parameters(), *model.buffers())]
 
 
-def run(
+def run_loop(
     loop: Loop, mode: str, ranks: int, out: Path, *, noise: float = 1.0, stops: bool = False
-) -> list[tuple[list[float], Trained]]:
+) -> list[tuple[list[float], Weights]]:
     """Run a loop on threads; return each rank's losses and weights (no weights if it stopped)."""
-    results: list[tuple[list[float], Trained]] = [([], [])] * ranks
+    results: list[tuple[list[float], Weights]] = [([], [])] * ranks
 
     def rank_program(comm: Communicator) -> None:
-        script = Ranks(comm, mode, out, stops=stops)
+        script = MultiRankApi(comm, mode, out, stops=stops)
         results[comm.rank] = script.losses, []
         models = loop(script, noise)
         for sync in script.syncs:
             sync.join()
-        results[comm.rank][1].extend(trained(models))
+        results[comm.rank][1].extend(clone_weights(models))
 
     try:
         run_threads(ranks, rank_program, only_waits=True)
@@ -163,33 +169,33 @@ def run(
     return results
 
 
-def distance(loop: Loop, ranks: int, folder: Path) -> float:
+def weight_distance(loop: Loop, ranks: int, folder: Path) -> float:
     """Return the largest relative difference between distributed and single-process weights."""
-    with in_dtype(torch.float64):
-        ((_, actual), *_) = run(loop, "dense", ranks, folder / "quiet", noise=0.0)
-        (expected,) = run_threads(1, lambda comm: trained(loop(OneProcess(comm), 0.0)))
+    with default_dtype(torch.float64):
+        ((_, actual), *_) = run_loop(loop, "dense", ranks, folder / "quiet", noise=0.0)
+        (expected,) = run_threads(1, lambda comm: clone_weights(loop(SingleProcessStub(comm), 0.0)))
     return max(
         float((a - b).abs().max() / b.abs().max().clamp(min=1e-30))
         for a, b in zip(actual, expected, strict=True)
     )
 
 
-def faults(loop: Loop, mode: str, ranks: int, folder: Path) -> list[str]:
+def find_faults(loop: Loop, mode: str, ranks: int, folder: Path) -> list[str]:
     """Run a loop with and without a stop and resume, and return the problems found.
 
     Raises:
         UsageError: The sync mode rejects the loop.
     """
-    reference = run(loop, mode, ranks, folder / "whole")
-    first = run(loop, mode, ranks, folder / "parts", stops=True)
-    rest = run(loop, mode, ranks, folder / "parts")
+    reference = run_loop(loop, mode, ranks, folder / "whole")
+    first = run_loop(loop, mode, ranks, folder / "parts", stops=True)
+    rest = run_loop(loop, mode, ranks, folder / "parts")
     problems = []
-    if not all(equal(weights, reference[0][1]) for _, weights in reference):
+    if not all(weights_equal(weights, reference[0][1]) for _, weights in reference):
         problems.append("ranks differ")
     if any(weights for _, weights in first):
         problems.append("not stopped")
     for (losses, weights), (before, _), (after, again) in zip(reference, first, rest, strict=True):
-        if before + after != losses or not equal(again, weights):
+        if before + after != losses or not weights_equal(again, weights):
             problems.append("resumed run differs")
             break
     rows = (folder / "whole" / "metrics.jsonl").read_text().splitlines()
@@ -199,12 +205,12 @@ def faults(loop: Loop, mode: str, ranks: int, folder: Path) -> list[str]:
     return problems
 
 
-def equal(first: Trained, second: Trained) -> bool:
+def weights_equal(first: Weights, second: Weights) -> bool:
     return len(first) == len(second) > 0 and all(map(torch.equal, first, second))
 
 
 @contextmanager
-def in_dtype(dtype: torch.dtype) -> Iterator[None]:
+def default_dtype(dtype: torch.dtype) -> Iterator[None]:
     before = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
     try:
@@ -213,30 +219,30 @@ def in_dtype(dtype: torch.dtype) -> Iterator[None]:
         torch.set_default_dtype(before)
 
 
-def lines(loop: Loop) -> int:
+def count_hpctrain_lines(loop: Loop) -> int:
     """Return the number of lines in a loop's source that use hpctrain."""
     return len(re.findall(r"^.*\b(?:hpctrain\.|syncs?\b).*$", inspect.getsource(loop), re.M))
 
 
-def cell(loop: Loop, mode: str, ranks: int, refusals: dict[str, str]) -> str:
+def format_cell(loop: Loop, mode: str, ranks: int, refusals: dict[str, str]) -> str:
     """Test one loop with one sync mode and world size, and return the text of its table cell."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         try:
-            problems = faults(loop, mode, ranks, folder)
+            problems = find_faults(loop, mode, ranks, folder)
         except UsageError as error:
             refusals[f"{loop.__name__}, {mode}"] = str(error)
             return "refused"
         if problems:
             return ", ".join(problems)
-        return f"{distance(loop, ranks, folder):.0e}" if mode == "dense" else "good"
+        return f"{weight_distance(loop, ranks, folder):.0e}" if mode == "dense" else "good"
 
 
 def main() -> None:
     """Print the table of results for all loops, sync modes and world sizes."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--loops", nargs="+", default=[loop.__name__ for loop in LOOPS])
-    parser.add_argument("--modes", nargs="+", default=list(DOORS), choices=list(DOORS))
+    parser.add_argument("--modes", nargs="+", default=list(MODES), choices=list(MODES))
     parser.add_argument("--ranks", nargs="+", type=int, default=[1, 2, 3])
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -247,9 +253,9 @@ def main() -> None:
     refusals: dict[str, str] = {}
     for loop in LOOPS:
         if loop.__name__ in args.loops:
-            print(f"| {loop.__name__} | {lines(loop)} |", end="", flush=True)
+            print(f"| {loop.__name__} | {count_hpctrain_lines(loop)} |", end="", flush=True)
             for mode, ranks in columns:
-                print(f" {cell(loop, mode, ranks, refusals)} |", end="", flush=True)
+                print(f" {format_cell(loop, mode, ranks, refusals)} |", end="", flush=True)
             print()
     for case, message in refusals.items():
         print(f"\n{case}: {message}")

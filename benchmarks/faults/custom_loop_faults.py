@@ -26,43 +26,45 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmarks.faults.harness.disk import enter_own_mounts
+from benchmarks.faults.harness.disk import enter_mount_namespace
 from benchmarks.faults.harness.results_file import load_results, save_results
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "benchmarks" / "faults" / "harness" / "custom_loop_train.py"
-DISK = "size=32m,nr_inodes=4000"
+TMPFS_OPTIONS = "size=32m,nr_inodes=4000"
 STEPS = 120
-HANGS_S = 300.0
-STARTS = 6
+HANG_TIMEOUT_S = 300.0
+MAX_LAUNCHES = 6
 """A training that needs more launches than this has failed."""
 
 
-class Training:
+class LocalTrial:
     """A run directory on its own small disk, and the local job that trains in it."""
 
     def __init__(self, folder: Path, ranks: int, rng: random.Random) -> None:
-        self.folder, self.ranks, self.chance = folder, ranks, rng
+        self.folder, self.ranks, self.rng = folder, ranks, rng
         self.disk = folder / "disk"
         self.run, self.digest = self.disk / "run", folder / "digest"
         self.repairs: list[Callable[[], object]] = []
         """Actions that undo the fault before the next launch."""
-        self.left: list[int] = []
+        self.orphans: list[int] = []
         """Ids of the processes that outlived their job."""
         self.exits: list[int] = []
 
     @contextlib.contextmanager
-    def on_disk(self) -> Iterator[None]:
+    def mounted_disk(self) -> Iterator[None]:
         """Mount the trial's tmpfs, and unmount it on exit."""
         self.disk.mkdir(parents=True)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", DISK, "tmpfs", str(self.disk)], check=True)
+        subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", TMPFS_OPTIONS, "tmpfs", str(self.disk)], check=True
+        )
         try:
             yield
         finally:
-            self.end()
+            self.kill_job()
             subprocess.run(["umount", "--recursive", "--lazy", str(self.disk)], check=True)
 
-    def start(self, **environment: str) -> None:
+    def launch_job(self, **environment: str) -> None:
         """Launch the training script with `hpctrain run`, as a user would."""
         (self.folder / "tmp").mkdir(exist_ok=True)
         self.log = self.folder / f"start-{len(self.exits)}.txt"
@@ -80,54 +82,54 @@ class Training:
                 start_new_session=True,
             )
 
-    def said(self, word: str) -> list[str]:
+    def logged_values(self, word: str) -> list[str]:
         """Return the last word of each line of the current log that starts with `word`."""
         lines = self.log.read_text(errors="replace").splitlines()
         return [line.split()[-1] for line in lines if line.startswith(word)]
 
     def rank_pids(self) -> list[int]:
         """Return the process ids that the ranks of the current launch have printed."""
-        return [int(pid) for pid in self.said("LOADING")]
+        return [int(pid) for pid in self.logged_values("LOADING")]
 
     def wait_until(self, happened: Callable[[], object]) -> None:
         """Wait until a condition holds, the job exits or the timeout expires."""
-        deadline = time.monotonic() + HANGS_S
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while not happened() and self.job.poll() is None and time.monotonic() < deadline:
             time.sleep(0.002)
 
-    def finish(self) -> None:
+    def wait_for_exit(self) -> None:
         """Wait for the job to exit; record and kill ranks that are still alive 15 s later."""
         try:
-            self.exits.append(self.job.wait(HANGS_S))
+            self.exits.append(self.job.wait(HANG_TIMEOUT_S))
         except subprocess.TimeoutExpired:
             self.exits.append(-1000)
         ranks, deadline = self.rank_pids(), time.monotonic() + 15
-        while any(map(runs, ranks)) and time.monotonic() < deadline:
+        while any(map(is_process_alive, ranks)) and time.monotonic() < deadline:
             time.sleep(0.05)
-        self.left += filter(runs, ranks)
-        self.end()
+        self.orphans += filter(is_process_alive, ranks)
+        self.kill_job()
         for repair in self.repairs:
             repair()
         self.repairs = []
 
-    def end(self) -> None:
+    def kill_job(self) -> None:
         """Kill the launcher and the ranks of the current launch."""
-        for process in filter(runs, [self.job.pid, *self.rank_pids()]):
+        for process in filter(is_process_alive, [self.job.pid, *self.rank_pids()]):
             os.kill(process, signal.SIGKILL)
         self.job.wait()
 
-    def send(self, signum: signal.Signals, to: str, times: int = 1) -> None:
+    def send_signal(self, signum: signal.Signals, to: str, times: int = 1) -> None:
         """Signal "mpirun", one random "rank" or "all" ranks, `times` times within a second."""
         ranks = self.rank_pids()
-        chosen = {"mpirun": [self.job.pid], "all": ranks, "rank": [self.chance.choice(ranks)]}[to]
+        chosen = {"mpirun": [self.job.pid], "all": ranks, "rank": [self.rng.choice(ranks)]}[to]
         for _ in range(times):
             for process in chosen:
-                if runs(process):
+                if is_process_alive(process):
                     os.kill(process, signum)
-            time.sleep(self.chance.uniform(0.05, 0.5) if times > 1 else 0)
+            time.sleep(self.rng.uniform(0.05, 0.5) if times > 1 else 0)
 
 
-def runs(process: int) -> bool:
+def is_process_alive(process: int) -> bool:
     """Return True if a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -135,25 +137,25 @@ def runs(process: int) -> bool:
         return False
 
 
-def kill_in_a_save(training: Training) -> None:
+def kill_during_checkpoint(training: LocalTrial) -> None:
     """Kill one rank while a checkpoint is being written."""
     checkpoints = training.run / "checkpoints"
     training.wait_until(lambda: any(checkpoints.glob("*.tmp-*")))
-    training.send(signal.SIGKILL, "rank")
+    training.send_signal(signal.SIGKILL, "rank")
 
 
-def in_an_evaluation(signum: signal.Signals) -> Callable[[Training], None]:
+def signal_during_evaluation(signum: signal.Signals) -> Callable[[LocalTrial], None]:
     """Return a fault that sends a stop signal during the evaluation between two epochs."""
 
-    def inject(training: Training) -> None:
-        before = len(training.said("EVALUATING"))
-        training.wait_until(lambda: len(training.said("EVALUATING")) > before)
-        training.send(signum, "rank")
+    def inject(training: LocalTrial) -> None:
+        before = len(training.logged_values("EVALUATING"))
+        training.wait_until(lambda: len(training.logged_values("EVALUATING")) > before)
+        training.send_signal(signum, "rank")
 
     return inject
 
 
-def fill(training: Training, *, files: bool, seconds: float | None = None) -> None:
+def fill_disk(training: LocalTrial, *, files: bool, seconds: float | None = None) -> None:
     """Use up the disk's bytes or inodes, for some seconds or until the job exits."""
     full = training.disk / "full"
     full.mkdir()
@@ -167,7 +169,7 @@ def fill(training: Training, *, files: bool, seconds: float | None = None) -> No
         shutil.rmtree(full)
 
 
-def make_read_only(training: Training) -> None:
+def make_read_only(training: LocalTrial) -> None:
     """Remount the run directory read-only until the job exits."""
     run = str(training.run)
     subprocess.run(["mount", "--bind", run, run], check=True)
@@ -175,70 +177,70 @@ def make_read_only(training: Training) -> None:
     training.repairs.append(lambda: subprocess.run(["umount", "--lazy", run], check=True))
 
 
-def delete(folder: Path) -> None:
+def delete_folder(folder: Path) -> None:
     """Delete a directory, retrying if a process writes into it meanwhile."""
     while folder.exists():
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def stand_still(training: Training) -> None:
+def pause_one_rank(training: LocalTrial) -> None:
     """Suspend one random rank for 3 s with SIGSTOP."""
-    process = training.chance.choice(training.rank_pids())
+    process = training.rng.choice(training.rank_pids())
     os.kill(process, signal.SIGSTOP)
     time.sleep(3)
     os.kill(process, signal.SIGCONT)
 
 
 KILL, TERM, INT, USR1 = signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1
-FAULTS: dict[str, Callable[[Training], object]] = {
-    "a rank is killed": lambda t: t.send(KILL, "rank"),
-    "a rank is killed in a save": kill_in_a_save,
-    "mpirun is killed": lambda t: t.send(KILL, "mpirun"),
-    "SIGTERM to mpirun": lambda t: t.send(TERM, "mpirun"),
-    "Ctrl-C twice": lambda t: t.send(INT, "mpirun", 2),
-    "SIGUSR1 to mpirun twice": lambda t: t.send(USR1, "mpirun", 2),
-    "SIGTERM to a rank twice": lambda t: t.send(TERM, "rank", 2),
-    "SIGTERM to all ranks twice": lambda t: t.send(TERM, "all", 2),
-    "SIGUSR1 in an evaluation": in_an_evaluation(USR1),
-    "SIGTERM in an evaluation": in_an_evaluation(TERM),
-    "SIGUSR1 while loading": lambda t: t.send(USR1, "rank"),
-    "disk full for a moment": lambda t: fill(t, files=False, seconds=1),
-    "disk full": lambda t: fill(t, files=False),
-    "no inodes left": lambda t: fill(t, files=True),
+FAULTS: dict[str, Callable[[LocalTrial], object]] = {
+    "a rank is killed": lambda t: t.send_signal(KILL, "rank"),
+    "a rank is killed in a save": kill_during_checkpoint,
+    "mpirun is killed": lambda t: t.send_signal(KILL, "mpirun"),
+    "SIGTERM to mpirun": lambda t: t.send_signal(TERM, "mpirun"),
+    "Ctrl-C twice": lambda t: t.send_signal(INT, "mpirun", 2),
+    "SIGUSR1 to mpirun twice": lambda t: t.send_signal(USR1, "mpirun", 2),
+    "SIGTERM to a rank twice": lambda t: t.send_signal(TERM, "rank", 2),
+    "SIGTERM to all ranks twice": lambda t: t.send_signal(TERM, "all", 2),
+    "SIGUSR1 in an evaluation": signal_during_evaluation(USR1),
+    "SIGTERM in an evaluation": signal_during_evaluation(TERM),
+    "SIGUSR1 while loading": lambda t: t.send_signal(USR1, "rank"),
+    "disk full for a moment": lambda t: fill_disk(t, files=False, seconds=1),
+    "disk full": lambda t: fill_disk(t, files=False),
+    "no inodes left": lambda t: fill_disk(t, files=True),
     "run folder read-only": make_read_only,
-    "temporary folder gone": lambda t: delete(t.folder / "tmp"),
-    "run folder deleted": lambda t: delete(t.run),
-    "checkpoints deleted": lambda t: delete(t.run / "checkpoints"),
-    "a rank stands still": stand_still,
+    "temporary folder gone": lambda t: delete_folder(t.folder / "tmp"),
+    "run folder deleted": lambda t: delete_folder(t.run),
+    "checkpoints deleted": lambda t: delete_folder(t.run / "checkpoints"),
+    "a rank stands still": pause_one_rank,
     "the clock jumps": lambda t: None,
 }
 
 
-def trained(training: Training, fault: str | None) -> dict[str, Any]:
+def train_with_fault(training: LocalTrial, fault: str | None) -> dict[str, Any]:
     """Inject a fault into the first launch, then relaunch until the training is complete."""
-    began_s, at, environment = time.monotonic(), training.chance.randint(5, STEPS - 20), {}
+    began_s, at, environment = time.monotonic(), training.rng.randint(5, STEPS - 20), {}
     if fault == "the clock jumps":
-        environment["FAULT_CLOCK_S"] = str(training.chance.choice([-86400, 86400]))
-    with training.on_disk():
-        training.start(**environment)
+        environment["FAULT_CLOCK_S"] = str(training.rng.choice([-86400, 86400]))
+    with training.mounted_disk():
+        training.launch_job(**environment)
         if fault == "SIGUSR1 while loading":
-            training.wait_until(lambda: len(training.said("LOADING")) == training.ranks)
+            training.wait_until(lambda: len(training.logged_values("LOADING")) == training.ranks)
         elif fault:
-            training.wait_until(lambda: int((training.said("STEP") or ["0"])[-1]) >= at)
+            training.wait_until(lambda: int((training.logged_values("STEP") or ["0"])[-1]) >= at)
         struck = training.job.poll() is None
         if fault and struck:
             FAULTS[fault](training)
-        training.finish()
-        while training.exits[-1] and len(training.exits) < STARTS:
-            training.start()
-            training.finish()
+        training.wait_for_exit()
+        while training.exits[-1] and len(training.exits) < MAX_LAUNCHES:
+            training.launch_job()
+            training.wait_for_exit()
     return {
         "fault": fault,
         "ranks": training.ranks,
         "at_step": at,
         "struck": struck,
         "exits": training.exits,
-        "left": len(training.left),
+        "left": len(training.orphans),
         "seconds": round(time.monotonic() - began_s, 1),
         "digest": training.digest.read_text() if training.digest.exists() else None,
     }
@@ -260,13 +262,15 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
         expected = {
-            ranks: trained(Training(folder / str(ranks), ranks, random.Random(0)), None)["digest"]
+            ranks: train_with_fault(LocalTrial(folder / str(ranks), ranks, random.Random(0)), None)[
+                "digest"
+            ]
             for ranks in (1, 2)
         }
         for number in range(len(trials), len(trials) + args.count):
             rng = random.Random(f"{args.seed} {number}")
-            training = Training(folder / f"trial-{number}", rng.choice([1, 2]), rng)
-            result = {"number": number} | trained(training, faults[number % len(faults)])
+            training = LocalTrial(folder / f"trial-{number}", rng.choice([1, 2]), rng)
+            result = {"number": number} | train_with_fault(training, faults[number % len(faults)])
             digest = result.pop("digest")
             result["equal"] = digest is not None and digest == expected[training.ranks]
             if not result["equal"] or result["left"]:
@@ -280,5 +284,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    enter_own_mounts("benchmarks.faults.custom_loop_faults")
+    enter_mount_namespace("benchmarks.faults.custom_loop_faults")
     main()

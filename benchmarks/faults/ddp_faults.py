@@ -39,7 +39,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.harness import fault_injection
-from benchmarks.faults.harness.disk import enter_own_mounts, small_disk
+from benchmarks.faults.harness.disk import enter_mount_namespace, small_disk
 from benchmarks.faults.harness.script_trial import (
     LARGE_CHECKPOINT,
     LOADER_WORKER,
@@ -52,12 +52,12 @@ from tests.cluster.cluster import ROOT, Cluster, ClusterError
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
-RECORD = ROOT / "benchmarks/results/ddp_faults.jsonl"
+RESULTS_FILE = ROOT / "benchmarks/results/ddp_faults.jsonl"
 SYSTEMS = {"hpctrain": "hpctrain", "lightning": "Lightning", "torchrun": "torchrun"}
 FAULT_AT = 0.35
 TOLERANCE = 1e-5
 """Allowed weight difference above 2 ranks, where DDP sums in another order after each launch."""
-START_S = 600.0
+START_TIMEOUT_S = 600.0
 """Seconds that a job may take to reach the step of its fault."""
 
 Result = dict[str, Any]
@@ -84,7 +84,7 @@ def kill_during_save(trial: AnyTrial) -> None:
     Raises:
         ClusterError: the checkpoint was complete before the signal arrived.
     """
-    report, checkpoints = trial.reports(0)[-1], trial.site.folder / "runs/train/checkpoints"
+    report, checkpoints = trial.step_reports(0)[-1], trial.site.folder / "runs/train/checkpoints"
     wait = 'until compgen -G "*.tmp-*/*" >/dev/null; do sleep 0.005; done'
     kill = f"kill -KILL {report['pid']}; sleep 0.5; compgen -G '*.tmp-*'"
     trial.cluster.on(report["node"], ["bash", "-c", f"cd {checkpoints} && {wait}; {kill}"])
@@ -137,7 +137,7 @@ def new_trial(system: str, ranks: int, fault: Fault) -> Iterator[AnyTrial]:
             yield BaselineTrial(*common, ranks=ranks, observed=observed, system=system)
 
 
-def run(trial: AnyTrial, fault: Fault) -> Result:
+def run_trial(trial: AnyTrial, fault: Fault) -> Result:
     """Submit the job, inject the fault, and wait for the end.
 
     Raises:
@@ -145,23 +145,27 @@ def run(trial: AnyTrial, fault: Fault) -> Result:
     """
     trial.submit(fault.duration_s, fault.minutes)
     if fault.inject is not fault_injection.reach_time_limit:
-        until = time.monotonic() + START_S
+        until = time.monotonic() + START_TIMEOUT_S
         while trial.progress() < FAULT_AT:
-            if time.monotonic() > until or (trial.over() and trial.progress() < FAULT_AT):
-                raise ClusterError(f"the job did not reach the step of its fault:\n{trial.said()}")
+            if time.monotonic() > until or (trial.has_ended() and trial.progress() < FAULT_AT):
+                raise ClusterError(
+                    f"the job did not reach the step of its fault:\n{trial.read_logs()}"
+                )
             time.sleep(0.5)
         fault.inject(trial)
-    state = trial.finish()["JobState"]
+    state = trial.wait_until_trained()["JobState"]
     with contextlib.suppress(ClusterError):  # the steps of a duplicate job count too
         trial.slurm.until_idle(timeout_s=120)
-    reports = trial.reports()
+    reports = trial.step_reports()
     pauses = [later["time"] - earlier["time"] for earlier, later in pairwise(reports)]
     return {
         "state": state,
-        "complete": trial.complete(),
-        "resubmissions": trial.acts,
+        "complete": trial.is_complete(),
+        "resubmissions": trial.resubmissions,
         "starts": len({report["started"] for report in reports}),
-        "exit_codes": [int(n) for n in re.findall(r"attempt \d+ ended with (\d+)", trial.said())],
+        "exit_codes": [
+            int(n) for n in re.findall(r"attempt \d+ ended with (\d+)", trial.read_logs())
+        ],
         "steps_repeated": len(reports) - len({report["step"] for report in reports}),
         "longest_pause_s": round(max(pauses, default=0)),
     }
@@ -173,36 +177,38 @@ def largest_difference(weights: Sequence[float], expected: Sequence[float]) -> f
     return max(differences, key=lambda d: (d != d, d))
 
 
-def unattended(result: Result) -> bool:
+def completed_unattended(result: Result) -> bool:
     """Return True if the training completed without a manual resubmission."""
     return bool(result.get("complete")) and not result["resubmissions"]
 
 
-def recovered(result: Result) -> bool:
+def recovered_same_weights(result: Result) -> bool:
     """Return True if the training completed unattended with the undisturbed job's weights."""
     tolerance = TOLERANCE if result["ranks"] > 2 else 0.0
-    return unattended(result) and result["difference"] <= tolerance
+    return completed_unattended(result) and result["difference"] <= tolerance
 
 
-def undisturbed(system: str, ranks: int) -> list[float]:
+def train_undisturbed(system: str, ranks: int) -> list[float]:
     """Run a job without a fault, and return its final weights."""
     with new_trial(system, ranks, UNDISTURBED) as trial:
-        result = run(trial, UNDISTURBED)
-        if not unattended(result) or result["starts"] != 1:
-            raise ClusterError(f"the undisturbed job of {system}: {result}\n{trial.said()}")
+        result = run_trial(trial, UNDISTURBED)
+        if not completed_unattended(result) or result["starts"] != 1:
+            raise ClusterError(f"the undisturbed job of {system}: {result}\n{trial.read_logs()}")
         return trial.weights()
 
 
-def measure(system: str, ranks: int, name: str, expected: list[float], logs: Path | None) -> Result:
+def measure_recovery(
+    system: str, ranks: int, name: str, expected: list[float], logs: Path | None
+) -> Result:
     """Run one trial and return its result; it has an `error` if the fault was not injected."""
     result: Result = {"system": system, "ranks": ranks, "fault": name}
     began, log = time.monotonic(), ""
     try:
         with new_trial(system, ranks, FAULTS[name]) as trial:
             try:
-                result |= run(trial, FAULTS[name])
+                result |= run_trial(trial, FAULTS[name])
             finally:
-                log = trial.said()
+                log = trial.read_logs()
             if result["complete"]:
                 result["difference"] = largest_difference(trial.weights(), expected)
     except ClusterError as error:
@@ -214,7 +220,7 @@ def measure(system: str, ranks: int, name: str, expected: list[float], logs: Pat
     return result | {"seconds": round(time.monotonic() - began)}
 
 
-def version(system: str) -> str:
+def system_version(system: str) -> str:
     """Return a baseline's version; for hpctrain, the last commit that changed the package."""
     if system != "hpctrain":
         return metadata.version("torch" if system == "torchrun" else system)
@@ -222,12 +228,12 @@ def version(system: str) -> str:
     return subprocess.run(argv, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
 
-def read(record: Path) -> list[Result]:
+def read_results(record: Path) -> list[Result]:
     """Return all trials in a results file, oldest first."""
     return [json.loads(line) for line in record.read_text().splitlines()] if record.exists() else []
 
 
-def _outcome(result: Result, *, codes: bool) -> str:
+def _format_outcome(result: Result, *, codes: bool) -> str:
     if "error" in result:
         return "fault not injected"
     if not result["complete"]:
@@ -238,7 +244,7 @@ def _outcome(result: Result, *, codes: bool) -> str:
     return f"{manual}{first} / {result['steps_repeated']} / {difference}"
 
 
-def _table(
+def _format_table(
     results: list[Result], columns: dict[str, tuple[str, int]], faults: Sequence[str], codes: bool
 ) -> str:
     trials = {
@@ -248,23 +254,30 @@ def _table(
     }
     rows = [["fault", *columns], ["---"] * (len(columns) + 1)]
     for name in faults:
-        cells = ([_outcome(r, codes=codes) for r in trials[key, name]] for key in columns.values())
+        cells = (
+            [_format_outcome(r, codes=codes) for r in trials[key, name]] for key in columns.values()
+        )
         rows.append([name, *("; then ".join(cell) for cell in cells)])
     injected = [
         [r for name in faults for r in trials[key, name] if "error" not in r]
         for key in columns.values()
     ]
-    for title, good in (("completed unattended", unattended), ("with the same weights", recovered)):
+    for title, good in (
+        ("completed unattended", completed_unattended),
+        ("with the same weights", recovered_same_weights),
+    ):
         counts = (f"**{sum(map(good, column))} of {len(column)}**" for column in injected)
         rows.append([f"**{title}**", *counts])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def tables(results: list[Result]) -> tuple[str, str]:
+def format_tables(results: list[Result]) -> tuple[str, str]:
     """Return the recovery table and the comparison table of the documentation, in Markdown."""
     by_ranks = {f"{ranks} ranks": ("hpctrain", ranks) for ranks in (2, 4)}
     by_system = {title: (system, 4) for system, title in SYSTEMS.items()}
-    return _table(results, by_ranks, RECOVERY, True), _table(results, by_system, COMPARISON, False)
+    return _format_table(results, by_ranks, RECOVERY, True), _format_table(
+        results, by_system, COMPARISON, False
+    )
 
 
 def main() -> None:
@@ -275,15 +288,15 @@ def main() -> None:
     parser.add_argument("--system", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--fault", nargs="+", choices=FAULTS, metavar="NAME", help="only these")
     parser.add_argument("--parallel", type=int, default=4, help="trials at a time")
-    parser.add_argument("--record", type=Path, default=RECORD)
+    parser.add_argument("--record", type=Path, default=RESULTS_FILE)
     parser.add_argument("--logs", type=Path, help="an existing folder for the jobs' logs")
     args = parser.parse_args()
     if args.what != "tables":
-        enter_own_mounts("benchmarks.faults.ddp_faults")
+        enter_mount_namespace("benchmarks.faults.ddp_faults")
         os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every rank would compile its imports
         _run_trials(args)
-    print(*tables(read(args.record)), sep="\n\n")
+    print(*format_tables(read_results(args.record)), sep="\n\n")
 
 
 def _run_trials(args: argparse.Namespace) -> None:
@@ -291,16 +304,20 @@ def _run_trials(args: argparse.Namespace) -> None:
         setups, faults = [("hpctrain", ranks) for ranks in args.ranks], RECOVERY
     else:
         setups, faults = [(system, 4) for system in args.system], COMPARISON
-    done = {(r["system"], r["ranks"], r["fault"]) for r in read(args.record) if "error" not in r}
+    done = {
+        (r["system"], r["ranks"], r["fault"]) for r in read_results(args.record) if "error" not in r
+    }
     pending = [(*setup, name) for name in args.fault or faults for setup in setups]
     pending = [trial for trial in pending if args.fault or trial not in done]
     setups = sorted({trial[:2] for trial in pending})
-    versions = {system: version(system) for system, _ in setups}
+    versions = {system: system_version(system) for system, _ in setups}
     with ThreadPoolExecutor(args.parallel) as pool:
         expected = dict(
-            zip(setups, pool.map(lambda setup: undisturbed(*setup), setups), strict=True)
+            zip(setups, pool.map(lambda setup: train_undisturbed(*setup), setups), strict=True)
         )
-        trials = [pool.submit(measure, *key, expected[key[:2]], args.logs) for key in pending]
+        trials = [
+            pool.submit(measure_recovery, *key, expected[key[:2]], args.logs) for key in pending
+        ]
         for trial in as_completed(trials):
             result = trial.result()
             weights = expected[result["system"], result["ranks"]]

@@ -43,16 +43,16 @@ from hpctrain.errors import (
 )
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.lock import open_run, owner
-from hpctrain.runs.lock.lease import Pace
-from hpctrain.runs.metrics.async_writer import Writer
-from hpctrain.runs.metrics.jsonl import JsonLines, read
+from hpctrain.runs.lock.lease import LeaseTiming
+from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.metrics.jsonl import JsonlWriter, read_jsonl
 from hpctrain.runs.status import read_status
 
-PACE = Pace(beat_s=0.08, valid_s=0.5, silent_s=1.5, patience_s=1.0, look_s=0.02)
+PACE = LeaseTiming(heartbeat_s=0.08, valid_s=0.5, expiry_s=1.5, wait_s=1.0, poll_s=0.02)
 STEPS, SAVE_EVERY, STEP_S = 60, 10, 0.02
-HELD_UP, LONGEST_S = 0.1, 0.08
+DELAYED_FRACTION, MAX_DELAY_S = 0.1, 0.08
 """The fraction of file operations that are delayed, and the longest delay."""
-TRAINS_BEFORE = 0.7
+HEAD_START_FRACTION = 0.7
 """The fraction of pairs in which the first launch is training before the second one starts."""
 LIMIT_S = 60.0
 OPERATIONS = (
@@ -62,31 +62,33 @@ OPERATIONS = (
 
 
 @dataclass(frozen=True)
-class Case:
+class RaceScenario:
     """The relation between two launches on one run directory, and the expected outcome."""
 
     first: Mapping[str, str]
     """The environment variables of the first launch's job."""
     second: Mapping[str, str]
-    happens: signal.Signals | None = None
+    first_signal: signal.Signals | None = None
     """The signal that the first launch receives at a random moment."""
-    in_turn: bool = True
+    allows_takeover: bool = True
     """True if both launches may train, one after the other."""
 
 
 JOB, OTHER = {"SLURM_JOB_ID": "1"}, {"SLURM_JOB_ID": "2"}
 CASES = {
-    "two people": Case({}, {}, in_turn=False),
-    "the same script submitted twice": Case(JOB, OTHER, in_turn=False),
-    "requeued while it lives": Case(JOB, JOB | {"SLURM_RESTART_COUNT": "1"}),
-    "the next job of a chain": Case(JOB, OTHER | {"HPCTRAIN_SUCCEEDS": "1"}, signal.SIGUSR1),
-    "one starts while the other stops": Case(JOB, OTHER, signal.SIGUSR1),
-    "after a kill": Case(JOB, OTHER, signal.SIGKILL),
-    "silent, then back": Case(JOB, OTHER, signal.SIGSTOP),
+    "two people": RaceScenario({}, {}, allows_takeover=False),
+    "the same script submitted twice": RaceScenario(JOB, OTHER, allows_takeover=False),
+    "requeued while it lives": RaceScenario(JOB, JOB | {"SLURM_RESTART_COUNT": "1"}),
+    "the next job of a chain": RaceScenario(
+        JOB, OTHER | {"HPCTRAIN_SUCCEEDS": "1"}, signal.SIGUSR1
+    ),
+    "one starts while the other stops": RaceScenario(JOB, OTHER, signal.SIGUSR1),
+    "after a kill": RaceScenario(JOB, OTHER, signal.SIGKILL),
+    "silent, then back": RaceScenario(JOB, OTHER, signal.SIGSTOP),
 }
 
 
-class Alone:
+class SingleRankComm:
     """The minimal communicator that locking a run directory needs, for one rank."""
 
     rank, size = 0, 1
@@ -95,12 +97,12 @@ class Alone:
         return value
 
 
-def hold_up(rng: random.Random) -> None:
+def inject_io_delays(rng: random.Random) -> None:
     """Patch this process's file operations so that some of them are delayed at random."""
 
     def slowly(operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if rng.random() < HELD_UP:
-            time.sleep(rng.uniform(0.0, LONGEST_S))
+        if rng.random() < DELAYED_FRACTION:
+            time.sleep(rng.uniform(0.0, MAX_DELAY_S))
         return operation(*args, **kwargs)
 
     for name in OPERATIONS:
@@ -114,48 +116,57 @@ def train(run: Path, step_log: int, name: str) -> int:
     signal.signal(signal.SIGUSR1, lambda number, _: stop.append(number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
     write = os.write
-    hold_up(random.Random(name))
-    with open_run.claimed("x", run, "auto", Alone()) as place:  # type: ignore[arg-type]
+    inject_io_delays(random.Random(name))
+    with open_run.open_locked_run("x", run, "auto", SingleRankComm()) as place:  # type: ignore[arg-type]
         folder, checkpoint = place.folder, place.checkpoint
         step = checkpoint.step if checkpoint else 0
-        place.require()
-        writer = Writer(place.hold)
-        folder.ask = writer.ask
-        folder.begin("", {})
+        place.check_writable()
+        writer = BackgroundWriter(place.check_lease)
+        folder.submit = writer.submit
+        folder.start_attempt("", {})
         with (
             writer,
-            JsonLines(folder.metrics, step=step, ask=writer.ask, hold=place.hold) as record,
+            JsonlWriter(
+                folder.metrics, step=step, submit=writer.submit, check_lease=place.check_lease
+            ) as record,
         ):
 
             def save() -> None:
-                staging = folder.checkpoints / f"{manifest.folder_name(step)}.tmp-{folder.attempt}"
+                staging = (
+                    folder.checkpoints / f"{manifest.step_folder_name(step)}.tmp-{folder.attempt}"
+                )
                 staging.mkdir()
                 files = {}
-                for file in (staging / manifest.STATE, staging / f"{manifest.rank_name(0)}.json"):
+                for file in (
+                    staging / manifest.STATE_FILE,
+                    staging / f"{manifest.rank_stem(0)}.json",
+                ):
                     file.write_text("{}")
-                    files[file.name] = manifest.fingerprint(file)
+                    files[file.name] = manifest.hash_file(file)
                 manifest.write_manifest(staging, step, 1, files)
-                writer.ask(record.sync)
-                writer.wait()
-                place.require()
-                manifest.publish(staging, step, folder.attempt)
+                writer.submit(record.flush_to_disk)
+                writer.wait_for_tasks()
+                place.check_writable()
+                manifest.publish_checkpoint(staging, step, folder.attempt)
 
             while step < STEPS and not stop:
                 time.sleep(STEP_S)
                 step += 1
                 record.append({"kind": "step", "step": step, "attempt": folder.attempt})
-                writer.ask(partial(write, step_log, f"{name.split()[-1]} {step}\n".encode()))
+                writer.submit(partial(write, step_log, f"{name.split()[-1]} {step}\n".encode()))
                 if step % SAVE_EVERY == 0:
                     save()
             if step % SAVE_EVERY:
                 save()
             code = EXIT_COMPLETE if step == STEPS else EXIT_STOPPED
-            folder.end("complete" if step == STEPS else "stopped", step, step, 0.0, code)
+            folder.write_final_status(
+                "complete" if step == STEPS else "stopped", step, step, 0.0, code
+            )
     return code
 
 
-def start(
-    folder: Path, name: str, node: int, variables: Mapping[str, str], pace: Pace = PACE
+def fork_training(
+    folder: Path, name: str, node: int, variables: Mapping[str, str], pace: LeaseTiming = PACE
 ) -> int:
     """Fork a process that simulates a training, and return its process id."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # until its handler is installed
@@ -168,9 +179,9 @@ def start(
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.environ.update(variables)
-        open_run.PACE = pace
+        open_run.DEFAULT_TIMING = pace
         owner.socket.gethostname = lambda: f"node{node}"
-        owner._machine = lambda: f"boot {node}"
+        owner._get_machine_id = lambda: f"boot {node}"
         code = train(folder / "run", step_log, name)
     except (HpctrainError, OSError) as error:
         print(f"{name}: {error}", file=sys.stderr, flush=True)
@@ -182,7 +193,7 @@ def start(
         os._exit(code)  # skips the parent process's exit handlers
 
 
-def ended(child: int) -> int:
+def wait_for_exit_code(child: int) -> int:
     """Wait for a child process, and return its exit code as a shell reports it."""
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:
@@ -203,35 +214,37 @@ def wait_for_step(folder: Path) -> None:
         time.sleep(0.01)
 
 
-def pair(folder: Path, seed: str, kind: str, nodes: int) -> dict[str, Any]:
+def run_pair(folder: Path, seed: str, kind: str, nodes: int) -> dict[str, Any]:
     """Race two launches on one run directory, and return the outcome."""
     folder.mkdir()
     case, rng = CASES[kind], random.Random(seed)
-    first = start(folder, f"{seed} first", 1, case.first)
-    if rng.random() < TRAINS_BEFORE:
+    first = fork_training(folder, f"{seed} first", 1, case.first)
+    if rng.random() < HEAD_START_FRACTION:
         wait_for_step(folder)
         time.sleep(rng.uniform(0.0, 1.0))
-    second = start(folder, f"{seed} second", nodes, case.second)
-    if case.happens:
+    second = fork_training(folder, f"{seed} second", nodes, case.second)
+    if case.first_signal:
         time.sleep(rng.uniform(0.0, 0.5))
-        os.kill(first, case.happens)  # nothing where it has just ended: nobody waited for it yet
-        if case.happens == signal.SIGSTOP:
-            time.sleep(2 * PACE.silent_s)
+        os.kill(
+            first, case.first_signal
+        )  # nothing where it has just ended: nobody waited for it yet
+        if case.first_signal == signal.SIGSTOP:
+            time.sleep(2 * PACE.expiry_s)
             os.kill(first, signal.SIGCONT)
-    codes = [ended(first), ended(second)]
+    codes = [wait_for_exit_code(first), wait_for_exit_code(second)]
     lines = (folder / "journal.txt").read_text().split("\n")[:-1]
     writers = [line.split()[0] for line in lines]
     turns = [writer for i, writer in enumerate(writers) if writers[i - 1 : i] != [writer]]
     # A person starts the run once more, if only to see that it is complete.
-    last = ended(start(folder, f"{seed} last", 1, {"SLURM_JOB_ID": "3"}))
+    last = wait_for_exit_code(fork_training(folder, f"{seed} last", 1, {"SLURM_JOB_ID": "3"}))
     status = read_status(folder / "run")
     record = folder / "run" / "metrics.jsonl"
-    steps = [line["step"] for line in read(record)] if record.exists() else []
+    steps = [line["step"] for line in read_jsonl(record)] if record.exists() else []
     intact = last == 0 and status is not None and status.state == "complete"
     intact = intact and steps == list(range(1, STEPS + 1))
-    one_at_a_time = len(turns) <= (2 if case.in_turn else 1)
+    one_at_a_time = len(turns) <= (2 if case.allows_takeover else 1)
     expected = {EXIT_COMPLETE, EXIT_USAGE}
-    if case.in_turn:
+    if case.allows_takeover:
         expected |= {EXIT_STOPPED, EXIT_CANNOT_WRITE, 128 + signal.SIGKILL}
     good = intact and one_at_a_time and set(codes) <= expected
     result = {"kind": kind, "nodes": nodes, "seed": seed, "codes": codes, "trained": turns}
@@ -239,7 +252,7 @@ def pair(folder: Path, seed: str, kind: str, nodes: int) -> dict[str, Any]:
     return result | {"good": good} | ({"said": output, "steps": steps} if output else {})
 
 
-def pairs(count: int, seed: int, beside: int) -> list[dict[str, Any]]:
+def run_pairs(count: int, seed: int, parallel: int) -> list[dict[str, Any]]:
     """Run `count` pairs in a process pool, cycling through the scenarios."""
     scenarios = [(kind, nodes) for kind in CASES for nodes in (1, 2)]
     with tempfile.TemporaryDirectory(prefix="pairs.") as name:
@@ -250,8 +263,8 @@ def pairs(count: int, seed: int, beside: int) -> list[dict[str, Any]]:
         # The pool ends its processes with SIGTERM, and a handler from the caller's Python would run
         # only after the wait for the next pair, which never comes.
         end_at_once = (signal.SIGTERM, signal.SIG_DFL)
-        with get_context("fork").Pool(beside, signal.signal, end_at_once) as pool:
-            return pool.starmap(pair, work, chunksize=1)
+        with get_context("fork").Pool(parallel, signal.signal, end_at_once) as pool:
+            return pool.starmap(run_pair, work, chunksize=1)
 
 
 def main() -> None:
@@ -262,7 +275,7 @@ def main() -> None:
     parser.add_argument("--beside", type=int, default=10, help="how many run at a time")
     parser.add_argument("--out", type=Path, help="JSON file that the pairs are added to")
     args = parser.parse_args()
-    results = pairs(args.count, args.seed, args.beside)
+    results = run_pairs(args.count, args.seed, args.beside)
     for result in results:
         if not result["good"]:
             print(json.dumps(result, indent=1))

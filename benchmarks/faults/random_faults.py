@@ -27,7 +27,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-from benchmarks.faults.harness.disk import enter_own_mounts, small_disk
+from benchmarks.faults.harness.disk import enter_mount_namespace, small_disk
 from benchmarks.faults.harness.fault_injection import FAULTS
 from benchmarks.faults.harness.hpctrain_trial import TRAININGS, HpctrainTrial
 from benchmarks.faults.harness.results_file import load_results, save_results
@@ -36,53 +36,53 @@ from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
 
-def undisturbed(trial: HpctrainTrial) -> bytes:
+def train_undisturbed(trial: HpctrainTrial) -> bytes:
     """Run a training without a fault, and return its final weights."""
     trial.submit(0.0, "10m")
-    table = trial.finish()
+    table = trial.wait_until_trained()
     if table["JobState"] != "COMPLETED":
-        raise ClusterError(f"{trial.site.folder.name}: {table['JobState']}\n{trial.said()}")
+        raise ClusterError(f"{trial.site.folder.name}: {table['JobState']}\n{trial.read_logs()}")
     return trial.weights()
 
 
-def disturbed(trial: HpctrainTrial, fault: str, expected: bytes) -> dict[str, Any]:
+def train_with_fault(trial: HpctrainTrial, fault: str, expected: bytes) -> dict[str, Any]:
     """Run a training with one fault at a random step, and return the result."""
     inject, step_s, time_limit = FAULTS[fault]
-    at = trial.chance.randint(3, 40)
+    at = trial.rng.randint(3, 40)
     began_s = time.monotonic()
     trial.submit(step_s, time_limit)
-    while trial.step() < at and not trial.over():
+    while trial.last_step() < at and not trial.has_ended():
         time.sleep(0.2)
-    reached, before = trial.step(), len(trial.starts())
+    reached, before = trial.last_step(), len(trial.resume_steps())
     inject(trial)
-    table = trial.finish()
-    complete = trial.complete()
+    table = trial.wait_until_trained()
+    complete = trial.is_complete()
     equal = complete and trial.weights() == expected
     restarts = int(table.get("Restarts", 0))
     # The second job of a run that was submitted twice is no start of the run.
-    later = [] if fault == "submitted twice" else trial.starts()[before:]
+    later = [] if fault == "submitted twice" else trial.resume_steps()[before:]
     result = {
         "fault": fault,
         "at_step": at,
         "complete": complete,
-        "acts": trial.acts,
+        "acts": trial.resubmissions,
         "equal": equal,
         "restarts": restarts,
         "steps_lost": max(0, reached - later[0]) if later else 0,
         "seconds": round(time.monotonic() - began_s, 1),
     }
-    good = equal and not trial.acts
-    return result if good else result | {"state": table, "said": trial.said()[-4000:]}
+    good = equal and not trial.resubmissions
+    return result if good else result | {"state": table, "said": trial.read_logs()[-4000:]}
 
 
-def tidy(slurm: Slurm) -> None:
+def clear_queue(slurm: Slurm) -> None:
     """Cancel the jobs that an earlier trial left in the virtual cluster's queue."""
     slurm.call("scancel", "--user=root")
     slurm.until_idle(timeout_s=180)
 
 
 @contextlib.contextmanager
-def clusters(count: int, folder: Path) -> Iterator[list[tuple[Slurm, Path]]]:
+def start_clusters(count: int, folder: Path) -> Iterator[list[tuple[Slurm, Path]]]:
     """Start `count` virtual clusters, each with its own SLURM and a small disk."""
     with contextlib.ExitStack() as stack:
         started = []
@@ -113,7 +113,10 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
-        with clusters(args.beside, folder) as started, ThreadPoolExecutor(args.beside) as pool:
+        with (
+            start_clusters(args.beside, folder) as started,
+            ThreadPoolExecutor(args.beside) as pool,
+        ):
             free: SimpleQueue[tuple[Slurm, Path]] = SimpleQueue()
             for cluster in started:
                 free.put(cluster)
@@ -122,7 +125,7 @@ def main() -> None:
                 slurm, disk = free.get()
                 try:
                     place = folder / training.replace(" ", "-")
-                    return undisturbed(new_trial(slurm, place, training, random.Random(0)))
+                    return train_undisturbed(new_trial(slurm, place, training, random.Random(0)))
                 finally:
                     free.put((slurm, disk))
 
@@ -132,11 +135,11 @@ def main() -> None:
                 training, fault = pairs[number % len(pairs)]
                 slurm, disk = free.get()
                 try:
-                    tidy(slurm)
+                    clear_queue(slurm)
                     place = (disk if fault == "disk full" else folder) / str(number)
                     new = new_trial(slurm, place, training, random.Random(f"{args.seed} {number}"))
                     facts = {"number": number, "training": training}
-                    return facts | disturbed(new, fault, expected[training])
+                    return facts | train_with_fault(new, fault, expected[training])
                 except ClusterError as error:  # of the cluster, not of the run: try it again later
                     print(f"trial {number} could not be made: {error}", file=sys.stderr)
                     return None
@@ -153,5 +156,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    enter_own_mounts("benchmarks.faults.random_faults")
+    enter_mount_namespace("benchmarks.faults.random_faults")
     main()

@@ -35,7 +35,7 @@ from torch import Tensor, nn
 from benchmarks.faults.harness.results_file import load_results, save_results
 from hpctrain.data.spec import Spec
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.runs.status import read_status
 from tests.cluster.cluster import Cluster
 
@@ -54,11 +54,11 @@ checkpoint = {{every_steps = 40}}
 record = {{every_steps = 1, progress = "none"}}
 """
 
-Start = Callable[[int, list[str], Mapping[str, str], Path], "subprocess.Popen[str]"]
+CommandStarter = Callable[[int, list[str], Mapping[str, str], Path], "subprocess.Popen[str]"]
 """Starts a command on a node, numbered from 0, with more variables and a file for its output."""
 
 
-class Sleeping(nn.Module):
+class SlowLinearModel(nn.Module):
     """A small linear model that sleeps in each training step."""
 
     def __init__(self, spec: Spec) -> None:
@@ -74,10 +74,10 @@ class Sleeping(nn.Module):
 
 def sleeping(spec: Spec) -> nn.Module:
     """Build the slow model that the benchmark's configuration names."""
-    return Sleeping(spec)
+    return SlowLinearModel(spec)
 
 
-class Place:
+class TrialFolder:
     """A directory with one run, on which a trial starts its jobs.
 
     Args:
@@ -85,72 +85,76 @@ class Place:
         start: Starts a command on a node.
     """
 
-    def __init__(self, folder: Path, start: Start) -> None:
+    def __init__(self, folder: Path, start: CommandStarter) -> None:
         self.run = folder / "run"
         self._folder = folder
         self._start = start
         folder.mkdir()
         (folder / "job.toml").write_text(CONFIG)
 
-    def job(self, node: int, name: str, **variables: str) -> subprocess.Popen[str]:
+    def start_job(self, node: int, name: str, **variables: str) -> subprocess.Popen[str]:
         """Start a job that begins or resumes the training."""
         argv = [sys.executable, "-m", "hpctrain", "train", str(self._folder / "job.toml")]
         argv += ["--out", str(self.run), "--resume", "auto"]
         environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), **variables}
         return self._start(node, argv, environment, self._folder / f"{name}.txt")
 
-    def said(self, name: str) -> str:
+    def log_tail(self, name: str) -> str:
         """Return the end of a job's log."""
         return (self._folder / f"{name}.txt").read_text()[-1000:]
 
-    def steps(self) -> list[tuple[int, int]]:
+    def logged_steps(self) -> list[tuple[int, int]]:
         """Return (attempt, step) for every step in the metrics file."""
         with contextlib.suppress(FileNotFoundError):
-            lines = read(self.run / "metrics.jsonl")
+            lines = read_jsonl(self.run / "metrics.jsonl")
             return [(line["attempt"], line["step"]) for line in lines if line["kind"] == "step"]
         return []
 
-    def whole(self) -> bool:
+    def is_complete_and_intact(self) -> bool:
         """Return True if the run is complete and has logged every step exactly once."""
         status = read_status(self.run)
-        in_order = [step for _, step in self.steps()] == list(range(1, STEPS + 1))
+        in_order = [step for _, step in self.logged_steps()] == list(range(1, STEPS + 1))
         return status is not None and status.state == "complete" and in_order
 
 
-def pair(place: Place, nodes: int, delay_s: float) -> dict[str, Any]:
+def run_concurrent_jobs(place: TrialFolder, nodes: int, delay_s: float) -> dict[str, Any]:
     """Start two jobs on one directory, `delay_s` apart; exactly one of them may train."""
-    first = place.job(0, "first")
+    first = place.start_job(0, "first")
     time.sleep(delay_s)
-    second = place.job(nodes - 1, "second")
+    second = place.start_job(nodes - 1, "second")
     codes = [first.wait(LIMIT_S), second.wait(LIMIT_S)]
-    attempts = len({attempt for attempt, _ in place.steps()})
-    good = sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE] and attempts == 1 and place.whole()
-    logs = {} if good else {name: place.said(name) for name in ("first", "second")}
+    attempts = len({attempt for attempt, _ in place.logged_steps()})
+    good = (
+        sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE]
+        and attempts == 1
+        and place.is_complete_and_intact()
+    )
+    logs = {} if good else {name: place.log_tail(name) for name in ("first", "second")}
     return {"delay_s": delay_s, "codes": codes, "attempts": attempts, "good": good, **logs}
 
 
-def kill(place: Place, after_s: float) -> dict[str, Any]:
+def kill_and_resume(place: TrialFolder, after_s: float) -> dict[str, Any]:
     """Kill a job `after_s` after its first step, and resume it on the other node."""
-    first = place.job(0, "first", SLURM_JOB_ID="1")
+    first = place.start_job(0, "first", SLURM_JOB_ID="1")
     deadline = time.monotonic() + LIMIT_S
-    while not place.steps() and first.poll() is None and time.monotonic() < deadline:
+    while not place.logged_steps() and first.poll() is None and time.monotonic() < deadline:
         time.sleep(0.1)
     time.sleep(after_s)
     first.kill()
     first.wait()
-    killed_at = len(place.steps())
+    killed_at = len(place.logged_steps())
     began_s = time.monotonic()
-    second = place.job(1, "second", SLURM_JOB_ID="2", HPCTRAIN_SUCCEEDS="1")
-    while not any(attempt == 2 for attempt, _ in place.steps()) and second.poll() is None:
+    second = place.start_job(1, "second", SLURM_JOB_ID="2", HPCTRAIN_SUCCEEDS="1")
+    while not any(attempt == 2 for attempt, _ in place.logged_steps()) and second.poll() is None:
         time.sleep(0.1)
     resume_s = time.monotonic() - began_s
     code = second.wait(LIMIT_S)
-    good = code == EXIT_COMPLETE and place.whole()
-    logs = {} if good else {"second": place.said("second")}
+    good = code == EXIT_COMPLETE and place.is_complete_and_intact()
+    logs = {} if good else {"second": place.log_tail("second")}
     return {"killed_at": killed_at, "goes_on_s": resume_s, "code": code, "good": good, **logs}
 
 
-def here(
+def start_locally(
     node: int, argv: list[str], environment: Mapping[str, str], output: Path
 ) -> subprocess.Popen[str]:
     """Start a command on this machine."""
@@ -159,7 +163,7 @@ def here(
         return subprocess.Popen(argv, cwd=ROOT, env=env, stdout=log, stderr=log, text=True)
 
 
-def on(cluster: Cluster) -> Start:
+def cluster_starter(cluster: Cluster) -> CommandStarter:
     """Return a function that starts commands on the nodes of a virtual cluster."""
 
     def start(
@@ -192,20 +196,22 @@ def main() -> None:
     rng = random.Random(len(trials))
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        start: Start = here
+        start: CommandStarter = start_locally
         if nodes > 1:
             up = Cluster.up(nodes, "none", shared=[folder], measure=False)
-            start = on(stack.enter_context(up))
+            start = cluster_starter(stack.enter_context(up))
             if args.late:
                 from tests.cluster import late_files  # needs libfuse
 
                 stack.enter_context(late_files.mounted(up, folder, args.late, flush_s=0.1))
 
         def trial(number: int) -> dict[str, Any]:
-            place = Place(folder / str(number), start)
+            place = TrialFolder(folder / str(number), start)
             if args.what == "kills":
-                return kill(place, rng.uniform(0.0, 10.0))
-            return pair(place, nodes, LATEST_START_S * number / max(args.count - 1, 1))
+                return kill_and_resume(place, rng.uniform(0.0, 10.0))
+            return run_concurrent_jobs(
+                place, nodes, LATEST_START_S * number / max(args.count - 1, 1)
+            )
 
         with ThreadPoolExecutor(args.beside) as pool:
             for result in pool.map(trial, range(args.count)):

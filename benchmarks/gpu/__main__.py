@@ -39,30 +39,38 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.gpu.bench import Bench
-from benchmarks.gpu.right import loops, right
-from benchmarks.gpu.speed import gpt, limits, resnet, select, step
+from benchmarks.gpu.bench import GpuBenchmark
+from benchmarks.gpu.right import check_configured_runs, check_custom_loops
+from benchmarks.gpu.speed import (
+    benchmark_step,
+    benchmark_topk_selection,
+    gpt_workload,
+    measure_hardware_limits,
+    resnet_workload,
+)
 from benchmarks.machine import describe_machine
-from hpctrain.doctor.tested_platforms import INVITATION, row
+from hpctrain.doctor.tested_platforms import INVITATION, format_platform_row
 
 
-def together(bench: Bench) -> None:
+def benchmark_all_gpus(bench: GpuBenchmark) -> None:
     """Run the multi-GPU benchmark as one job on all GPUs, and record its results."""
     if bench.n_gpus < 2:
-        bench.tell("left out: together", "one GPU: no all-reduce between GPUs, no sharded model")
+        bench.record_result(
+            "left out: together", "one GPU: no all-reduce between GPUs, no sharded model"
+        )
         return
-    for name, value in bench.answers(bench.n_gpus, "benchmarks.gpu.together"):
-        bench.tell(name, value)
+    for name, value in bench.run_json_job(bench.n_gpus, "benchmarks.gpu.together"):
+        bench.record_result(name, value)
 
 
-PARTS: dict[str, tuple[float, Callable[[Bench], None]]] = {
-    "right": (120, right),
-    "loops": (60, loops),
-    "limits": (10, limits),
-    "a step of a GPT": (120, partial(step, gpt)),
-    "a step of ResNet-50": (120, partial(step, resnet)),
-    "select": (10, select),
-    "together": (40, together),
+PARTS: dict[str, tuple[float, Callable[[GpuBenchmark], None]]] = {
+    "right": (120, check_configured_runs),
+    "loops": (60, check_custom_loops),
+    "limits": (10, measure_hardware_limits),
+    "a step of a GPT": (120, partial(benchmark_step, gpt_workload)),
+    "a step of ResNet-50": (120, partial(benchmark_step, resnet_workload)),
+    "select": (10, benchmark_topk_selection),
+    "together": (40, benchmark_all_gpus),
 }
 """The minimum time in seconds and the function of each part, by name."""
 
@@ -73,28 +81,32 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=540.0)
     parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
     args = parser.parse_args()
-    bench = Bench(args.out, args.seconds, args.tiny)
+    bench = GpuBenchmark(args.out, args.seconds, args.tiny)
     bench.out.mkdir(parents=True, exist_ok=True)
     gpu = "none, a dry run" if bench.tiny else torch.cuda.get_device_name()
     machine = describe_machine()
-    bench.tell("machine", machine | {"gpu": gpu}, gpu)
+    bench.record_result("machine", machine | {"gpu": gpu}, gpu)
     for name, (min_s, part) in PARTS.items():
         if bench.left_s < min_s:
-            bench.tell(f"left out: {name}", f"{bench.left_s:.0f} s left, it needs {min_s:.0f}")
+            bench.record_result(
+                f"left out: {name}", f"{bench.left_s:.0f} s left, it needs {min_s:.0f}"
+            )
             continue
         try:
             part(bench)
         except Exception as error:  # the next part may still work
-            bench.wrong.append(name)
-            bench.tell(f"FAILED: {name}", f"{type(error).__name__}: {error}")
+            bench.failures.append(name)
+            bench.record_result(f"FAILED: {name}", f"{type(error).__name__}: {error}")
             traceback.print_exc(limit=-3)
     for name, value in bench.headlines.items():
-        bench.tell(name, value, f"{value:.3g}")
+        bench.record_result(name, value, f"{value:.3g}")
     if not bench.tiny:
         gpus, ranks = f"{bench.n_gpus} {gpu}", str(max(2, bench.n_gpus))
-        print(f"\n{INVITATION}\n{row(machine['cpu'], gpus, 'mpirun, Open MPI', ranks)}")
-    if bench.wrong:
-        sys.exit(f"failed or wrong: {', '.join(bench.wrong)}")
+        print(
+            f"\n{INVITATION}\n{format_platform_row(machine['cpu'], gpus, 'mpirun, Open MPI', ranks)}"
+        )
+    if bench.failures:
+        sys.exit(f"failed or wrong: {', '.join(bench.failures)}")
 
 
 if __name__ == "__main__":

@@ -22,15 +22,15 @@ Tree = dict[str, Any]
 
 
 @dataclass
-class Bench:
+class GpuBenchmark:
     """The time budget and the results of one run of `python -m benchmarks.gpu`."""
 
     out: Path
     seconds: float
     tiny: bool
-    found: Tree = field(default_factory=dict)
+    results: Tree = field(default_factory=dict)
     headlines: dict[str, float] = field(default_factory=dict)
-    wrong: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
     """Parts that failed, and results that differ from the CPU's."""
     began_s: float = field(default_factory=time.monotonic)
 
@@ -46,13 +46,13 @@ class Bench:
     def left_s(self) -> float:
         return self.seconds - (time.monotonic() - self.began_s)
 
-    def tell(self, name: str, value: object, text: str | None = None) -> None:
+    def record_result(self, name: str, value: object, text: str | None = None) -> None:
         """Print one result, and write all results so far to gpu.json."""
-        self.found[name] = value
+        self.results[name] = value
         print(f"{self.seconds - self.left_s:5.0f} s  {name:52} {text or value}", flush=True)
-        (self.out / "gpu.json").write_text(json.dumps(self.found, indent=1, default=str) + "\n")
+        (self.out / "gpu.json").write_text(json.dumps(self.results, indent=1, default=str) + "\n")
 
-    def job(self, ranks: int, *command: str) -> Iterator[str]:
+    def run_job(self, ranks: int, *command: str) -> Iterator[str]:
         """Launch Python with `command` on `ranks` ranks, and yield rank 0's output line by line."""
         argv = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable, "-Wignore", *command]
         with tempfile.TemporaryFile("w+") as errors:
@@ -68,7 +68,7 @@ class Bench:
         if code not in (0, EXIT_STOPPED):
             raise RuntimeError(f"the ranks ended with code {code}: {stderr}")
 
-    def answers(self, ranks: int, module: str, *arguments: str) -> Iterator[Any]:
+    def run_json_job(self, ranks: int, module: str, *arguments: str) -> Iterator[Any]:
         """Launch a module on `ranks` ranks, and return an iterator over its JSON output lines."""
         tiny = ["--tiny"] if self.tiny else []
-        return map(json.loads, self.job(ranks, "-m", module, *arguments, *tiny))
+        return map(json.loads, self.run_job(ranks, "-m", module, *arguments, *tiny))

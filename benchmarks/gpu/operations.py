@@ -27,9 +27,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.gpu.models import VOCABULARY
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import mpi
 
 SHORT, LONG = 4, 8
@@ -53,49 +53,53 @@ TREE: dict[str, Any] = {
 
 
 PASSES = "passes over the parameters"
-WIDE = TREE["model"]["d_model"]
-PARAMETERS = {WIDE, WIDE * VOCABULARY, WIDE * CONTEXT, *(n * WIDE**2 for n in (1, 3, 4))}
-TOTAL = WIDE * (VOCABULARY + CONTEXT + 1) + 12 * (12 * WIDE**2 + 2 * WIDE)
+WIDTH = TREE["model"]["d_model"]
+PARAMETERS = {WIDTH, WIDTH * VOCABULARY, WIDTH * CONTEXT, *(n * WIDTH**2 for n in (1, 3, 4))}
+TOTAL = WIDTH * (VOCABULARY + CONTEXT + 1) + 12 * (12 * WIDTH**2 + 2 * WIDTH)
 PARAMETERS.add(TOTAL)
 
 
-class Count(TorchDispatchMode):
+class OpCounter(TorchDispatchMode):
     """Counts torch operations by name, and under `PASSES` the parameter elements they touch."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run and count one operation."""
         result = func(*args, **(kwargs or {}))
         name = str(func)
         if not func.is_view and "empty" not in name and not name.startswith("profiler"):
-            self.found[name] += 1
+            self.counts[name] += 1
             leaves = tree_leaves((args, kwargs, result))
             sizes = {id(x): x.numel() for x in leaves if isinstance(x, Tensor) and x.numel() > 1}
             # The gradient's norm is taken in blocks of another size.
             if "vector_norm" in name or PARAMETERS.issuperset(sizes.values()):
-                self.found[PASSES] += sum(sizes.values())
+                self.counts[PASSES] += sum(sizes.values())
         return result
 
 
-def of_hpctrain(steps: int) -> Counter[str]:
+def count_hpctrain_ops(steps: int) -> Counter[str]:
     """Count the operations of a configured hpctrain run of `steps` steps."""
     tree = TREE | {"train": {"steps": steps}}
-    with TemporaryDirectory() as folder, redirect_stdout(io.StringIO()), Count() as count:
-        run_on(World(mpi.start()), from_mapping(tree), Options(out=Path(folder) / "run"))
+    with TemporaryDirectory() as folder, redirect_stdout(io.StringIO()), OpCounter() as count:
+        run_training(
+            ProcessGroupInfo(mpi.start()),
+            load_config_from_dict(tree),
+            StartOptions(out=Path(folder) / "run"),
+        )
     return count.found
 
 
-def of_ddp(steps: int) -> Counter[str]:
+def count_ddp_ops(steps: int) -> Counter[str]:
     """Count the operations of `steps` steps of the same model with DistributedDataParallel."""
-    run = from_mapping(TREE | {"train": {"steps": steps}}).run
+    run = load_config_from_dict(TREE | {"train": {"steps": steps}}).run
     data = run.data.load(mpi.start().node(), 0)
     model = torch.nn.parallel.DistributedDataParallel(run.model.build(data.spec))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     inputs, targets = data.train.batch(torch.arange(BATCH).numpy(), epoch=0)
-    with Count() as count:
+    with OpCounter() as count:
         for _ in range(steps):
             optimizer.zero_grad()
             F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten()).backward()
@@ -104,7 +108,7 @@ def of_ddp(steps: int) -> Counter[str]:
     return count.found
 
 
-def per_step(count_ops: Callable[[int], Counter[str]]) -> Counter[str]:
+def count_ops_per_step(count_ops: Callable[[int], Counter[str]]) -> Counter[str]:
     """Return the operations per step, from the difference between a long and a short run."""
     short, long = count_ops(SHORT), count_ops(LONG)
     return Counter({name: (long[name] - short[name]) / (LONG - SHORT) for name in long})
@@ -112,7 +116,7 @@ def per_step(count_ops: Callable[[int], Counter[str]]) -> Counter[str]:
 
 def main() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    ours, theirs = per_step(of_hpctrain), per_step(of_ddp)
+    ours, theirs = count_ops_per_step(count_hpctrain_ops), count_ops_per_step(count_ddp_ops)
     passes = [counts.pop(PASSES) / TOTAL for counts in (ours, theirs)]
     print(f"{'':50} hpctrain    DDP")
     for name in sorted({*ours, *theirs}, key=lambda name: theirs[name] - ours[name]):

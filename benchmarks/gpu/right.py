@@ -14,10 +14,10 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.gpu.bench import Bench, Tree
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from benchmarks.gpu.bench import GpuBenchmark, Tree
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import mpi
 
 BASE: Tree = {
@@ -31,7 +31,7 @@ BASE: Tree = {
     "record": {"progress": "none"},
 }
 """The base configuration. Its loss falls by 0.3 within 12 steps, so a wrong all-reduce shows."""
-APART: Tree = {"exchange": {"kind": "none"}}
+NO_EXCHANGE: Tree = {"exchange": {"kind": "none"}}
 SPARSE = {"density": 0.1, "dense_below": 20, "hierarchy": False}
 CASES: dict[str, Tree] = {
     "dense": {},
@@ -43,23 +43,23 @@ CASES: dict[str, Tree] = {
     "delayed": {"exchange": {"kind": "delayed"}},
     "auto": {"exchange": {"kind": "auto"}},
     "adamw, clipped, sharded": {"optimiser": {"kind": "adamw", "clip_norm": 0.5, "sharded": True}},
-    "local SGD": APART | {"sync": [{"kind": "average", "every": 4}]},
-    "leader": APART | {"sync": [{"kind": "leader", "every": 3}]},
+    "local SGD": NO_EXCHANGE | {"sync": [{"kind": "average", "every": 4}]},
+    "leader": NO_EXCHANGE | {"sync": [{"kind": "leader", "every": 3}]},
 }
 RESUMED = ("topk", "adamw, clipped, sharded", "leader")
 LOOPS = {"attach and track": [], "DDP and track": ["--ddp"]}
-CLOSE = 0.01
+LOSS_TOLERANCE = 0.01
 """The largest allowed difference from the CPU's loss after 12 steps."""
 
 
-def right(bench: Bench) -> None:
+def check_configured_runs(bench: GpuBenchmark) -> None:
     """Compare the GPU's and the CPU's loss for each configuration in `CASES`."""
     with tempfile.TemporaryDirectory() as folder:
-        for name, losses in bench.answers(2, "benchmarks.gpu.right", folder):
-            _judge(bench, f"2 ranks, {name}", losses)
+        for name, losses in bench.run_json_job(2, "benchmarks.gpu.right", folder):
+            _record_comparison(bench, f"2 ranks, {name}", losses)
 
 
-def loops(bench: Bench) -> None:
+def check_custom_loops(bench: GpuBenchmark) -> None:
     """Compare the CPU's loss of a custom loop with that on up to two GPUs, stopped and resumed."""
     ranks = min(2, bench.n_gpus)
     for name, option in LOOPS.items():
@@ -67,20 +67,22 @@ def loops(bench: Bench) -> None:
         with tempfile.TemporaryDirectory() as folder:
             for number, parts in enumerate([["cpu"], [bench.device, "stop"], [bench.device]]):
                 command = ["-m", "hpctrain", "run", *option, "--out", f"{folder}/{number > 0}"]
-                lines = list(bench.job(ranks, *command, "benchmarks/gpu/loop.py", *parts))
+                lines = list(bench.run_job(ranks, *command, "benchmarks/gpu/loop.py", *parts))
                 losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
-        _judge(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
+        _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 
 
-def _judge(bench: Bench, name: str, losses: Sequence[float]) -> None:
+def _record_comparison(bench: GpuBenchmark, name: str, losses: Sequence[float]) -> None:
     cpu, device, *resumed = losses
-    good = abs(cpu - device) < CLOSE and all(abs(device - loss) < CLOSE for loss in resumed)
+    good = abs(cpu - device) < LOSS_TOLERANCE and all(
+        abs(device - loss) < LOSS_TOLERANCE for loss in resumed
+    )
     text = f"{'ok' if good else 'WRONG'}: {device:.4f}, CPU {cpu:.4f}"
     for loss in resumed:
         text += ", resumed " + ("bitwise" if loss == device else f"to {abs(loss - device):.1e}")
-    bench.tell(name, losses, text)
+    bench.record_result(name, losses, text)
     if not good:
-        bench.wrong.append(name)
+        bench.failures.append(name)
 
 
 def main() -> None:
@@ -90,7 +92,7 @@ def main() -> None:
     parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
     args = parser.parse_args()
     device = "cpu" if args.tiny else "cuda"
-    world = World(mpi.start())
+    world = ProcessGroupInfo(mpi.start())
     for name, change in CASES.items():
         losses = []
         variants = [("cpu", 12), (device, 12), (device, 6, 12)]
@@ -100,7 +102,9 @@ def main() -> None:
                 tree = BASE | change | {"train": length}
                 out = args.folder / f"{name} {number}"
                 with contextlib.redirect_stdout(io.StringIO()):
-                    outcome = run_on(world, from_mapping(tree), Options(out=out, resume="auto"))
+                    outcome = run_training(
+                        world, load_config_from_dict(tree), StartOptions(out=out, resume="auto")
+                    )
             losses.append(outcome.results["loss"])
         if world.comm.rank == 0:
             print(json.dumps([name, losses]), flush=True)

@@ -23,12 +23,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from benchmarks.gpu.bench import Bench, Tree
+from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
-from hpctrain.compress.topk_select_gpu import pick_on_device
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.compress.topk_select_gpu import select_topk_on_device
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import mpi
 
 COPY, PRODUCT = "copy, read and written, GB/s", "bfloat16 matrix product, TFLOP/s"
@@ -36,63 +36,63 @@ BLOCKS = 12
 """Number of timed blocks of steps; the first third is warm-up."""
 
 
-def limits(bench: Bench) -> None:
+def measure_hardware_limits(bench: GpuBenchmark) -> None:
     """Measure the peak memory bandwidth and matrix throughput, the baseline of later parts."""
     nbytes = 1 << (22 if bench.tiny else 31)
     source = torch.ones(nbytes // 4, device=bench.device)
     target = torch.empty_like(source)
     rate = 2e-6 * nbytes / median_ms(bench, lambda: target.copy_(source))
-    bench.tell(COPY, rate, f"{rate:,.0f}")
+    bench.record_result(COPY, rate, f"{rate:,.0f}")
     side = 256 if bench.tiny else 8192
     a, b = (torch.randn(side, side, device=bench.device).bfloat16() for _ in range(2))
     rate = 2e-9 * side**3 / median_ms(bench, lambda: a @ b)
-    bench.tell(PRODUCT, rate, f"{rate:,.3g}")
+    bench.record_result(PRODUCT, rate, f"{rate:,.3g}")
 
 
-def select(bench: Bench) -> None:
+def benchmark_topk_selection(bench: GpuBenchmark) -> None:
     """Time the top-k selection of a gradient's largest elements against `torch.topk`."""
     n = 10**6 if bench.tiny else 10**8
     vector = torch.randn(n, device=bench.device) * torch.randn(n, device=bench.device).exp()
     for density in (0.01, 0.001):
         k = int(n * density)
-        ms = median_ms(bench, lambda k=k: pick_on_device(vector, k))
+        ms = median_ms(bench, lambda k=k: select_topk_on_device(vector, k))
         exact_ms = median_ms(bench, lambda k=k: torch.topk(vector.abs(), k, sorted=False), 5)
-        share = 4e-6 * n / ms / bench.found[COPY]
+        share = 4e-6 * n / ms / bench.results[COPY]
         text = f"{ms:.2f} ms, {share:.0%} of the copy's rate; torch.topk {exact_ms:.2f} ms"
-        bench.tell(f"select {density:.1%} of {n:.0e}", [ms, exact_ms], text)
+        bench.record_result(f"select {density:.1%} of {n:.0e}", [ms, exact_ms], text)
         bench.headlines.setdefault("selection of 1 %, share of the copy's rate", share)
 
 
-def median_ms(bench: Bench, run: Callable[[], object], repeats: int = 20) -> float:
+def median_ms(bench: GpuBenchmark, run: Callable[[], object], repeats: int = 20) -> float:
     """Return the median time of a call in milliseconds, including the GPU's work."""
     times = []
     for _ in range(3 + (2 if bench.tiny else repeats)):
-        wait(bench)
+        synchronize(bench)
         began = time.perf_counter()
         run()
-        wait(bench)
+        synchronize(bench)
         times.append(1e3 * (time.perf_counter() - began))
     return statistics.median(times[3:])
 
 
-def wait(bench: Bench) -> None:
+def synchronize(bench: GpuBenchmark) -> None:
     if not bench.tiny:
         torch.cuda.synchronize()
 
 
 @dataclass(frozen=True)
-class Task:
+class Workload:
     """A model and the configuration with which its training step is timed."""
 
     name: str
-    tables: Tree
+    config: Tree
     block: int
     """Number of steps per timed block."""
     tflop: float = 0.0
     """TFLOP of the matrix products in one step; 0 if not counted."""
 
 
-def gpt(bench: Bench, folder: Path) -> Task:
+def gpt_workload(bench: GpuBenchmark, folder: Path) -> Workload:
     """Return the workload of GPT-2 with 124 million parameters on 16 x 1,024 tokens."""
     layers, width, context, batch, vocab = 12, 768, 1024, 16, VOCABULARY
     if bench.tiny:
@@ -105,10 +105,10 @@ def gpt(bench: Bench, folder: Path) -> Task:
     }
     # Per token, forward and backward: 12 square matrices per layer, the logits, and attention.
     flop = 6 * (12 * layers * width**2 + vocab * width) + 12 * layers * width * context
-    return Task("GPT of 124 M", config, 2 if bench.tiny else 10, 1e-12 * flop * batch * context)
+    return Workload("GPT of 124 M", config, 2 if bench.tiny else 10, 1e-12 * flop * batch * context)
 
 
-def resnet(bench: Bench, folder: Path) -> Task:
+def resnet_workload(bench: GpuBenchmark, folder: Path) -> Workload:
     """Return the workload of ResNet-50 on 128 images of 224 x 224."""
     batch, side = (4, 32) if bench.tiny else (128, 224)
     write_images(folder, 8 * batch, side)
@@ -118,15 +118,15 @@ def resnet(bench: Bench, folder: Path) -> Task:
         "model": {"kind": "benchmarks.gpu.models:resnet50", "args": keys},
         "batch": {"batch_global": batch},
     }
-    return Task("ResNet-50", config, 2 if bench.tiny else 10)
+    return Workload("ResNet-50", config, 2 if bench.tiny else 10)
 
 
-def step(make: Callable[[Bench, Path], Task], bench: Bench) -> None:
+def benchmark_step(make: Callable[[GpuBenchmark, Path], Workload], bench: GpuBenchmark) -> None:
     """Record the step time and peak memory of a workload with plain torch and with hpctrain."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         task = make(bench, folder)
-        tree = task.tables | {
+        tree = task.config | {
             "optimiser": {"kind": "adamw"},
             "lr": {"base": 1e-4},
             "train": {
@@ -140,24 +140,24 @@ def step(make: Callable[[Bench, Path], Task], bench: Bench) -> None:
             "record": {"progress": "none", "every_steps": task.block},
         }
         timers: dict[str, Callable[[], float]] = {
-            "plain torch": partial(_plain_ms, bench, tree, task.block),
-            "hpctrain": partial(_hpctrain_ms, tree, folder / "run"),
+            "plain torch": partial(_time_plain_torch_ms, bench, tree, task.block),
+            "hpctrain": partial(_time_hpctrain_ms, tree, folder / "run"),
         }
-        results = {label: _measured(bench, timer) for label, timer in timers.items()}
+        results = {label: _measure_time_and_memory(bench, timer) for label, timer in timers.items()}
     plain, ours = results["plain torch"], results["hpctrain"]
     for label, (ms, peak) in results.items():
         text = f"{ms:.2f} ms, {ms / plain[0]:.3f} of plain"
         text += f"; {1e-9 * peak:.1f} GB at most, {peak / plain[1]:.2f}" if peak else ""
-        bench.tell(f"{task.name}: {label}", [ms, peak], text)
+        bench.record_result(f"{task.name}: {label}", [ms, peak], text)
     bench.headlines[f"a step of {task.name}, over plain compiled torch's"] = ours[0] / plain[0]
     if plain[1]:
         bench.headlines[f"memory for {task.name}, over plain torch's"] = ours[1] / plain[1]
     if task.tflop:
         rate = 1e3 * task.tflop / ours[0]
-        bench.headlines[f"{task.name}, share of the matrix rate"] = rate / bench.found[PRODUCT]
+        bench.headlines[f"{task.name}, share of the matrix rate"] = rate / bench.results[PRODUCT]
 
 
-def _measured(bench: Bench, timer: Callable[[], float]) -> tuple[float, int]:
+def _measure_time_and_memory(bench: GpuBenchmark, timer: Callable[[], float]) -> tuple[float, int]:
     """Return the milliseconds per step and the peak GPU memory in bytes (0 on a CPU)."""
     if bench.tiny:
         return timer(), 0
@@ -166,16 +166,18 @@ def _measured(bench: Bench, timer: Callable[[], float]) -> tuple[float, int]:
     return timer(), torch.cuda.max_memory_allocated()
 
 
-def _hpctrain_ms(tree: Tree, out: Path) -> float:
+def _time_hpctrain_ms(tree: Tree, out: Path) -> float:
     with contextlib.redirect_stdout(io.StringIO()):
-        run_on(World(mpi.start()), from_mapping(tree), Options(out=out))
+        run_training(
+            ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), StartOptions(out=out)
+        )
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
-    return _per_step([(row["time_s"], row["step"]) for row in lines if row["kind"] == "step"])
+    return _median_step_ms([(row["time_s"], row["step"]) for row in lines if row["kind"] == "step"])
 
 
-def _plain_ms(bench: Bench, tree: Tree, block: int) -> float:
+def _time_plain_torch_ms(bench: GpuBenchmark, tree: Tree, block: int) -> float:
     """Return the milliseconds per step of the same model and settings in a minimal torch loop."""
-    run = from_mapping(tree).run
+    run = load_config_from_dict(tree).run
     sets = run.data.load(mpi.start().node(), 0)
     indices = np.arange(run.batch.batch_global)
     inputs, targets = (part.to(bench.device) for part in sets.train.batch(indices, epoch=0))
@@ -200,14 +202,14 @@ def _plain_ms(bench: Bench, tree: Tree, block: int) -> float:
         optimizer.step()
         optimizer.zero_grad()
         if (number + 1) % block == 0:
-            wait(bench)
+            synchronize(bench)
             ends.append((time.perf_counter(), number + 1))
     torch.backends.cudnn.benchmark = before[0]
     torch.set_float32_matmul_precision(before[1])
-    return _per_step(ends)
+    return _median_step_ms(ends)
 
 
-def _per_step(ends: list[tuple[float, int]]) -> float:
+def _median_step_ms(ends: list[tuple[float, int]]) -> float:
     """Return the median milliseconds per step, from (seconds, step) at the end of each block."""
     rates = [1e3 * (b[0] - a[0]) / (b[1] - a[1]) for a, b in pairwise(ends)]
     return statistics.median(rates[len(rates) // 3 :])

@@ -16,29 +16,29 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import hpctrain
-from hpctrain.doctor.gpu_speed import measure_on
+from hpctrain.doctor.gpu_speed import benchmark_device
 from hpctrain.trainer.device_setup import choose_device
 from hpctrain.transport import mpi
 
 WIDTH, STEPS = 256, 10
-FLOAT64_CLOSE = 1e-9
+FLOAT64_TOLERANCE = 1e-9
 
 
-def build(device: torch.device) -> nn.Sequential:
+def build_model(device: torch.device) -> nn.Sequential:
     torch.manual_seed(0)
     layers = [nn.Linear(WIDTH, WIDTH, dtype=torch.float64) for _ in range(3)]
     return nn.Sequential(layers[0], nn.Tanh(), layers[1], nn.Tanh(), layers[2]).to(device)
 
 
-def shared_beside_whole(device: torch.device) -> float:
+def compare_sharded_with_unsharded(device: torch.device) -> float:
     """Return the largest parameter difference between a sharded and an unsharded model.
 
     All ranks train the first together through `attach`; each trains the second alone on all
     samples. Collective.
     """
     comm = mpi.start()
-    sharded = fully_shard(build(device), mesh=hpctrain.node_mesh())
-    full = build(device)
+    sharded = fully_shard(build_model(device), mesh=hpctrain.node_mesh())
+    full = build_model(device)
     optimizer = torch.optim.SGD(sharded.parameters(), lr=0.1)
     plain = torch.optim.SGD(full.parameters(), lr=0.1)
     random = torch.Generator().manual_seed(1)
@@ -62,13 +62,13 @@ def main() -> None:
     comm = mpi.start()
     device = choose_device("cpu" if tiny else "auto", comm)
     backend, width, n_bytes = ("gloo", 256, 1 << 20) if tiny else ("nccl", 8192, 256 << 20)
-    speeds = measure_on(comm, device, backend, str(device), width, n_bytes)
-    error = shared_beside_whole(device)
+    speeds = benchmark_device(comm, device, backend, str(device), width, n_bytes)
+    error = compare_sharded_with_unsharded(device)
     if comm.rank == 0:
         rates = [round(speed.tflops, 3) for speed in speeds]
         steps = [round(speed.step_ms, 2) for speed in speeds]
-        gb_per_s = min(speed.sums["node"] for speed in speeds)
-        verdict = "ok" if error < FLOAT64_CLOSE else "WRONG"
+        gb_per_s = min(speed.allreduce_gb_per_s["node"] for speed in speeds)
+        verdict = "ok" if error < FLOAT64_TOLERANCE else "WRONG"
         for line in (
             (f"{comm.size} ranks, bfloat16 matrix product of each, TFLOP/s", rates),
             (f"{comm.size} ranks, a step of one transformer layer, ms", steps),

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import RED, bars, panels_of, read_record
+from benchmarks.figures import RED, create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, parse_result, python_module, write_results
 
@@ -41,7 +41,7 @@ SYSTEMS = {
 }
 
 
-def hpctrain_sum(backend: str, bucket_mib: float | None) -> Callable[[Any], None]:
+def make_hpctrain_allreduce(backend: str, bucket_mib: float | None) -> Callable[[Any], None]:
     """Return a function that all-reduces a gradient bucket by bucket, like the dense exchange."""
     import torch
 
@@ -70,7 +70,7 @@ def hpctrain_sum(backend: str, bucket_mib: float | None) -> Callable[[Any], None
     return run
 
 
-def plain_horovod_sum(pieces_of: int | None) -> Callable[[Any], None]:
+def make_horovod_allreduce(pieces_of: int | None) -> Callable[[Any], None]:
     import horovod.torch as hvd
 
     hvd.init()
@@ -87,13 +87,13 @@ def plain_horovod_sum(pieces_of: int | None) -> Callable[[Any], None]:
     return run
 
 
-def plain_mpi_sum() -> Callable[[Any], None]:
+def make_mpi_allreduce() -> Callable[[Any], None]:
     from mpi4py import MPI
 
     return lambda gradient: MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, gradient.numpy())
 
 
-def gloo_sum(address: str) -> Callable[[Any], None]:
+def make_gloo_allreduce(address: str) -> Callable[[Any], None]:
     import torch.distributed as dist
     from mpi4py import MPI
 
@@ -109,14 +109,14 @@ def rank_main(system: str, address: str) -> None:
 
     torch.set_num_threads(1)
     factories: dict[str, Callable[[], Callable[[Any], None]]] = {
-        "hpctrain, horovod": lambda: hpctrain_sum("horovod", None),
-        "hpctrain, mpi": lambda: hpctrain_sum("mpi", None),
-        "hpctrain, horovod, one bucket": lambda: hpctrain_sum("horovod", 1024),
-        "hpctrain, mpi, one bucket": lambda: hpctrain_sum("mpi", 1024),
-        "Horovod, one tensor": lambda: plain_horovod_sum(None),
-        "Horovod, 1 MB tensors": lambda: plain_horovod_sum(250_000),
-        "MPI_Allreduce": plain_mpi_sum,
-        "Gloo": lambda: gloo_sum(address),
+        "hpctrain, horovod": lambda: make_hpctrain_allreduce("horovod", None),
+        "hpctrain, mpi": lambda: make_hpctrain_allreduce("mpi", None),
+        "hpctrain, horovod, one bucket": lambda: make_hpctrain_allreduce("horovod", 1024),
+        "hpctrain, mpi, one bucket": lambda: make_hpctrain_allreduce("mpi", 1024),
+        "Horovod, one tensor": lambda: make_horovod_allreduce(None),
+        "Horovod, 1 MB tensors": lambda: make_horovod_allreduce(250_000),
+        "MPI_Allreduce": make_mpi_allreduce,
+        "Gloo": lambda: make_gloo_allreduce(address),
     }
     run = factories[system]()
     from mpi4py import MPI  # hpctrain has to start MPI first, with its settings
@@ -142,7 +142,7 @@ def rank_main(system: str, address: str) -> None:
     comm.Barrier()
 
 
-def measure(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
+def measure_systems(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
     from tests.cluster.cluster import Cluster
     from tests.cluster.plan import bits_per_s
 
@@ -180,7 +180,7 @@ def measure(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def table(record: dict[str, Any]) -> str:
+def format_table(record: dict[str, Any]) -> str:
     sizes = list(record["floor_s"])
     header = " | ".join(f"{size} MB" for size in sizes)
     rows = [f"| | {header} |", "|---|" + "---|" * len(sizes)]
@@ -197,17 +197,17 @@ def table(record: dict[str, Any]) -> str:
 
 def draw(results: Path) -> Figure:
     """Plot each system's all-reduce time relative to the link's lower bound."""
-    record = read_record(results / "allreduce.json")
+    record = read_results(results / "allreduce.json")
     title = f"Dense sum of float32, {record['nodes']} nodes x 1 rank, {record['rate']} links"
     sizes = list(record["floor_s"])
-    figure, panels = panels_of(1, len(sizes), (9, 3.6), title, sharey=True)
+    figure, panels = create_panels(1, len(sizes), (9, 3.6), title, sharey=True)
     for panel, size in zip(panels, sizes, strict=True):
         floor = record["floor_s"][size]
         rounds = {
             system: [seconds / floor for seconds in by_size[size]]
             for system, by_size in record["seconds"].items()
         }
-        bars(panel, rounds, "{:.2f}".format)
+        draw_bars(panel, rounds, "{:.2f}".format)
         panel.axvline(1, color=RED, linewidth=1)
         panel.set_title(f"{size} MB; floor {1e3 * floor:.0f} ms", fontsize=10)
         panel.set_xlabel("time / the link's floor")
@@ -223,9 +223,9 @@ def main() -> None:
     parser.add_argument("--rate", default="1gbit")
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
-    record = measure(args.nodes, args.rate, args.rounds)
+    record = measure_systems(args.nodes, args.rate, args.rounds)
     write_results(args.out, record)
-    print(table(record))
+    print(format_table(record))
 
 
 if __name__ == "__main__":

@@ -16,12 +16,12 @@ from typing import Any
 
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
-from benchmarks.speed.interleaved_runs import CONFIGURED, measure
+from benchmarks.speed.interleaved_runs import CONFIGURED, measure_interleaved
 
 RATES = ("27mbit", "100mbit", "270mbit", "670mbit", "2500mbit")
 CNN: dict[str, Any] = {"channels": [32, 64], "hidden": 256}
 AUTO = {"kind": "auto"}
-BY_HAND = {
+FIXED_FORMATS = {
     "16 bits": {"kind": "dense", "wire_dtype": "bfloat16"},
     "4 bits": {"kind": "dense", "wire_dtype": "int4"},
 }
@@ -39,13 +39,15 @@ def main() -> None:
     args = parser.parse_args()
     rows = []
     for rate in args.rates:
-        keys = {"cnn": CNN, "loops": {"auto": AUTO, **BY_HAND}, "steps": STEPS}
-        timings = measure(rate, args.nodes, args.data, 64, AUTO, blocks=args.blocks, **keys)
+        keys = {"cnn": CNN, "loops": {"auto": AUTO, **FIXED_FORMATS}, "steps": STEPS}
+        timings = measure_interleaved(
+            rate, args.nodes, args.data, 64, AUTO, blocks=args.blocks, **keys
+        )
         step_ms = {
             name: 1e3 * sum(seconds for seconds, _ in blocks) / len(blocks) / STEPS
             for name, blocks in timings.items()
         }
-        best_ms = min(step_ms[name] for name in BY_HAND)
+        best_ms = min(step_ms[name] for name in FIXED_FORMATS)
         row = {f"{name}_ms": round(value, 1) for name, value in step_ms.items()} | {
             f"{name}_over_best": round(step_ms[name] / best_ms, 3) for name in (CONFIGURED, "auto")
         }

@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import BLUE, RED, panels_of, read_record
+from benchmarks.figures import BLUE, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import build_exchange, make_parser, parse_result, write_results
 
@@ -88,7 +88,7 @@ def rank_main(n: int, blocks: int, steps: int) -> None:
     comm.barrier()
 
 
-def compare(timings: dict[str, list[float]]) -> dict[str, Any]:
+def compare_with_dense(timings: dict[str, list[float]]) -> dict[str, Any]:
     """Return the mean paired ratio of auto to the faster dense backend, and its 95 % bound."""
     dense = min(
         (name for name in timings if name != "auto"), key=lambda x: statistics.median(timings[x])
@@ -104,7 +104,7 @@ def compare(timings: dict[str, list[float]]) -> dict[str, Any]:
     }
 
 
-def measure(args: argparse.Namespace) -> list[dict[str, Any]]:
+def measure_all_sizes(args: argparse.Namespace) -> list[dict[str, Any]]:
     from tests.cluster.cluster import Cluster
 
     results = []
@@ -127,12 +127,12 @@ def measure(args: argparse.Namespace) -> list[dict[str, Any]]:
                     )  # fmt: skip
             result = parse_result(output)
             entry = {"rate": rate or "one host", "n": n, "blocks": args.blocks, "steps": steps}
-            results.append(entry | compare(result["seconds"]) | result)
-            print(row_of(results[-1]), flush=True)
+            results.append(entry | compare_with_dense(result["seconds"]) | result)
+            print(format_row(results[-1]), flush=True)
     return results
 
 
-def row_of(entry: dict[str, Any]) -> str:
+def format_row(entry: dict[str, Any]) -> str:
     step_ms = {
         name: 1e3 * statistics.median(seconds) / entry["steps"]
         for name, seconds in entry["seconds"].items()
@@ -149,10 +149,10 @@ def row_of(entry: dict[str, Any]) -> str:
 def draw(results: Path) -> Figure:
     """Plot the step time of `auto` relative to the faster dense exchange, with its upper bound."""
     paths = sorted(results.glob("never_slower_*.json"))
-    cells = [cell for path in paths for cell in read_record(path)["results"]]
+    cells = [cell for path in paths for cell in read_results(path)["results"]]
     cells.sort(key=lambda cell: (["one host", "1gbit", "100mbit"].index(cell["rate"]), cell["n"]))
     title = 'exchange.kind = "auto" over the faster dense exchange, 2 ranks'
-    figure, (panel,) = panels_of(1, 1, (7, 0.3 * len(cells) + 1.4), title)
+    figure, (panel,) = create_panels(1, 1, (7, 0.3 * len(cells) + 1.4), title)
     panel.set_xscale("log")
     panel.set_xlim(0.01, 1.5)
     for place, cell in enumerate(cells[::-1]):
@@ -179,7 +179,7 @@ def main() -> None:
     if args.rank:
         rank_main(args.rank, args.blocks, args.steps)
         return
-    results = measure(args)
+    results = measure_all_sizes(args)
     record = {"machine": describe_machine(), "exchanges": EXCHANGES, "results": results}
     write_results(args.out, record)
 

@@ -25,14 +25,16 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.machine import describe_machine
-from benchmarks.speed.dense_exchange import Job, block_s, interval
+from benchmarks.speed.dense_exchange import GatedJob, ratio_interval, time_block
 from benchmarks.speed.harness import make_parser, write_results
 
 TASKS = ("mlp", "cnn", "transformer")
 PEERS = ("ddp", "horovod")
 
 
-def measure(task: str, systems: list[str], args: argparse.Namespace) -> dict[str, list[float]]:
+def measure_step_ms(
+    task: str, systems: list[str], args: argparse.Namespace
+) -> dict[str, list[float]]:
     """Return each system's milliseconds per step in every block."""
     with tempfile.TemporaryDirectory() as folder, socket.socket() as port:
         port.bind(("127.0.0.1", 0))
@@ -41,7 +43,7 @@ def measure(task: str, systems: list[str], args: argparse.Namespace) -> dict[str
         jobs = {}
         for system in systems:
             name, _, commit = system.partition("@")
-            tree = str(unpacked(commit, Path(folder)) if commit else Path.cwd())
+            tree = str(extract_commit(commit, Path(folder)) if commit else Path.cwd())
             moved = Path(tree, "benchmarks/speed").exists()  # older commits have a flat folder
             module = "benchmarks.speed.custom_loop_job" if moved else "benchmarks.own_loop_job"
             command = [
@@ -49,20 +51,20 @@ def measure(task: str, systems: list[str], args: argparse.Namespace) -> dict[str
                 sys.executable, "-m", module, "--system", name, "--task", task, "--folder", folder,
                 "--job", system, "--block", str(args.steps), "--port", str(number),
             ]  # fmt: skip
-            jobs[system] = Job(system, command, Path(folder), args.ranks)
-            jobs[system].wait()
-            block_s(jobs[system])  # warm-up block, not counted
+            jobs[system] = GatedJob(system, command, Path(folder), args.ranks)
+            jobs[system].wait_for_reports()
+            time_block(jobs[system])  # warm-up block, not counted
         step_ms: dict[str, list[float]] = {system: [] for system in systems}
         for block in range(args.blocks):
             order = systems[block % len(systems) :] + systems[: block % len(systems)]
             for system in order:
-                step_ms[system].append(1e3 * block_s(jobs[system]) / args.steps)
+                step_ms[system].append(1e3 * time_block(jobs[system]) / args.steps)
         for job in jobs.values():
-            job.finish()
+            job.terminate()
     return step_ms
 
 
-def unpacked(commit: str, folder: Path) -> Path:
+def extract_commit(commit: str, folder: Path) -> Path:
     """Extract the files of a git commit into `folder`, and return their directory."""
     tree = folder / commit
     tree.mkdir()
@@ -86,7 +88,7 @@ def main() -> None:
     record |= {"blocks": args.blocks, "steps_per_block": args.steps, "load": os.getloadavg()}
     peers = [f"attach@{args.beside}"] if args.beside else PEERS
     for task in args.tasks:
-        launches = [measure(task, [*peers, *args.ours], args) for _ in range(args.launches)]
+        launches = [measure_step_ms(task, [*peers, *args.ours], args) for _ in range(args.launches)]
         step_ms = {
             system: sum((launch[system] for launch in launches), []) for system in launches[0]
         }
@@ -100,7 +102,7 @@ def main() -> None:
                 ratios = [statistics.geometric_mean(a / b for a, b in pair) for pair in pairs]
             lines[f"{ours} over {fastest}"] = {
                 "median": round(statistics.median(ratios), 4),
-                "mean_low_high_95": [round(value, 4) for value in interval(ratios)],
+                "mean_low_high_95": [round(value, 4) for value in ratio_interval(ratios)],
             }
         record["tasks"][task] = lines
         print(task, json.dumps(lines), flush=True)

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.speed.step_timer import Gate
+from benchmarks.speed.step_timer import BlockTimer
 
 
-class Letters(nn.Module):
+class CharTransformer(nn.Module):
     """A transformer that classifies sequences of 32 characters."""
 
     def __init__(self, width: int = 64, layers: int = 2) -> None:
@@ -28,7 +28,7 @@ class Letters(nn.Module):
         return self.head(self.body(self.embed(codes))[:, -1])
 
 
-def task(name: str) -> tuple[nn.Module, Tensor, Tensor]:
+def build_task(name: str) -> tuple[nn.Module, Tensor, Tensor]:
     """Return the named task's model, and this rank's inputs and labels."""
     torch.manual_seed(0)
     targets = torch.randint(0, 10, (16,))
@@ -42,7 +42,7 @@ def task(name: str) -> tuple[nn.Module, Tensor, Tensor]:
             nn.MaxPool2d(2), nn.Flatten(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10),
         )  # fmt: skip
         return model, torch.randn(16, 1, 28, 28), targets
-    letters = Letters(512, 8) if name == "transformer-25m" else Letters()
+    letters = CharTransformer(512, 8) if name == "transformer-25m" else CharTransformer()
     return letters, torch.randint(0, 64, (16, 32)), targets
 
 
@@ -55,7 +55,7 @@ def main() -> None:
     parser.add_argument("--port", required=True)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    model, inputs, targets = task(args.task)
+    model, inputs, targets = build_task(args.task)
     trained = model
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     if args.system == "ddp":
@@ -77,7 +77,7 @@ def main() -> None:
 
         backend = args.system.partition("-")[2]
         hpctrain.attach(model, optimizer, Dense(dense_backend=backend) if backend else None)
-    trained = Gate(trained, args.block, args.folder, args.job)
+    trained = BlockTimer(trained, args.block, args.folder, args.job)
     trained.train()
     while True:
         optimizer.zero_grad()

@@ -31,7 +31,7 @@ BATCH = 16
 LIMIT = 1.1
 
 
-def config_for(source: str, nbytes: int, folder: Path) -> Any:
+def make_data_config(source: str, nbytes: int, folder: Path) -> Any:
     from hpctrain.data import Synthetic, Text
 
     if source == "memory-map":
@@ -39,38 +39,38 @@ def config_for(source: str, nbytes: int, folder: Path) -> Any:
     return Synthetic(task="linear", n_train=nbytes // ROW_BYTES, n_test=1, features=ROW_BYTES // 4)
 
 
-def write_text(nbytes: int, folder: Path) -> None:
+def write_random_text(nbytes: int, folder: Path) -> None:
     piece = np.random.default_rng(0).integers(0, 256, 1 << 20, dtype=np.uint8).tobytes()
     with (folder / f"{nbytes}.txt").open("wb") as file:
         for _ in range(nbytes >> 20):
             file.write(piece)
 
 
-def pss_bytes() -> int:
+def read_pss_bytes() -> int:
     for line in Path("/proc/self/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1]) << 10
     raise RuntimeError("this kernel has no Pss in smaps_rollup")
 
 
-def measure(source: str, nbytes: int, folder: Path, report: Path) -> None:
+def measure_rank_memory(source: str, nbytes: int, folder: Path, report: Path) -> None:
     """Load and read the entire data set, and write every rank's PSS to `report`. Collective."""
     from hpctrain.data.loader import Loader
-    from hpctrain.data.sampler import SampleOrder
+    from hpctrain.data.sampler import GlobalBatchSampler
     from hpctrain.transport import mpi
 
     comm = mpi.start()
     began = time.perf_counter()
-    data = config_for(source, nbytes, folder).load(comm.node(), 0)
+    data = make_data_config(source, nbytes, folder).load(comm.node(), 0)
     load_s = time.perf_counter() - began
     began = time.perf_counter()
     # Sample as rank 0 of 1, so that this rank reads every sample, as it would over many epochs.
-    with Loader(data.train, SampleOrder(len(data.train), 0, 0, 1)) as loader:
+    with Loader(data.train, GlobalBatchSampler(len(data.train), 0, 0, 1)) as loader:
         for _ in range(-(-len(data.train) // BATCH)):
-            loader.next(BATCH)
+            loader.next_batch(BATCH)
         read_s = time.perf_counter() - began
         comm.barrier()
-        parts = comm.allgather_json(pss_bytes())
+        parts = comm.allgather_json(read_pss_bytes())
     if comm.rank == 0:
         result = {
             "data_bytes": data.nbytes,
@@ -82,7 +82,7 @@ def measure(source: str, nbytes: int, folder: Path, report: Path) -> None:
     data.close()
 
 
-def launch(source: str, nbytes: int, folder: Path, ranks: int) -> dict[str, Any]:
+def launch_job(source: str, nbytes: int, folder: Path, ranks: int) -> dict[str, Any]:
     report = folder / "report.json"
     worker = ["--worker", source, "--bytes", str(nbytes), "--folder", str(folder)]
     command = python_module("benchmarks.speed.data_memory", *worker)
@@ -101,16 +101,16 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.worker:
-        measure(args.worker, args.bytes, args.folder, args.folder / "report.json")
+        measure_rank_memory(args.worker, args.bytes, args.folder, args.folder / "report.json")
         return
     nbytes = int(args.gib * 1024) << 20
     results = {}
     with tempfile.TemporaryDirectory() as folder:
         for size in (BARE_BYTES, nbytes):
-            write_text(size, Path(folder))
+            write_random_text(size, Path(folder))
         for source in SOURCES:
-            bare = launch(source, BARE_BYTES, Path(folder), args.ranks)
-            full = launch(source, nbytes, Path(folder), args.ranks)
+            bare = launch_job(source, BARE_BYTES, Path(folder), args.ranks)
+            full = launch_job(source, nbytes, Path(folder), args.ranks)
             grown = sum(full["pss_bytes"]) - sum(bare["pss_bytes"])
             added = full["data_bytes"] - bare["data_bytes"]
             results[source] = {"bare": bare, "full": full, "ratio": grown / added}

@@ -28,7 +28,7 @@ CNN = {"channels": [32, 64], "hidden": 128}
 T_95 = {9: 2.262, 14: 2.145, 19: 2.093, 23: 2.069, 29: 2.045, 39: 2.023}
 
 
-class Job:
+class GatedJob:
     """A launched training job whose ranks pause after each block until they are released."""
 
     def __init__(self, name: str, command: list[str], folder: Path, ranks: int) -> None:
@@ -43,7 +43,7 @@ class Job:
         )
         self._reports: list[dict[str, float]] = []
 
-    def wait(self) -> list[dict[str, float]]:
+    def wait_for_reports(self) -> list[dict[str, float]]:
         """Wait until every rank has paused, and return their timing reports."""
         reports = []
         for rank in range(self._ranks):
@@ -55,7 +55,7 @@ class Job:
         self._reports = reports
         return reports
 
-    def go(self, command: str = "go") -> None:
+    def release(self, command: str = "go") -> None:
         """Send every paused rank a command: "go" runs the next block, "end" exits."""
         for rank in range(self._ranks):
             with open(self._folder / f"{self.name}.{rank}.in", "w") as pipe:
@@ -67,10 +67,10 @@ class Job:
     def thaw(self) -> None:
         self._signal(signal.SIGCONT)
 
-    def finish(self) -> None:
+    def terminate(self) -> None:
         """Tell the paused ranks to exit, and kill the job if they do not."""
         self.thaw()
-        self.go("end")
+        self.release("end")
         try:
             self._process.wait(20)
         except subprocess.TimeoutExpired:
@@ -83,16 +83,16 @@ class Job:
             os.kill(int(report["pid"]), number)
 
 
-def block_s(job: Job) -> float:
+def time_block(job: GatedJob) -> float:
     """Run one block of a job, and return the slowest rank's seconds."""
     job.thaw()
-    job.go()
-    seconds = max(report["block_s"] for report in job.wait())
+    job.release()
+    seconds = max(report["block_s"] for report in job.wait_for_reports())
     job.freeze()
     return seconds
 
 
-def start_job(name: str, args: argparse.Namespace, folder: Path) -> Job:
+def start_job(name: str, args: argparse.Namespace, folder: Path) -> GatedJob:
     """Launch the hpctrain or the plain Horovod job, without waiting for it."""
     if name == "plain":
         program = python_module(
@@ -116,22 +116,22 @@ def start_job(name: str, args: argparse.Namespace, folder: Path) -> Job:
         ]
         program = train_command("configs/fashion-cnn.toml", folder / "run", settings)
     command = ["tools/launch", str(args.ranks), "--", *program]
-    return Job(name, command, folder, args.ranks)
+    return GatedJob(name, command, folder, args.ranks)
 
 
-def first_step_s(name: str, args: argparse.Namespace) -> float:
+def time_first_step(name: str, args: argparse.Namespace) -> float:
     """Return the seconds from launch to the end of the first step, with no other job running."""
     with tempfile.TemporaryDirectory() as folder:
         single_step = argparse.Namespace(**{**vars(args), "steps": 1})
         job = start_job(name, single_step, Path(folder))
-        job.wait()
-        job.go()
-        ended = max(report["at"] for report in job.wait())
-        job.finish()
+        job.wait_for_reports()
+        job.release()
+        ended = max(report["at"] for report in job.wait_for_reports())
+        job.terminate()
         return ended - job.started
 
 
-def interval(ratios: list[float]) -> tuple[float, float, float]:
+def ratio_interval(ratios: list[float]) -> tuple[float, float, float]:
     """Return the geometric mean of paired ratios and its 95 % bounds (Student's t on logs)."""
     logs = [math.log(ratio) for ratio in ratios]
     mean = statistics.fmean(logs)
@@ -154,21 +154,21 @@ def main() -> None:
     starts: dict[str, list[float]] = {name: [] for name in names}
     for _ in range(args.starts):
         for name in names:
-            starts[name].append(first_step_s(name, args))
+            starts[name].append(time_first_step(name, args))
     steps: dict[str, list[float]] = {name: [] for name in names}
     with tempfile.TemporaryDirectory() as folder:
         jobs = {}
         for name in names:
             jobs[name] = start_job(name, args, Path(folder))
-            jobs[name].wait()
-            block_s(jobs[name])  # warm-up block, not counted
+            jobs[name].wait_for_reports()
+            time_block(jobs[name])  # warm-up block, not counted
         for block in range(args.blocks):
             for name in names if block % 2 == 0 else names[::-1]:
-                steps[name].append(block_s(jobs[name]) / args.steps)
+                steps[name].append(time_block(jobs[name]) / args.steps)
         for job in jobs.values():
-            job.finish()
+            job.terminate()
     ratios = [a / b for a, b in zip(steps["hpctrain"], steps["plain"], strict=True)]
-    mean, low, high = interval(ratios)
+    mean, low, high = ratio_interval(ratios)
     start_ratio = statistics.median(starts["hpctrain"]) / statistics.median(starts["plain"])
     record = {
         "what": "hpctrain dense exchange through Horovod against hvd.DistributedOptimizer",

@@ -26,16 +26,16 @@ WIDTH, LAYERS, SAMPLES, STEPS = 512, 4, 8, 20
 DENSITY = 0.01
 
 
-def build(dtype: torch.dtype) -> nn.Sequential:
+def build_model(dtype: torch.dtype) -> nn.Sequential:
     torch.manual_seed(0)
     layers = [nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype) for _ in range(LAYERS)]
     return nn.Sequential(*(part for layer in layers for part in (layer, nn.Tanh())))
 
 
-def spread(dtype: torch.dtype, mesh: Any) -> nn.Sequential:
+def build_sharded_model(dtype: torch.dtype, mesh: Any) -> nn.Sequential:
     from torch.distributed.fsdp import fully_shard
 
-    model = build(dtype)
+    model = build_model(dtype)
     for layer in model:
         if isinstance(layer, nn.Linear):
             fully_shard(layer, mesh=mesh)
@@ -61,22 +61,24 @@ def train(
             after_first()
 
 
-def left_the_node() -> int:
+def node_bytes_sent() -> int:
     """Return the bytes that this node's network interfaces have sent so far."""
     lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
     rows = [line.split(":") for line in lines]
     return sum(int(rest.split()[8]) for name, rest in rows if name.strip() != "lo")
 
 
-def measured(exchange: ExchangeConfig, dtype: torch.dtype, mesh: Any) -> tuple[nn.Module, float]:
+def train_and_count_bytes(
+    exchange: ExchangeConfig, dtype: torch.dtype, mesh: Any
+) -> tuple[nn.Module, float]:
     """Train a sharded model; return it and the bytes that this node sent per step. Collective."""
     comm = mpi.start()
-    model = spread(dtype, mesh)
+    model = build_sharded_model(dtype, mesh)
     baseline: list[int] = []
 
     def count() -> None:
         comm.barrier()
-        baseline.append(left_the_node())
+        baseline.append(node_bytes_sent())
 
     per_rank = SAMPLES // comm.size
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
@@ -85,7 +87,7 @@ def measured(exchange: ExchangeConfig, dtype: torch.dtype, mesh: Any) -> tuple[n
             model, optimizer, slice(per_rank * comm.rank, per_rank * (comm.rank + 1)), dtype, count
         )
         comm.barrier()
-        return model, (left_the_node() - baseline[0]) / STEPS
+        return model, (node_bytes_sent() - baseline[0]) / STEPS
 
 
 def main() -> None:
@@ -95,23 +97,23 @@ def main() -> None:
     mesh = hpctrain.node_mesh()
     result: dict[str, object] = {"ranks": comm.size, "nodes": nodes}
     parameters = LAYERS * WIDTH**2
-    model, sent = measured(Dense(), torch.float64, mesh)
-    single = build(torch.float64)
+    model, sent = train_and_count_bytes(Dense(), torch.float64, mesh)
+    single = build_model(torch.float64)
     optimizer = torch.optim.SGD(single.parameters(), lr=0.5)
     train(single, optimizer, slice(0, SAMPLES), torch.float64)
     pairs = zip(model.parameters(), single.parameters(), strict=True)
-    result["difference"] = max(_apart(sharded, reference) for sharded, reference in pairs)
+    result["difference"] = max(_max_difference(sharded, reference) for sharded, reference in pairs)
     result["dense"] = {"bytes": sent, "formula": 2 * (nodes - 1) / nodes * 8 * parameters}
     sparse = Topk(gives="gradient", density=DENSITY, algorithm="gather")
-    _, sent = measured(sparse, torch.float32, mesh)
-    entry = sparse.coding.entry_bytes()
+    _, sent = train_and_count_bytes(sparse, torch.float32, mesh)
+    entry = sparse.coding.bytes_per_element()
     result["topk"] = {"bytes": sent, "formula": (nodes - 1) * entry * DENSITY * parameters}
     if comm.rank == 0:
         print(json.dumps(result, indent=1))
         write_results(out, result)
 
 
-def _apart(sharded: Tensor, reference: Tensor) -> float:
+def _max_difference(sharded: Tensor, reference: Tensor) -> float:
     full = sharded.detach().full_tensor()  # type: ignore[attr-defined] # of a DTensor
     return float((full - reference.detach()).abs().max())
 

@@ -28,8 +28,8 @@ from torch import Tensor, nn
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
 
-NODES, SLOWER = 4, 8
-WAIT_S = 0.2 * SLOWER
+NODES, SLOWDOWN = 4, 8
+WAIT_S = 0.2 * SLOWDOWN
 WIDTH, LAYERS = 768, 12
 EMBEDDINGS = [(50257, WIDTH), (1024, WIDTH)]
 """Embedding shapes. The first is tied to the output layer, so its gradient is ready last."""
@@ -51,7 +51,7 @@ SYSTEMS = {
 """The number of timed steps for each system."""
 
 
-class Computed(torch.autograd.Function):
+class EmulatedCompute(torch.autograd.Function):
     """Autograd function that sleeps for a layer's compute time and returns random gradients."""
 
     @staticmethod
@@ -66,7 +66,7 @@ class Computed(torch.autograd.Function):
         return gradient, None, None, *(ctx.noise[: s.numel()].view(s) for s in ctx.shapes)
 
 
-class Layer(nn.Module):
+class EmulatedLayer(nn.Module):
     """A layer with parameters of the given shapes that sleeps instead of computing."""
 
     def __init__(self, shapes: list[tuple[int, ...]], seconds: float, noise: Tensor) -> None:
@@ -75,10 +75,10 @@ class Layer(nn.Module):
         self.parts = nn.ParameterList(torch.zeros(shape) for shape in shapes)
 
     def forward(self, x: Tensor) -> Tensor:
-        return Computed.apply(x, self._seconds, self._noise, *self.parts)
+        return EmulatedCompute.apply(x, self._seconds, self._noise, *self.parts)
 
 
-class Untouched(torch.optim.Optimizer):
+class NoOpOptimizer(torch.optim.Optimizer):
     """An optimizer that changes nothing, so that only the exchange is timed."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -88,7 +88,7 @@ class Untouched(torch.optim.Optimizer):
         """Leave the parameters unchanged."""
 
 
-def prepare(system: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
+def attach_system(system: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
     """Set up the named system's gradient exchange, and return the model to train. Collective."""
     import hpctrain
     from hpctrain.exchange import Dense, Topk
@@ -131,9 +131,11 @@ def rank_main(system: str) -> None:
     torch.manual_seed(int(os.environ["OMPI_COMM_WORLD_RANK"]))
     noise = torch.randn(EMBEDDINGS[0][0] * WIDTH)
     layers = [EMBEDDINGS, *[BLOCK] * LAYERS]
-    model = nn.Sequential(*(Layer(shapes, WAIT_S / len(layers), noise) for shapes in layers))
-    optimizer = Untouched(model)
-    trained = prepare(system, model, optimizer)
+    model = nn.Sequential(
+        *(EmulatedLayer(shapes, WAIT_S / len(layers), noise) for shapes in layers)
+    )
+    optimizer = NoOpOptimizer(model)
+    trained = attach_system(system, model, optimizer)
     timings, steps = [], SYSTEMS[system]
     for _ in range(steps + 3):
         began = time.perf_counter(), time.process_time()
@@ -146,7 +148,7 @@ def rank_main(system: str) -> None:
         os._exit(0)  # tearing down Gloo can hang if other ranks have already exited
 
 
-def measure(system: str, cluster: Any) -> dict[str, float]:
+def measure_system(system: str, cluster: Any) -> dict[str, float]:
     """Run one system on the cluster; return its step time and a node's CPU seconds per step."""
     program = [sys.executable, "-m", "benchmarks.speed.gpt2_step_time", "--rank", system]
     extra = {
@@ -159,7 +161,7 @@ def measure(system: str, cluster: Any) -> dict[str, float]:
     step_s, processor_s = zip(*(zip(*steps, strict=True) for steps in ranks), strict=True)
     middle = statistics.mean if "every" in system else statistics.median
     return {
-        "step_s": round(max(map(middle, step_s)) / SLOWER, 4),
+        "step_s": round(max(map(middle, step_s)) / SLOWDOWN, 4),
         "processor_s": round(statistics.mean(map(middle, processor_s)), 4),
     }
 
@@ -177,14 +179,14 @@ def main() -> None:
     from tests.cluster.cluster import Cluster
 
     results: dict[str, dict[str, float]] = {}
-    with Cluster.up(NODES, f"{1000 * args.gbit / SLOWER:g}mbit") as cluster:
+    with Cluster.up(NODES, f"{1000 * args.gbit / SLOWDOWN:g}mbit") as cluster:
         for system in dict.fromkeys(["no exchange", *args.systems]):
-            results[system] = result = measure(system, cluster)
+            results[system] = result = measure_system(system, cluster)
             if system != "no exchange":
                 baseline_s = results["no exchange"]["processor_s"]
                 result["processor_s"] = round(result["processor_s"] - baseline_s, 4)
             print(system, result, flush=True)
-    settings = {"machine": describe_machine(), "gbit": args.gbit, "slower": SLOWER}
+    settings = {"machine": describe_machine(), "gbit": args.gbit, "slower": SLOWDOWN}
     write_results(args.out, settings | {"systems": results})
 
 

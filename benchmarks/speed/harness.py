@@ -55,7 +55,7 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.exchange.context import ExchangeContext
     from hpctrain.models.flat import FlatModel
-    from hpctrain.optimiser.base import AppliedUpdate
+    from hpctrain.optimiser.base import NoOpOptimiser
     from hpctrain.transport.dense_reducer import make_reducer
 
     config = TypeAdapter(ExchangeConfig).validate_python(section)
@@ -63,7 +63,7 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
     reducers = partial(make_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0)
     exchange = config.build(ExchangeContext(flat, comm, reducers, rule))
     applied = exchange.gives == "update"
-    return flat, exchange, AppliedUpdate() if applied else rule.build(flat, exchange.shard)
+    return flat, exchange, NoOpOptimiser() if applied else rule.build(flat, exchange.shard)
 
 
 def python_module(name: str, *args: object) -> list[str]:

@@ -23,9 +23,9 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from benchmarks.speed.harness import make_parser, write_results
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import mpi
 
 FILES, STORED, SIDE, BATCH = 512, 288, 224, 64
@@ -58,7 +58,7 @@ class TinyModel(nn.Module):
         return self.head(images.mean((2, 3)))
 
 
-def write(folder: Path) -> None:
+def write_images(folder: Path) -> None:
     """Write JPEG files of smooth noise, which compresses like photographs."""
     rng = np.random.default_rng(0)
     for number in range(FILES):
@@ -66,7 +66,7 @@ def write(folder: Path) -> None:
         small.resize((STORED, STORED), Image.Resampling.BICUBIC).save(folder / f"{number:04}.jpg")
 
 
-def plain(folder: Path, workers: int, epochs: int) -> float:
+def dataloader_throughput(folder: Path, workers: int, epochs: int) -> float:
     """Return the images per second of a plain loop with a DataLoader, after its first epoch."""
     model, data = TinyModel(), RandomCropDataset(str(folder))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -85,7 +85,7 @@ def plain(folder: Path, workers: int, epochs: int) -> float:
     return n_images / (time.perf_counter() - began)
 
 
-def ours(folder: Path, run: Path, workers: int, epochs: int) -> float:
+def hpctrain_throughput(folder: Path, run: Path, workers: int, epochs: int) -> float:
     """Return the images per second of an hpctrain run, after its first epoch."""
     tree: dict[str, Any] = {
         "data": {
@@ -102,7 +102,7 @@ def ours(folder: Path, run: Path, workers: int, epochs: int) -> float:
         "record": {"every_steps": 1, "progress": "none"},
         "checkpoint": {"at_end": False},
     }
-    run_on(World(mpi.start()), from_mapping(tree), Options(out=run))
+    run_training(ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), StartOptions(out=run))
     lines = [json.loads(text) for text in (run / "metrics.jsonl").read_text().splitlines()]
     steps = [line for line in lines if line["kind"] == "step" and line["epoch"] > 1]
     first, last = steps[0], steps[-1]
@@ -119,12 +119,12 @@ def main() -> None:
     rates: dict[str, list[float]] = {"hpctrain": [], "DataLoader": []}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        write(folder)
+        write_images(folder)
         for pair in range(args.pairs):
             rates["hpctrain"].append(
-                ours(folder, folder / f"run-{pair}", args.workers, args.epochs)
+                hpctrain_throughput(folder, folder / f"run-{pair}", args.workers, args.epochs)
             )
-            rates["DataLoader"].append(plain(folder, args.workers, args.epochs))
+            rates["DataLoader"].append(dataloader_throughput(folder, args.workers, args.epochs))
             print({system: round(samples[-1]) for system, samples in rates.items()}, flush=True)
     ratios = [a / b for a, b in zip(rates["hpctrain"], rates["DataLoader"], strict=True)]
     result = {"images_per_s": rates, "median_ratio": statistics.median(ratios)}

@@ -21,17 +21,17 @@ from typing import Any
 
 import torch
 
-from benchmarks.speed.large_metrics_file import CONFIG, lengthen
+from benchmarks.speed.large_metrics_file import CONFIG, extend_metrics_file
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ImageFolder
 from hpctrain.runs.checkpoint import restore, snapshot
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
-Measured = dict[str, float]
+CpuTimes = dict[str, float]
 """CPU seconds by the name of the timed operation."""
 
 SMALL: dict[str, Any] = {
@@ -49,12 +49,16 @@ def train(out: Path, ranks: int = 1, **sections: Any) -> None:
     tree = {name: SMALL.get(name, {}) | sections.get(name, {}) for name in {**SMALL, **sections}}
     run_threads(
         ranks,
-        lambda comm: run_on(World(comm), from_mapping(tree), Options(out=out, resume="auto")),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm),
+            load_config_from_dict(tree),
+            StartOptions(out=out, resume="auto"),
+        ),
         node_of=[rank // 4 for rank in range(ranks)],
     )
 
 
-def call(*argv: str | Path) -> None:
+def run_command(*argv: str | Path) -> None:
     """Run an hpctrain command in this process, and exit if it fails."""
     if code := run_command_line([str(word) for word in argv]):
         raise SystemExit(f"hpctrain {' '.join(map(str, argv))} ended with {code}")
@@ -66,23 +70,25 @@ def cpu_seconds(work: Callable[[], object]) -> float:
     return sum(os.times()[:4]) - sum(began[:4])  # includes finished child processes
 
 
-def ranks(work_dir: Path, size: int) -> Measured:
+def time_many_ranks(work_dir: Path, size: int) -> CpuTimes:
     overrides = {"data": {"n_train": 8 * size}, "batch": {"batch_global": 2 * size}}
     start = cpu_seconds(lambda: train(work_dir / "run", size, **overrides))
     resume = cpu_seconds(lambda: train(work_dir / "run", size, train={"steps": 8}, **overrides))
     return {"start, 4 steps, checkpoint": start, "resume, 4 steps, checkpoint": resume}
 
 
-def tensors(work_dir: Path, size: int) -> Measured:
+def time_many_tensors(work_dir: Path, size: int) -> CpuTimes:
     parts = {"model": State({f"layers.{i}.weight": Placed(torch.ones(2)) for i in range(size)})}
     folder = work_dir / "step-00000001"
     write = cpu_seconds(
-        lambda: snapshot.write_files(snapshot.SnapshotMemory(0, 1).take(1, parts), folder)
+        lambda: snapshot.write_snapshot(
+            snapshot.SnapshotMemory(0, 1).take_snapshot(1, parts), folder
+        )
     )
-    return {"write": write, "read": cpu_seconds(lambda: restore.load(folder, 0, 1))}
+    return {"write": write, "read": cpu_seconds(lambda: restore.load_states(folder, 0, 1))}
 
 
-def images(work_dir: Path, size: int) -> Measured:
+def time_many_images(work_dir: Path, size: int) -> CpuTimes:
     for name in ("cat", "dog"):
         (work_dir / "photos" / name).mkdir(parents=True)
         for at in range(size // 2):
@@ -91,46 +97,50 @@ def images(work_dir: Path, size: int) -> Measured:
     return {"list": cpu_seconds(lambda: run_threads(1, lambda comm: source.load(comm, 0)))}
 
 
-def held_out(work_dir: Path, size: int) -> Measured:
+def time_large_validation(work_dir: Path, size: int) -> CpuTimes:
     return {"evaluate": cpu_seconds(lambda: train(work_dir / "run", data={"n_test": size}))}
 
 
-def steps(work_dir: Path, size: int) -> Measured:
+def time_many_steps(work_dir: Path, size: int) -> CpuTimes:
     return {"train": cpu_seconds(lambda: train(work_dir / "run", train={"steps": size}))}
 
 
-def lines(work_dir: Path, size: int) -> Measured:
+def time_long_metrics(work_dir: Path, size: int) -> CpuTimes:
     run = work_dir / "run"
     train(run)
-    lengthen(run, size)
-    return {name: cpu_seconds(lambda name=name: call(name, run)) for name in ("status", "report")}
+    extend_metrics_file(run, size)
+    return {
+        name: cpu_seconds(lambda name=name: run_command(name, run)) for name in ("status", "report")
+    }
 
 
-def checkpoints(work_dir: Path, size: int) -> Measured:
+def time_many_checkpoints(work_dir: Path, size: int) -> CpuTimes:
     run = work_dir / "run"
     train(run)
     (first,) = (run / "checkpoints").glob("step-*")
     for step in range(5, size + 4):
         shutil.copytree(first, first.with_name(f"step-{step:08d}"))
-    return {name: cpu_seconds(lambda name=name: call(name, run)) for name in ("status", "report")}
+    return {
+        name: cpu_seconds(lambda name=name: run_command(name, run)) for name in ("status", "report")
+    }
 
 
-def jobs(work_dir: Path, size: int) -> Measured:
+def time_job_array(work_dir: Path, size: int) -> CpuTimes:
     config = work_dir / "my.toml"
     config.write_text(CONFIG)
     argv = ["submit", config, "--scheduler", "slurm", "--time", "1h", "--dry-run"]
-    return {"submit --seeds": cpu_seconds(lambda: call(*argv, "--seeds", f"1-{size}"))}
+    return {"submit --seeds": cpu_seconds(lambda: run_command(*argv, "--seeds", f"1-{size}"))}
 
 
-SIZES: dict[str, tuple[Callable[[Path, int], Measured], int, int]] = {
-    "ranks": (ranks, 128, 1_024),
-    "tensors of a checkpoint": (tensors, 1_000, 10_000),
-    "image files": (images, 10_000, 100_000),
-    "held-out samples": (held_out, 100_000, 1_000_000),
-    "steps": (steps, 1_000, 10_000),
-    "lines of a record": (lines, 100_000, 1_000_000),
-    "checkpoints kept": (checkpoints, 100, 1_000),
-    "runs of an array": (jobs, 100, 1_000),
+SIZES: dict[str, tuple[Callable[[Path, int], CpuTimes], int, int]] = {
+    "ranks": (time_many_ranks, 128, 1_024),
+    "tensors of a checkpoint": (time_many_tensors, 1_000, 10_000),
+    "image files": (time_many_images, 10_000, 100_000),
+    "held-out samples": (time_large_validation, 100_000, 1_000_000),
+    "steps": (time_many_steps, 1_000, 10_000),
+    "lines of a record": (time_long_metrics, 100_000, 1_000_000),
+    "checkpoints kept": (time_many_checkpoints, 100, 1_000),
+    "runs of an array": (time_job_array, 100, 1_000),
 }
 
 
@@ -138,7 +148,7 @@ def main() -> None:
     """Time each operation at both sizes, and print a Markdown table."""
     with tempfile.TemporaryDirectory() as first, redirect_stdout(io.StringIO()):
         train(Path(first, "run"))
-        call("report", Path(first, "run"))
+        run_command("report", Path(first, "run"))
     print("| what | sizes | times | CPU seconds | times |\n|---|---|---|---|---|")
     for name in sys.argv[1:] or SIZES:
         measure, *sizes = SIZES[name]

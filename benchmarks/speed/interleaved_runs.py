@@ -26,7 +26,7 @@ CONFIGURED = "configured"
 LR = 0.001
 
 
-class Loop:
+class CustomLoop:
     """A typical custom training loop with `hpctrain.attach`."""
 
     def __init__(self, model: nn.Module, exchange: Table, comm: Any, batch: int) -> None:
@@ -57,78 +57,78 @@ class InterleavingModel(nn.Module):
         self, spec: Spec, cnn: Table, loops: dict[str, Table], steps: int, blocks: int, out: str
     ) -> None:
         super().__init__()
-        self.inner = build(spec, cnn)
+        self.inner = build_cnn(spec, cnn)
         self._exchanges = loops
-        self._models = {name: build(spec, cnn) for name in loops}.items()  # not submodules
+        self._models = {name: build_cnn(spec, cnn) for name in loops}.items()  # not submodules
         self._steps, self._blocks, self._out = steps, blocks, Path(out)
         self._passes = 0
-        self._began = self._now()
-        self._found: dict[str, list[list[float]]] = {name: [] for name in (CONFIGURED, *loops)}
+        self._began = self._read_clocks()
+        self._timings: dict[str, list[list[float]]] = {name: [] for name in (CONFIGURED, *loops)}
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Map images (B, 1, 28, 28) to logits (B, 10); run the loops between blocks."""
         if self.training and torch.is_grad_enabled():
             if self._passes % self._steps == 0:
-                self._turn(inputs)
+                self._run_custom_loops(inputs)
             self._passes += 1
         return self.inner(inputs)
 
-    def _turn(self, inputs: Tensor) -> None:
+    def _run_custom_loops(self, inputs: Tensor) -> None:
         if not self._passes:
-            self._attach(inputs)
+            self._build_loops(inputs)
         else:
-            self._note(CONFIGURED)
-        if len(self._found[CONFIGURED]) > self._blocks:
-            self._report()
+            self._record_block(CONFIGURED)
+        if len(self._timings[CONFIGURED]) > self._blocks:
+            self._report_and_exit()
         for name, loop in self._loops.items():
-            self._begin()
+            self._start_timer()
             for _ in range(self._steps):
                 loop.step(self._data)
-            self._note(name)
-        self._begin()
+            self._record_block(name)
+        self._start_timer()
 
     @staticmethod
-    def _now() -> tuple[float, float]:
+    def _read_clocks() -> tuple[float, float]:
         return time.perf_counter(), time.process_time()
 
-    def _begin(self) -> None:
+    def _start_timer(self) -> None:
         self._comm.barrier()
-        self._began = self._now()
+        self._began = self._read_clocks()
 
-    def _note(self, name: str) -> None:
-        pairs = zip(self._now(), self._began, strict=True)
-        self._found[name].append([now - began for now, began in pairs])
+    def _record_block(self, name: str) -> None:
+        pairs = zip(self._read_clocks(), self._began, strict=True)
+        self._timings[name].append([now - began for now, began in pairs])
 
-    def _attach(self, inputs: Tensor) -> None:
+    def _build_loops(self, inputs: Tensor) -> None:
         from hpctrain.transport import mpi
 
         self._comm = mpi.start()
         self._data = inputs.repeat(20, 1, 1, 1), torch.arange(20 * len(inputs)) % 10
         self._loops = {
-            name: Loop(model, self._exchanges[name], self._comm, len(inputs))
+            name: CustomLoop(model, self._exchanges[name], self._comm, len(inputs))
             for name, model in self._models
         }
 
-    def _report(self) -> None:
+    def _report_and_exit(self) -> None:
         """Write the slowest rank's seconds of each block on rank 0, and exit. Collective."""
-        for blocks in self._found.values():
+        for blocks in self._timings.values():
             slowest = np.array(blocks)
             self._comm.allreduce(slowest, "max")
             blocks[:] = slowest[1:].tolist()  # the first block is the warm-up
         if self._comm.rank == 0:
-            self._out.write_text(json.dumps(self._found))
+            self._out.write_text(json.dumps(self._timings))
         self._comm.barrier()
         os._exit(0)
 
 
-def build(spec: Spec, cnn: Table) -> nn.Module:
+def build_cnn(spec: Spec, cnn: Table) -> nn.Module:
     """Build the CNN that the configured run and each loop train."""
     from hpctrain.models.cnn import Cnn
 
     return Cnn(kind="cnn", **cnn).build(spec)
 
 
-def measure(
+def measure_interleaved(
     rate: str, nodes: int, data: str, batch: int, exchange: Table, **keys: Any
 ) -> dict[str, list[list[float]]]:
     """Return the wall and CPU seconds of each loop's blocks on a virtual cluster (needs root).
@@ -148,8 +148,8 @@ def measure(
         settings = [
             f"data.root={json.dumps(data)}",
             "model.kind=benchmarks.speed.interleaved_runs:InterleavingModel",
-            f"model.args={inline(keys | {'out': str(result)})}",
-            f"exchange={inline(exchange)}",
+            f"model.args={to_inline_toml(keys | {'out': str(result)})}",
+            f"exchange={to_inline_toml(exchange)}",
             f"batch.batch_global={batch * nodes}",
             "train.epochs=1000",
             f"lr.base={LR}",
@@ -169,10 +169,10 @@ def measure(
         return timings
 
 
-def inline(table: Table) -> str:
+def to_inline_toml(table: Table) -> str:
     """Format a dict as a TOML inline table."""
     pairs = (
-        f"{json.dumps(k)} = {inline(v) if isinstance(v, dict) else json.dumps(v)}"
+        f"{json.dumps(k)} = {to_inline_toml(v) if isinstance(v, dict) else json.dumps(v)}"
         for k, v in table.items()
     )
     return "{" + ", ".join(pairs) + "}"

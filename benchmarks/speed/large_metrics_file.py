@@ -31,7 +31,7 @@ train = {{steps = {STEPS}, device = "cpu"}}
 """
 
 
-def timed(*argv: str | Path) -> tuple[float, float]:
+def time_command(*argv: str | Path) -> tuple[float, float]:
     """Run an hpctrain command; return its seconds and peak MB, or exit if it fails."""
     began = time.perf_counter()
     command = [sys.executable, "-m", "hpctrain", *map(str, argv)]
@@ -43,7 +43,7 @@ def timed(*argv: str | Path) -> tuple[float, float]:
     return time.perf_counter() - began, used.ru_maxrss / 1e3
 
 
-def lengthen(run: Path, lines: int, last: int | None = None) -> None:
+def extend_metrics_file(run: Path, lines: int, last: int | None = None) -> None:
     """Repeat a run's step lines to `lines` lines, with step numbers that rise up to `last`."""
     record = run / "metrics.jsonl"
     steps = [line for line in map(json.loads, record.open()) if line["kind"] == "step"]
@@ -63,18 +63,18 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as work_dir:
         config, run, short, long = (Path(work_dir, name) for name in ("run.toml", "run", "a", "b"))
         config.write_text(CONFIG)
-        timed("train", config, "--out", run)
+        time_command("train", config, "--out", run)
         overrides = ["--set", f"train.steps={2 * STEPS}"]
         resumed: dict[Path, list[tuple[float, float]]] = {short: [], long: []}
         for _ in range(args.pairs):
             for copy, lines in ((short, 1000), (long, args.lines)):
                 shutil.copytree(run, copy)
-                lengthen(copy, lines, last=STEPS)
-                resumed[copy].append(timed("train", "--resume", copy, *overrides))
+                extend_metrics_file(copy, lines, last=STEPS)
+                resumed[copy].append(time_command("train", "--resume", copy, *overrides))
                 shutil.rmtree(copy)
-        lengthen(run, args.lines)
+        extend_metrics_file(run, args.lines)
         for command in (["watch", "--once"], ["status"], ["report"]):
-            seconds, megabytes = timed(*command, run)
+            seconds, megabytes = time_command(*command, run)
             print(f"{command[0]:8} {seconds:6.2f} s {megabytes:6.0f} MB")
         small, large = (
             [statistics.median(part) for part in zip(*runs, strict=True)]

@@ -38,7 +38,7 @@ LIMITS = {32: 0.02, 128: 0.01}
 """The allowed fraction of a step's time, by the number of samples per rank."""
 
 
-def run(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dict[str, Any]:
+def run_job(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dict[str, Any]:
     """Run one training job; return its metrics and the peak memory of its largest rank."""
     model = MODELS[name]
     with tempfile.TemporaryDirectory() as folder:
@@ -71,7 +71,7 @@ def run(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dic
     }
 
 
-def be_rank(report: str, command: list[str]) -> int:
+def run_and_record_rss(report: str, command: list[str]) -> int:
     """Run one rank's command, write its peak resident set size, and return its exit code."""
     code = subprocess.run(command).returncode
     rank = os.environ.get("OMPI_COMM_WORLD_RANK", "0")
@@ -82,7 +82,7 @@ def be_rank(report: str, command: list[str]) -> int:
 
 def main() -> None:
     if sys.argv[1:2] == ["--rank"]:
-        sys.exit(be_rank(sys.argv[2], sys.argv[3:]))
+        sys.exit(run_and_record_rss(sys.argv[2], sys.argv[3:]))
     parser = make_parser(__doc__)
     parser.add_argument("--data", required=True)
     parser.add_argument("--ranks", type=int, default=2)
@@ -92,7 +92,7 @@ def main() -> None:
     rows = []
     for name in args.models:
         for per_rank, limit in LIMITS.items():
-            off, on = (run(name, per_rank, measure, args) for measure in ("off", "auto"))
+            off, on = (run_job(name, per_rank, measure, args) for measure in ("off", "auto"))
             rows.append(
                 {
                     "model": name,

@@ -35,38 +35,43 @@ train = {{steps = 1000, threads = 1, device = "cpu"}}
 """
 
 
-def job(config: Path, nodes: int) -> None:
+def plan_and_train(config: Path, nodes: int) -> None:
     """Plan and then time every method; rank 0 prints the predicted and measured step times."""
     from hpctrain.analysis.plan.communication_trace import CallTrace
-    from hpctrain.analysis.plan.cost_model import from_measured
+    from hpctrain.analysis.plan.cost_model import fit_network
     from hpctrain.analysis.plan.planner import METHODS as SETTINGS
-    from hpctrain.analysis.plan.planner import Question, as_trial, forecasts, try_steps
-    from hpctrain.config.loader import load
-    from hpctrain.doctor.network_bandwidth import measure
-    from hpctrain.trainer.builder import World
-    from hpctrain.trainer.entrypoint import on_all_ranks
+    from hpctrain.analysis.plan.planner import (
+        PlanRequest,
+        iter_forecasts,
+        make_trial_config,
+        run_trial_steps,
+    )
+    from hpctrain.config.loader import load_config
+    from hpctrain.doctor.network_bandwidth import measure_bandwidth
+    from hpctrain.trainer.builder import ProcessGroupInfo
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    def body(world: World) -> None:
+    def body(world: ProcessGroupInfo) -> None:
         comm = world.comm
-        network = from_measured(measure(comm), nodes)
-        question = Question([nodes], 1)
-        predictions = forecasts(config, [], question, network, print, comm.barrier)
+        network = fit_network(measure_bandwidth(comm), nodes)
+        question = PlanRequest([nodes], 1)
+        predictions = iter_forecasts(config, [], question, network, print, comm.barrier)
         planned = {item.method: item.step_s for item in predictions}
         seconds: dict[str, list[float]] = {method: [] for method in METHODS}
         for _ in range(ROUNDS):
             for method in METHODS:
                 comm.barrier()
-                run = as_trial(load(config, SETTINGS[method]), 128)
-                steps, _, _ = try_steps(run, comm, CallTrace())
+                run = make_trial_config(load_config(config, SETTINGS[method]), 128)
+                steps, _, _ = run_trial_steps(run, comm, CallTrace())
                 seconds[method].append((steps[-1].ended_s - steps[0].began_s) / len(steps))
         if comm.rank == 0:
-            link = network.between and vars(network.between)
+            link = network.inter and vars(network.inter)
             print("FOUND", json.dumps({"planned": planned, "measured": seconds, "link": link}))
 
-    on_all_ranks(body)
+    call_on_all_ranks(body)
 
 
-def judged(result: dict[str, Any]) -> dict[str, Any]:
+def score_prediction(result: dict[str, Any]) -> dict[str, Any]:
     """Add the relative errors of the predicted step times, and whether the choice was right."""
     means = {method: statistics.mean(rounds) for method, rounds in result["measured"].items()}
     chosen = min(result["planned"], key=result["planned"].get)
@@ -87,7 +92,7 @@ def main() -> None:
     parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.job:
-        job(Path(args.job[0]), int(args.job[1]))
+        plan_and_train(Path(args.job[0]), int(args.job[1]))
         return
     from tests.cluster.cluster import Cluster
 
@@ -101,7 +106,7 @@ def main() -> None:
                     argv = [sys.executable, "-m", "benchmarks.speed.plan_accuracy", "--job"]
                     text = cluster.run([*argv, str(config), str(nodes)], ranks=nodes, per_node=1)
                     setup = {"nodes": nodes, "rate": rate, "model": model}
-                    situations.append(setup | judged(parse_result(text, "FOUND ")))
+                    situations.append(setup | score_prediction(parse_result(text, "FOUND ")))
                     print(json.dumps(situations[-1]), flush=True)
     errors = [abs(error) for item in situations for error in item["errors"].values()]
     right = sum(item["right"] for item in situations)

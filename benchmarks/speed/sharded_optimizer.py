@@ -33,7 +33,7 @@ DENSE = {"kind": "dense", "dense_backend": "mpi"}
 KINDS = {"whole": False, "sharded": True}
 
 
-def memory(name: str) -> int:
+def read_memory_bytes(name: str) -> int:
     """Return this process's current ("VmRSS") or peak ("VmHWM") resident memory in bytes."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith(f"{name}:"):
@@ -41,11 +41,11 @@ def memory(name: str) -> int:
     raise KeyError(name)
 
 
-def forget_peak() -> None:
+def reset_peak_memory() -> None:
     Path("/proc/self/clear_refs").write_text("5")
 
 
-class Training:
+class TrainingSetup:
     """One model with its dense exchange and its optimizer."""
 
     def __init__(self, comm: Communicator, width: int, sharded: bool) -> None:
@@ -56,7 +56,7 @@ class Training:
         self.flat, self.exchange, self.optimiser = build_exchange(DENSE, model, comm, config)
         self.inputs = torch.randn(SAMPLES, width)
 
-    def step(self) -> float:
+    def time_step(self) -> float:
         """Run one training step, and return its duration in seconds."""
         began = time.perf_counter()
         self.flat.zero_grad()
@@ -81,17 +81,17 @@ def main() -> None:
     torch.set_num_threads(1)
     results: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
     for kind, sharded in KINDS.items():
-        before = memory("VmRSS")
-        training = Training(comm, args.width, sharded)
-        training.step()
+        before = read_memory_bytes("VmRSS")
+        training = TrainingSetup(comm, args.width, sharded)
+        training.time_step()
         gc.collect()
-        between = memory("VmRSS") - before
-        forget_peak()
-        training.step()
+        between = read_memory_bytes("VmRSS") - before
+        reset_peak_memory()
+        training.time_step()
         size = training.flat.n_params
         results[kind] |= {
             "bytes_between_steps": between / size,
-            "bytes_at_most": (memory("VmHWM") - before) / size,
+            "bytes_at_most": (read_memory_bytes("VmHWM") - before) / size,
         }
         training.exchange.close()
         del training
@@ -99,12 +99,12 @@ def main() -> None:
     # Time with normal settings, under which glibc reuses the memory that each step frees.
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 25)
     libc.mallopt(M_TRIM_THRESHOLD, 1 << 26)
-    both = {kind: Training(comm, args.width, sharded) for kind, sharded in KINDS.items()}
+    both = {kind: TrainingSetup(comm, args.width, sharded) for kind, sharded in KINDS.items()}
     times: dict[str, list[float]] = {kind: [] for kind in KINDS}
     for number in range(args.steps + 1):
         for kind, training in both.items():
             comm.barrier()
-            slowest = np.array([training.step()])
+            slowest = np.array([training.time_step()])
             comm.allreduce(slowest, "max")
             if number:
                 times[kind].append(float(slowest[0]))

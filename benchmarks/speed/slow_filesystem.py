@@ -21,7 +21,7 @@ from typing import Any
 
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, stop_after, train_command, write_results
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.jsonl import read_jsonl
 
 ROOT = Path(__file__).resolve().parents[2]
 RANKS = 2
@@ -37,7 +37,7 @@ evaluate = {every_epochs = 0}
 checkpoint = {every_s = 10}
 record = {every_steps = 1, progress = "none"}
 """
-SLOW = """
+SITECUSTOMIZE = """
 import os, time
 
 def delayed(call):
@@ -51,12 +51,12 @@ os.fsync, os.replace, os.rename = map(delayed, (os.fsync, os.replace, os.rename)
 """Source of a sitecustomize.py that slows down file operations in every Python process."""
 
 
-def steps_per_s(seconds: float, delay_s: float) -> float:
+def measure_steps_per_s(seconds: float, delay_s: float) -> float:
     """Train for `seconds` with the given file system delay, and return the steps per second."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "job.toml").write_text(CONFIG)
-        (folder / "sitecustomize.py").write_text(SLOW.format(delay_s=delay_s))
+        (folder / "sitecustomize.py").write_text(SITECUSTOMIZE.format(delay_s=delay_s))
         argv = ["tools/launch", str(RANKS), "--"]
         argv += train_command(folder / "job.toml", folder / "run")
         path = f"{folder}{os.pathsep}{ROOT}" if delay_s else str(ROOT)
@@ -68,7 +68,7 @@ def steps_per_s(seconds: float, delay_s: float) -> float:
             while not (record.exists() and record.stat().st_size) and time.monotonic() < deadline:
                 time.sleep(0.1)
             stop_after(job, seconds, folder / "run", log)
-        steps = [line for line in read(record) if line["kind"] == "step"]
+        steps = [line for line in read_jsonl(record) if line["kind"] == "step"]
         first, last = steps[0], steps[-1]
         return float((last["step"] - first["step"]) / (last["time_s"] - first["time_s"]))
 
@@ -86,7 +86,7 @@ def main() -> None:
     pairs = record["pairs"]
     for _ in range(args.pairs):
         delays = (0.0, args.delay) if len(pairs) % 2 else (args.delay, 0.0)
-        rates = {delay_s: steps_per_s(args.seconds, delay_s) for delay_s in delays}
+        rates = {delay_s: measure_steps_per_s(args.seconds, delay_s) for delay_s in delays}
         fast, slow = rates[0.0], rates[args.delay]
         pairs.append({"fast_steps_per_s": fast, "slow_steps_per_s": slow, "kept": slow / fast})
         print(f"{fast:8.1f} steps/s, slow files {slow:8.1f}: {slow / fast:.3f}", flush=True)

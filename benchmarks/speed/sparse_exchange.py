@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import bars, panels_of, read_record
+from benchmarks.figures import create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import (
     build_exchange,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MODULE = "benchmarks.speed.sparse_exchange"
 REPEATS = 9
-WARM = 2
+WARMUP_STEPS = 2
 LAYER = (500, 500)
 
 DENSE: dict[str, dict[str, Any]] = {
@@ -41,15 +41,15 @@ DENSE: dict[str, dict[str, Any]] = {
 }
 
 
-def sparse(algorithm: str, **settings: Any) -> dict[str, Any]:
+def topk_config(algorithm: str, **settings: Any) -> dict[str, Any]:
     return {"kind": "topk", "algorithm": algorithm, "density": 0.01} | settings
 
 
 SYSTEMS: dict[str, dict[str, Any]] = DENSE | {
-    "gather": sparse("gather"),
-    "owner": sparse("owner"),
-    "exclusive": sparse("exclusive"),
-    "exclusive, pairs of 8 bytes": sparse("exclusive", index="uint32", values="float32"),
+    "gather": topk_config("gather"),
+    "owner": topk_config("owner"),
+    "exclusive": topk_config("exclusive"),
+    "exclusive, pairs of 8 bytes": topk_config("exclusive", index="uint32", values="float32"),
 }
 
 
@@ -71,10 +71,10 @@ def rank_main(system: str, n: int) -> None:
     pool = torch.randn(flat.n_params + 999, generator=generator)
     pool *= torch.randn(flat.n_params + 999, generator=generator).exp()
     seconds, crossed = [], []
-    for step in range(WARM + REPEATS):
+    for step in range(WARMUP_STEPS + REPEATS):
         flat.grads_P.copy_(pool[step * 97 : step * 97 + flat.n_params])
         comm.barrier()
-        before = link_bytes()
+        before = read_link_bytes()
         start = time.perf_counter()
         exchange.arm(0.1)
         exchange.finish()
@@ -82,8 +82,8 @@ def rank_main(system: str, n: int) -> None:
         optimiser.step(0.1)
         seconds.append(time.perf_counter() - start)
         comm.barrier()
-        crossed.append(link_bytes() - before)
-    results = comm.allgather_json([seconds[WARM:], crossed[WARM:]])
+        crossed.append(read_link_bytes() - before)
+    results = comm.allgather_json([seconds[WARMUP_STEPS:], crossed[WARMUP_STEPS:]])
     if comm.rank == 0:
         times, sent = zip(*results, strict=True)
         result = {
@@ -97,7 +97,7 @@ def rank_main(system: str, n: int) -> None:
     comm.barrier()
 
 
-def link_bytes() -> int:
+def read_link_bytes() -> int:
     """Return the bytes sent so far on this node's link; 0 outside a virtual node."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, numbers = line.partition(":")
@@ -106,7 +106,7 @@ def link_bytes() -> int:
     return 0
 
 
-def measure(args: argparse.Namespace) -> dict[str, Any]:
+def measure_systems(args: argparse.Namespace) -> dict[str, Any]:
     from tests.cluster.cluster import Cluster
 
     systems = [name for name in SYSTEMS if not args.only or name in args.only]
@@ -137,7 +137,7 @@ def measure(args: argparse.Namespace) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def table(record: dict[str, Any]) -> str:
+def format_table(record: dict[str, Any]) -> str:
     dense = min(record["median_s"][name] for name in DENSE if name in record["median_s"])
     rows = ["| | ms | against dense | bytes per node | of the formula |", "|---|---|---|---|---|"]
     for name, seconds in record["median_s"].items():
@@ -152,16 +152,16 @@ def table(record: dict[str, Any]) -> str:
 def draw(results: Path) -> Figure:
     """Plot the time of one exchange at two link rates."""
     rates = ("1gbit", "100mbit")
-    records = [read_record(results / f"sparse_exchange_{rate}.json") for rate in rates]
+    records = [read_results(results / f"sparse_exchange_{rate}.json") for rate in rates]
     title = "Accumulate, exchange and apply: 4 nodes x 1 rank, 1e7 parameters, 1 % per node"
-    figure, panels = panels_of(1, len(records), (10, 3.0), title)
+    figure, panels = create_panels(1, len(records), (10, 3.0), title)
     for panel, record in zip(panels, records, strict=True):
         panel.set_xscale("log")
         panel.set_xlim(10.0, 10_000.0)
         rounds = {
             name: [1e3 * run["seconds"] for run in runs] for name, runs in record["runs"].items()
         }
-        bars(panel, rounds, "{:.0f}".format)
+        draw_bars(panel, rounds, "{:.0f}".format)
         panel.set_xlabel("ms")
         panel.set_title(f"{record['rate']} links", fontsize=10)
     return figure
@@ -180,9 +180,9 @@ def main() -> None:
     if args.rank:
         rank_main(args.rank, args.n)
         return
-    record = measure(args)
+    record = measure_systems(args)
     write_results(args.out, record)
-    print(table(record))
+    print(format_table(record))
 
 
 if __name__ == "__main__":

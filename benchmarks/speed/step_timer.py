@@ -18,7 +18,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.models import Cnn
 
 
-class Gate(nn.Module):
+class BlockTimer(nn.Module):
     """Wraps a model; after every `block` training passes it reports their time and pauses."""
 
     def __init__(self, inner: nn.Module, block: int, folder: str, job: str) -> None:
@@ -34,11 +34,11 @@ class Gate(nn.Module):
         """Return the inner model's output; at the end of a block, first wait for the driver."""
         if self.training:
             if self._passes % self._block == 0:
-                self._turn()
+                self._report_and_wait()
             self._passes += 1
         return self.inner(inputs)
 
-    def _turn(self) -> None:
+    def _report_and_wait(self) -> None:
         now = time.perf_counter()
         report = {
             "pid": os.getpid(),
@@ -54,6 +54,6 @@ class Gate(nn.Module):
         self._began = time.perf_counter()
 
 
-def gated_cnn(spec: Spec, *, block: int, folder: str, job: str, **cnn: Any) -> Gate:
+def gated_cnn(spec: Spec, *, block: int, folder: str, job: str, **cnn: Any) -> BlockTimer:
     """Build hpctrain's CNN inside a `BlockTimer`; for use as `model.kind`."""
-    return Gate(Cnn(kind="cnn", **cnn).build(spec), block, folder, job)
+    return BlockTimer(Cnn(kind="cnn", **cnn).build(spec), block, folder, job)

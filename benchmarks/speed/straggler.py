@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from benchmarks.figures import bars, panels_of, read_record
+from benchmarks.figures import create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, stop_after, train_command, write_results
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.spec import Spec
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ SYSTEMS: dict[str, dict[str, Any]] = {
 }
 
 
-class Sleeper(nn.Module):
+class SleepingMlp(nn.Module):
     """An MLP that sleeps in each forward pass, and logs when the pass starts and ends."""
 
     def __init__(self, spec: Spec, sleep_s: float, log_path: Path) -> None:
@@ -57,7 +57,7 @@ class Sleeper(nn.Module):
         n_inputs = math.prod(spec.input_shape)
         self.layers = nn.Sequential(nn.Linear(n_inputs, 512), nn.ReLU(), nn.Linear(512, 10))
         self._sleep_s = sleep_s
-        self._notes = log_path
+        self._log_path = log_path
 
     def forward(self, inputs: Tensor) -> Tensor:
         entered = time.monotonic()
@@ -65,7 +65,7 @@ class Sleeper(nn.Module):
             time.sleep(self._sleep_s)
         outputs: Tensor = self.layers(inputs.flatten(1))
         if self.training:
-            with open(self._notes, "a") as file:
+            with open(self._log_path, "a") as file:
                 file.write(f"{entered} {time.monotonic()}\n")
         return outputs
 
@@ -74,10 +74,10 @@ def build_model(spec: Spec, folder: str, slow_rank: int, factor: float) -> nn.Mo
     """Build this rank's model, which sleeps `factor` times longer on the slow rank."""
     rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
     sleep_s = STEP_S * (factor if rank == slow_rank else 1.0)
-    return Sleeper(spec, sleep_s, Path(folder) / f"rank{rank}")
+    return SleepingMlp(spec, sleep_s, Path(folder) / f"rank{rank}")
 
 
-def run(
+def run_training(
     sections: dict[str, Any], ranks: int, seconds: float, factor: float
 ) -> list[dict[str, float]]:
     """Train one system; return each rank's step rate and fraction of time outside the model."""
@@ -93,7 +93,7 @@ def run(
             "record": {"progress": "none"},
         }
         config = Path(name) / "straggler.toml"
-        config.write_text(to_toml(from_mapping(tree).run))
+        config.write_text(config_to_toml(load_config_from_dict(tree).run))
         argv = train_command(config, f"{name}/run")
         log_paths = [Path(name) / f"rank{rank}" for rank in range(ranks)]
         with open(Path(name) / "log", "w+") as log:
@@ -102,10 +102,10 @@ def run(
             while job.poll() is None and not all(path.exists() for path in log_paths):
                 time.sleep(0.1)
             stop_after(job, seconds, Path(name) / "run", log)
-        return [read_notes(path) for path in log_paths]
+        return [summarize_log(path) for path in log_paths]
 
 
-def read_notes(path: Path) -> dict[str, float]:
+def summarize_log(path: Path) -> dict[str, float]:
     """Compute one rank's steps per second and time outside the model from its timing log."""
     times = [tuple(map(float, line.split())) for line in path.read_text().splitlines()]
     late = [time for time in times if time[0] > times[0][0] + SKIPPED_S]
@@ -121,15 +121,15 @@ def read_notes(path: Path) -> dict[str, float]:
 
 def draw(results: Path) -> Figure:
     """Plot the step rate that the other ranks keep with a straggler, and their extra waiting."""
-    record = read_record(results / "straggler.json")
+    record = read_results(results / "straggler.json")
     title = f"One of 4 ranks computes {record['factor']:g} times longer; the others:"
-    figure, panels = panels_of(1, 2, (9, 2.6), title, sharey=True)
+    figure, panels = create_panels(1, 2, (9, 2.6), title, sharey=True)
     for panel, key, label in zip(
         panels, ("kept", "waits"), ("steps per second kept", "more of the time outside the model"),
         strict=True,
     ):  # fmt: skip
         rounds = {name: result[key] for name, result in record["systems"].items()}
-        bars(panel, rounds, "{:.1%}".format)
+        draw_bars(panel, rounds, "{:.1%}".format)
         panel.set_xlabel(label)
     return figure
 
@@ -144,8 +144,8 @@ def main() -> None:
     torch.set_num_threads(1)
     systems = {}
     for name, sections in SYSTEMS.items():
-        even = run(sections, args.ranks, args.seconds, 1.0)
-        slowed = run(sections, args.ranks, args.seconds, args.factor)
+        even = run_training(sections, args.ranks, args.seconds, 1.0)
+        slowed = run_training(sections, args.ranks, args.seconds, args.factor)
         rate_ratios = [
             after["steps_per_s"] / before["steps_per_s"]
             for before, after in zip(even[:-1], slowed[:-1], strict=True)

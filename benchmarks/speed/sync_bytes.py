@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, train_command, write_results
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.spec import Spec
 from hpctrain.models import Cnn
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.cluster.cluster import Cluster
 
 EVERY = 4
-MEETINGS = (2, 10)
+SYNC_ROUNDS = (2, 10)
 DENSITY = 0.1
 """The density of qsparse, whose elements take 4 bytes each, like those of a dense vector."""
 HEADERS, CONTROL_BYTES = 1.08, 64_000
@@ -37,7 +37,7 @@ NODES = {"kind": "dense", "dense_backend": "mpi", "scope": "node"}
 
 
 @dataclass(frozen=True)
-class Case:
+class SyncCase:
     """A synchronization method, and the formula for its traffic on n nodes of r ranks."""
 
     rules: tuple[dict[str, Any], ...]
@@ -46,42 +46,46 @@ class Case:
     exchange: dict[str, Any]
 
 
-def once(n: int, r: int) -> float:
+def broadcast_volume(n: int, r: int) -> float:
     """Return the vectors that a broadcast along a chain of n nodes sends."""
     return n - 1
 
 
-def twice(n: int, r: int) -> float:
+def allreduce_volume(n: int, r: int) -> float:
     """Return the vectors that a ring all-reduce over n nodes sends."""
     return 2 * (n - 1)
 
 
-def rule(kind: str, vectors: Callable[[int, int], float], **keys: Any) -> Case:
-    return Case(({"kind": kind, "every": EVERY} | keys,), vectors, NONE)
+def make_case(kind: str, vectors: Callable[[int, int], float], **keys: Any) -> SyncCase:
+    return SyncCase(({"kind": kind, "every": EVERY} | keys,), vectors, NONE)
 
 
 CASES = {
-    "leader": rule("leader", once),
-    "leader in nodes, then of all": Case(
+    "leader": make_case("leader", broadcast_volume),
+    "leader in nodes, then of all": SyncCase(
         ({"kind": "leader", "scope": "node", "every": 1}, {"kind": "leader", "every": EVERY}),
-        once,
+        broadcast_volume,
         NONE,
     ),
-    "leader of nodes that are replicas": Case(({"kind": "leader", "every": EVERY},), once, NODES),
-    "average": rule("average", twice),
-    "average, SlowMo": rule("average", twice, outer={"kind": "slowmo"}),
-    "average, DiLoCo": rule("average", twice, outer={"kind": "nesterov"}),
-    "average, GRAWA": rule("average", twice, weights="inverse_gradient_norm"),
-    "elastic": rule("elastic", twice),
-    "gossip, ring": rule(
+    "leader of nodes that are replicas": SyncCase(
+        ({"kind": "leader", "every": EVERY},), broadcast_volume, NODES
+    ),
+    "average": make_case("average", allreduce_volume),
+    "average, SlowMo": make_case("average", allreduce_volume, outer={"kind": "slowmo"}),
+    "average, DiLoCo": make_case("average", allreduce_volume, outer={"kind": "nesterov"}),
+    "average, GRAWA": make_case("average", allreduce_volume, weights="inverse_gradient_norm"),
+    "elastic": make_case("elastic", allreduce_volume),
+    "gossip, ring": make_case(
         "gossip", lambda n, r: 2 * n if n * r > 2 else 2, graph="ring", measure_every=0
     ),
-    "qsparse": rule("qsparse", lambda n, r: n * (n * r - 1) * DENSITY, density=DENSITY),
-    "fedaware": rule("fedaware", lambda n, r: (n - 1) * r + n * (n * r - 1) / (n * r)),
+    "qsparse": make_case("qsparse", lambda n, r: n * (n * r - 1) * DENSITY, density=DENSITY),
+    "fedaware": make_case("fedaware", lambda n, r: (n - 1) * r + n * (n * r - 1) / (n * r)),
 }
 
 
-def sent(case: Case, rounds: int, cluster: Cluster, folder: Path, per_node: int) -> int:
+def measure_training_bytes(
+    case: SyncCase, rounds: int, cluster: Cluster, folder: Path, per_node: int
+) -> int:
     """Run one training, and return the bytes that all nodes sent during it."""
     ranks = cluster.plan.nodes * per_node
     tree = {
@@ -98,9 +102,9 @@ def sent(case: Case, rounds: int, cluster: Cluster, folder: Path, per_node: int)
     }
     with tempfile.TemporaryDirectory(dir=folder) as name:
         config = Path(name) / "bytes.toml"
-        config.write_text(to_toml(from_mapping(tree).run))
+        config.write_text(config_to_toml(load_config_from_dict(tree).run))
         argv = train_command(config, f"{name}/run")
-        before = total(cluster)
+        before = total_bytes_sent(cluster)
         command = cluster.mpirun(argv, ranks, per_node)
         with open(Path(name) / "log", "w+") as log:
             extra = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
@@ -108,10 +112,10 @@ def sent(case: Case, rounds: int, cluster: Cluster, folder: Path, per_node: int)
             if process.wait():
                 log.seek(0)
                 raise RuntimeError(log.read()[-4000:])
-        return total(cluster) - before
+        return total_bytes_sent(cluster) - before
 
 
-def total(cluster: Cluster) -> int:
+def total_bytes_sent(cluster: Cluster) -> int:
     """Return the bytes that all nodes have sent so far."""
     return sum(out for out, _ in cluster.link_bytes().values())
 
@@ -132,9 +136,10 @@ def main() -> None:
         with Cluster.up(args.nodes, "1gbit", shared=(folder,)) as cluster:
             for title, case in CASES.items():
                 few, many = (
-                    sent(case, number, cluster, folder, args.per_node) for number in MEETINGS
+                    measure_training_bytes(case, number, cluster, folder, args.per_node)
+                    for number in SYNC_ROUNDS
                 )
-                per_round = (many - few) / (MEETINGS[1] - MEETINGS[0])
+                per_round = (many - few) / (SYNC_ROUNDS[1] - SYNC_ROUNDS[0])
                 formula = case.vectors(args.nodes, args.per_node) * vector_bytes
                 allowed = HEADERS * formula + CONTROL_BYTES
                 results[title] = {
@@ -152,7 +157,7 @@ def main() -> None:
         "per_node": args.per_node,
         "vector_bytes": vector_bytes,
         "every": EVERY,
-        "meetings": MEETINGS,
+        "meetings": SYNC_ROUNDS,
         "rules": results,
         "machine": describe_machine(),
     }

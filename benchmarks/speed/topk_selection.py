@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from benchmarks.figures import bars, panels_of, read_record
+from benchmarks.figures import create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
-from hpctrain.compress.error_feedback import Feedback, LocalRule
-from hpctrain.compress.topk_select import Selector
+from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.topk_select import TopkSelector
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -33,7 +33,7 @@ SIZES = (1_000_000, 10_000_000, 25_000_000)
 DENSITIES = (0.01, 0.001)
 
 
-def heavy_tailed(n: int, seed: int) -> np.ndarray:
+def heavy_tailed_vector(n: int, seed: int) -> np.ndarray:
     """Return gradient-like values: normal numbers with a log-normal scale."""
     rng = np.random.default_rng(seed)
     values = rng.standard_normal(n, dtype=np.float32)
@@ -41,7 +41,7 @@ def heavy_tailed(n: int, seed: int) -> np.ndarray:
     return values
 
 
-def median_s(run: Callable[[], object], prepare: Callable[[], object], repeats: int) -> float:
+def time_median(run: Callable[[], object], prepare: Callable[[], object], repeats: int) -> float:
     seconds = []
     for _ in range(repeats + 1):
         prepare()
@@ -51,21 +51,21 @@ def median_s(run: Callable[[], object], prepare: Callable[[], object], repeats: 
     return statistics.median(seconds[1:])
 
 
-def measure(n: int, density: float, repeats: int) -> dict[str, float]:
+def time_selectors(n: int, density: float, repeats: int) -> dict[str, float]:
     k = int(n * density)
-    fresh_N = heavy_tailed(n, 0)
+    fresh_N = heavy_tailed_vector(n, 0)
     grad_N = fresh_N.copy()
-    feedback = Feedback(LocalRule(), grad_N, [], np.zeros(n, np.float32))
-    feedback.residual_N[:] = heavy_tailed(n, 1)
+    feedback = ErrorFeedback(LocalUpdateRule(), grad_N, [], np.zeros(n, np.float32))
+    feedback.residual_N[:] = heavy_tailed_vector(n, 1)
     residual_N = feedback.residual_N.copy()
     residual, grad = torch.from_numpy(residual_N), torch.from_numpy(grad_N)
 
     def refill() -> None:
         grad_N[:] = fresh_N
 
-    def ours(selector: Selector) -> None:
-        feedback.begin(0.1, watch=False)
-        picked = feedback.pick(selector, k)
+    def ours(selector: TopkSelector) -> None:
+        feedback.begin_step(0.1, track_norm=False)
+        picked = feedback.select_topk(selector, k)
         assert len(picked.indices_K) == k
 
     def torch_topk() -> None:
@@ -87,8 +87,8 @@ def measure(n: int, density: float, repeats: int) -> dict[str, float]:
 
     runs: dict[str, Callable[[], object]] = {
         "r += g": lambda: np.add(residual_N, grad_N, out=residual_N),
-        "hpctrain, numba": partial(ours, Selector(n, kernel="numba")),
-        "hpctrain, NumPy": partial(ours, Selector(n, kernel="numpy")),
+        "hpctrain, numba": partial(ours, TopkSelector(n, kernel="numba")),
+        "hpctrain, NumPy": partial(ours, TopkSelector(n, kernel="numpy")),
         "torch.topk": torch_topk,
         "numpy.argpartition": argpartition,
         "DGC sample, torch": dgc,
@@ -96,43 +96,47 @@ def measure(n: int, density: float, repeats: int) -> dict[str, float]:
     timings: dict[str, list[float]] = {name: [] for name in runs}
     for _ in range(3):
         for name, run in runs.items():
-            timings[name].append(median_s(run, refill, repeats if n < 2e7 else repeats // 2))
+            timings[name].append(time_median(run, refill, repeats if n < 2e7 else repeats // 2))
     return {name: statistics.median(seconds) for name, seconds in timings.items()}
 
 
-def count_in_training(steps: int) -> dict[str, int]:
+def count_exact_selections(steps: int) -> dict[str, int]:
     """Count a training's top-k selections, and those with exactly min(k, non-zeros) elements."""
-    from hpctrain.config.loader import load
-    from hpctrain.trainer.builder import Options, World
-    from hpctrain.trainer.entrypoint import run_on
+    from hpctrain.config.loader import load_config
+    from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+    from hpctrain.trainer.entrypoint import run_training
     from hpctrain.transport.threads import run_threads
 
     counts = {"steps": steps, "picks": 0, "exact": 0}
-    pick = Selector.pick
+    pick = TopkSelector.select_topk
 
-    def counted(self: Selector, x_N: np.ndarray, k: int, **options: Any) -> Any:
+    def counted(self: TopkSelector, x_N: np.ndarray, k: int, **options: Any) -> Any:
         picked = pick(self, x_N, k, **options)
         counts["picks"] += 1
         counts["exact"] += len(picked.indices_K) == min(k, np.count_nonzero(x_N))
         return picked
 
     exchange = 'exchange={kind = "topk", algorithm = "gather", density = 0.01, dense_below = 1000}'
-    loaded = load(None, [f"train.steps={steps}", "record.progress=none", exchange])
-    Selector.pick = counted  # type: ignore[method-assign]
+    loaded = load_config(None, [f"train.steps={steps}", "record.progress=none", exchange])
+    TopkSelector.select_topk = counted  # type: ignore[method-assign]
     try:
         with tempfile.TemporaryDirectory() as folder:
-            options = Options(out=Path(folder) / "run")
-            run_threads(2, lambda comm: run_on(World(comm), loaded, options), node_of=[0, 1])
+            options = StartOptions(out=Path(folder) / "run")
+            run_threads(
+                2,
+                lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),
+                node_of=[0, 1],
+            )
     finally:
-        Selector.pick = pick  # type: ignore[method-assign]
+        TopkSelector.select_topk = pick  # type: ignore[method-assign]
     return counts
 
 
 def draw(results: Path) -> Figure:
     """Plot the time of accumulation and selection relative to an in-place addition."""
-    seconds = read_record(results / "selection.json")["seconds"]
+    seconds = read_results(results / "selection.json")["seconds"]
     title = "Accumulate and select: time over an in-place r += g, one core"
-    figure, panels = panels_of(2, len(seconds) // 2, (10, 4.6), title, sharex=True, sharey=True)
+    figure, panels = create_panels(2, len(seconds) // 2, (10, 4.6), title, sharex=True, sharey=True)
     columns = len(seconds) // 2
     for place, (case, timings) in enumerate(seconds.items()):
         n, density = (float(text) for text in case.split(", "))
@@ -142,7 +146,7 @@ def draw(results: Path) -> Figure:
         panel.set_xlim(1.0, 120.0)
         floor = timings["r += g"]
         peers = {name: [s / floor] for name, s in timings.items() if name != "r += g"}
-        bars(panel, peers, "{:.1f}".format)
+        draw_bars(panel, peers, "{:.1f}".format)
         panel.set_title(f"{n:.3g} entries, {density:.1%} kept", fontsize=10)
     return figure
 
@@ -156,7 +160,7 @@ def main() -> None:
     rows = []
     for n in SIZES:
         for density in DENSITIES:
-            timings = measure(n, density, args.repeats)
+            timings = time_selectors(n, density, args.repeats)
             results[f"{n}, {density}"] = timings
             floor = timings["r += g"]
             cells = [f"{n:,}", f"{density:.1%}", f"{1e3 * floor:.2f} ms"]
@@ -169,7 +173,7 @@ def main() -> None:
                 rows += [f"| n | density | {' | '.join(timings)} |", "|---" * len(cells) + "|"]
             rows.append(f"| {' | '.join(cells)} |")
             print(rows[-1], flush=True)
-    counted = count_in_training(1000)
+    counted = count_exact_selections(1000)
     print(f"exact counts in training: {counted}")
     record = {"machine": describe_machine(), "threads": 1, "seconds": results, "training": counted}
     write_results(args.out, record)

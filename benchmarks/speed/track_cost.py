@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import hpctrain
 
 
-def build(width: int, layers: int, batch: int, batches: int) -> tuple[Any, Any, Any]:
+def build_training(width: int, layers: int, batch: int, batches: int) -> tuple[Any, Any, Any]:
     """Return an MLP in DDP, its AdamW, and a loader of random inputs."""
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)))
@@ -52,9 +52,9 @@ def train(model: Any, optimizer: Any, batches: Iterable[Any]) -> tuple[list[floa
     return steps_s, waits_s
 
 
-def step(width: int, blocks: int) -> str:
+def measure_step_overhead(width: int, blocks: int) -> str:
     """Measure the time per step with `track`, divided by that without it."""
-    model, optimizer, loader = build(width, 4, 64, 24)
+    model, optimizer, loader = build_training(width, 4, 64, 24)
     os.environ.pop("HPCTRAIN_OUT", None)  # each block has a run folder of its own
     plain_s, tracked_s = [], []
     with tempfile.TemporaryDirectory() as folder:
@@ -73,9 +73,9 @@ def step(width: int, blocks: int) -> str:
     )
 
 
-def save(epochs: int) -> str:
+def measure_checkpoint_cost(epochs: int) -> str:
     """Measure the pause of a checkpoint and the peak memory of each rank."""
-    model, optimizer, loader = build(2048, 24, 2, 24)
+    model, optimizer, loader = build_training(2048, 24, 2, 24)
     pauses_s: list[float] = []
     with hpctrain.track(model, optimizer, loader=loader, every=1, keep=1) as track:
         for _ in track.epochs(epochs):
@@ -97,7 +97,11 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=1, help="of `save`")
     args = parser.parse_args()
     dist.init_process_group("gloo")
-    result = step(args.width, args.blocks) if args.what == "step" else save(args.epochs)
+    result = (
+        measure_step_overhead(args.width, args.blocks)
+        if args.what == "step"
+        else measure_checkpoint_cost(args.epochs)
+    )
     if dist.get_rank() == 0:
         print(result)
     dist.destroy_process_group()

@@ -12,19 +12,19 @@ import numpy as np
 
 from hpctrain.errors import UsageError
 from hpctrain.noise.estimate import NoiseEstimate
-from hpctrain.noise.formatting import noise_in_words
-from hpctrain.runs.checkpoint.atomic_io import write_durably
+from hpctrain.noise.formatting import format_noise_estimate
+from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.run_folder import cannot_write
+from hpctrain.runs.run_folder import make_write_error
 
-FILE = "calibration.json"
+RESULT_FILE = "calibration.json"
 """Name of the result file in the run folder."""
 
-LrRule = Literal["linear", "sqrt", "adascale", "none"]
+LrScaling = Literal["linear", "sqrt", "adascale", "none"]
 
 
 @dataclass(frozen=True)
-class Tolerance:
+class LossTolerance:
     """The margin by which a larger batch's loss may exceed the loss at the original batch size."""
 
     value: float
@@ -32,7 +32,7 @@ class Tolerance:
     """True if `value` is a fraction of the baseline loss, False if it is absolute."""
 
     @classmethod
-    def parse(cls, text: str) -> Tolerance:
+    def parse(cls, text: str) -> LossTolerance:
         """Parse an absolute (`0.01`) or relative (`1%`) loss tolerance. Local.
 
         Raises:
@@ -65,26 +65,26 @@ class CalibrationRequest:
         UsageError: a value is out of bounds.
     """
 
-    most: int = 16
+    max_multiple: int = 16
     """The largest multiple of the run's batch, a power of two."""
     samples: int | None = None
     """Samples per branch; None: half an epoch, and at least 8 steps of the largest batch."""
-    lr: LrRule | None = None
+    lr: LrScaling | None = None
     """Learning-rate scaling rule; None: linear for SGD, sqrt for AdamW."""
-    tolerance: Tolerance = Tolerance(0.01)
+    tolerance: LossTolerance = LossTolerance(0.01)
 
     def __post_init__(self) -> None:
-        if self.most < 2 or self.most & (self.most - 1):
-            raise UsageError(f"--most {self.most}: give a power of two, 2 or more")
+        if self.max_multiple < 2 or self.max_multiple & (self.max_multiple - 1):
+            raise UsageError(f"--most {self.max_multiple}: give a power of two, 2 or more")
         if self.samples is not None and self.samples < 1:
             raise UsageError(f"--samples {self.samples}: give the samples of a branch, 1 or more")
 
     @property
     def multiples(self) -> list[int]:
         """The batch size multiples to try: 1, 2, 4, ... up to `max_multiple`."""
-        return [2**power for power in range(self.most.bit_length())]
+        return [2**power for power in range(self.max_multiple.bit_length())]
 
-    def samples_for(self, batch: int, samples_per_epoch: int, left: float) -> int:
+    def samples_per_branch(self, batch: int, samples_per_epoch: int, left: float) -> int:
         """Return how many samples to train on at each batch size. Local, pure.
 
         Unless given explicitly, this is a whole number of blocks of the largest batch size.
@@ -97,8 +97,8 @@ class CalibrationRequest:
         Raises:
             UsageError: The number is below two blocks, or above `left`.
         """
-        block = self.most * batch
-        up_to = f"branches up to {self.most} x {batch} samples a step"
+        block = self.max_multiple * batch
+        up_to = f"branches up to {self.max_multiple} x {batch} samples a step"
         if left < 2 * block:
             raise UsageError(
                 f"the schedule of [lr] ends {left:.0f} samples after this checkpoint, and {up_to} "
@@ -114,7 +114,7 @@ class CalibrationRequest:
 
 
 @dataclass(frozen=True)
-class Branch:
+class BranchResult:
     """The losses of a short training from the checkpoint at one batch size."""
 
     batch_global: int
@@ -129,7 +129,7 @@ class Branch:
     held_out_loss: float | None
     """Validation loss at the end of the branch; None if it diverged."""
 
-    def row(self, baseline: Branch) -> str:
+    def format_row(self, baseline: BranchResult) -> str:
         """Format this branch as a table row, with its loss relative to the baseline. Local."""
         excess = "" if self is baseline else f"{self.loss - baseline.loss:+.4f}"
         held_out = "" if self.held_out_loss is None else f"{self.held_out_loss:.4f}"
@@ -137,11 +137,11 @@ class Branch:
         return f"{numbers} {self.loss:>9.4f} {excess:>9} {held_out:>9}".rstrip()
 
 
-HEADINGS = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'held out':>9}"
+TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'held out':>9}"
 
 
 @dataclass(frozen=True)
-class Calibration:
+class CalibrationResult:
     """The result of a critical batch size search; identical on all ranks."""
 
     run: str
@@ -150,9 +150,9 @@ class Calibration:
     ranks: int
     samples: int
     """Number of samples that each branch trained on."""
-    lr: LrRule
+    lr: LrScaling
     tolerance: str
-    branches: list[Branch]
+    branches: list[BranchResult]
     """The branches, with doubling batch sizes; the last may exceed the tolerance."""
     too_large: int | None
     """The first batch size that exceeded the tolerance; None if none did."""
@@ -184,12 +184,12 @@ class Calibration:
 
     def to_json(self) -> str:
         """Serialize the result as JSON, with null for inf and NaN. Local."""
-        content = {"format": FORMATS[FILE], **asdict(self)}
+        content = {"format": FORMATS[RESULT_FILE], **asdict(self)}
         for branch in content["branches"]:
             branch["steps"] = len(branch.pop("losses"))
         for name in ("critical_batch", "bound", "noise_scale_factor"):
             content[name] = getattr(self, name)
-        return json.dumps(_finite(content), indent=1, allow_nan=False) + "\n"
+        return json.dumps(_replace_non_finite(content), indent=1, allow_nan=False) + "\n"
 
     def write(self, folder: Path) -> None:
         """Write the result to calibration.json in a run folder. Local.
@@ -198,11 +198,11 @@ class Calibration:
             WriteError: it cannot be written.
         """
         try:
-            write_durably(folder / FILE, self.to_json().encode())
+            write_atomic(folder / RESULT_FILE, self.to_json().encode())
         except OSError as error:
-            raise cannot_write(folder / FILE, error) from None
+            raise make_write_error(folder / RESULT_FILE, error) from None
 
-    def lines(self) -> list[str]:
+    def format_summary(self) -> list[str]:
         """Return text lines with the critical batch size and the suggested setting. Local."""
         critical = self.critical_batch
         headline = {
@@ -215,7 +215,7 @@ class Calibration:
                 headline,
                 "measured  B_S is not known; with --set batch.measure=on it is measured",
             ]
-        lines = [headline, f"measured  {noise_in_words(self.noise)}"]
+        lines = [headline, f"measured  {format_noise_estimate(self.noise)}"]
         if self.noise_scale_factor is not None:
             note = {"found": "", "at least": "  # or more", "less than twice": "  # or less"}
             factor = f"{self.noise_scale_factor:.3g}{note[self.bound]}"
@@ -223,7 +223,7 @@ class Calibration:
         return lines
 
 
-def block_means(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[float]:
+def block_mean_losses(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[float]:
     """Return the mean loss of each fixed-size block of samples; [] without steps. Local, pure.
 
     Args:
@@ -238,7 +238,7 @@ def block_means(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[f
     return means
 
 
-def smoothed(means: list[float]) -> float:
+def exponential_average(means: list[float]) -> float:
     """Return the exponential moving average (weight 1/2) of the values. Local, pure."""
     average = means[0]
     for mean in means[1:]:
@@ -246,12 +246,12 @@ def smoothed(means: list[float]) -> float:
     return average
 
 
-def _finite(content: Any) -> Any:
+def _replace_non_finite(content: Any) -> Any:
     """Replace inf and NaN with None throughout nested dicts and lists."""
     if isinstance(content, dict):
-        return {key: _finite(value) for key, value in content.items()}
+        return {key: _replace_non_finite(value) for key, value in content.items()}
     if isinstance(content, list):
-        return [_finite(value) for value in content]
+        return [_replace_non_finite(value) for value in content]
     if isinstance(content, float) and not math.isfinite(content):
         return None
     return content

@@ -31,35 +31,35 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.analysis.critical_batch_result import (
-    FILE,
-    HEADINGS,
-    Branch,
-    Calibration,
+    RESULT_FILE,
+    TABLE_HEADER,
+    BranchResult,
     CalibrationRequest,
-    LrRule,
-    block_means,
-    smoothed,
+    CalibrationResult,
+    LrScaling,
+    block_mean_losses,
+    exponential_average,
 )
 from hpctrain.batch.lr_schedule import adascale_gain
-from hpctrain.config.loader import Loaded
+from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.file_formats import require_known_run
-from hpctrain.runs.lock.open_run import agree_on
+from hpctrain.runs.file_formats import check_run_formats
+from hpctrain.runs.lock.open_run import resolve_checkpoint
 from hpctrain.runs.status import is_running, read_status
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 
 
-def calibrate(
-    world: World,
-    loaded: Loaded,
+def find_critical_batch(
+    world: ProcessGroupInfo,
+    loaded: LoadedConfig,
     checkpoint: Path,
     request: CalibrationRequest,
     log: Callable[[str], None],
-) -> Calibration | None:
+) -> CalibrationResult | None:
     """Measure a run's critical batch size and write calibration.json to its folder. Collective.
 
     Nothing else in the folder is changed.
@@ -81,32 +81,34 @@ def calibrate(
         WriteError: The result cannot be written.
     """
     log = log if world.comm.rank == 0 else lambda line: None
-    ckpt = agree_on(checkpoint, world.comm)
+    ckpt = resolve_checkpoint(checkpoint, world.comm)
     folder = ckpt.path.parent.parent
     if world.comm.rank == 0:
-        refuse_running(folder)
-        require_known_run(folder)
-    config = _quiet(loaded, world.comm.size)
-    branches: list[Branch] = []
+        check_not_running(folder)
+        check_run_formats(folder)
+    config = _calibration_config(loaded, world.comm.size)
+    branches: list[BranchResult] = []
     noise: NoiseEstimate | None = None
-    with open_trainer(config, world, Options(dry_run=True)) as trainer:
+    with open_trainer(config, world, StartOptions(dry_run=True)) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
-        _go_back(trainer, ckpt)
-        batch, _ = _held(trainer)
-        samples = choose_samples(request, batch, trainer)
-        rule = request.lr or choose_rule(trainer)
+        _restore_checkpoint(trainer, ckpt)
+        batch, _ = _batch_size_and_gain(trainer)
+        samples = choose_branch_samples(request, batch, trainer)
+        rule = request.lr or default_lr_scaling(trainer)
         log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
         log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
-        log(HEADINGS)
+        log(TABLE_HEADER)
         for multiple in request.multiples:
-            factor = lr_factor(rule, multiple, batch / trainer.ctx.replicas.count, noise)
-            branch = take_branch(trainer, ckpt, multiple, factor, samples, request.most * batch)
+            factor = lr_scale_factor(rule, multiple, batch / trainer.ctx.replicas.n_replicas, noise)
+            branch = train_branch(
+                trainer, ckpt, multiple, factor, samples, request.max_multiple * batch
+            )
             if branch is None:
                 log("stopped on request; nothing is written")
                 return None
-            noise = trainer.ctx.measurement.estimate() if multiple == 1 else noise
+            noise = trainer.ctx.measurement.estimate_noise() if multiple == 1 else noise
             branches.append(branch)
-            log(branch.row(branches[0]))
+            log(branch.format_row(branches[0]))
             if not request.tolerance.allows(branch.loss, branches[0].loss):
                 break
     if math.isinf(branches[0].loss):
@@ -115,7 +117,7 @@ def calibrate(
             "loss or gradient that is inf or NaN; take an earlier checkpoint"
         )
     within = request.tolerance.allows(branches[-1].loss, branches[0].loss)
-    result = Calibration(
+    result = CalibrationResult(
         run=str(folder),
         step=ckpt.step,
         ranks=world.comm.size,
@@ -128,12 +130,12 @@ def calibrate(
     )
     if world.comm.rank == 0:
         result.write(folder)
-    for line in [*result.lines(), f"written   {folder / FILE}"]:
+    for line in [*result.format_summary(), f"written   {folder / RESULT_FILE}"]:
         log(line)
     return result
 
 
-def refuse_running(folder: Path) -> None:
+def check_not_running(folder: Path) -> None:
     """Raise if the run is still active, since it could delete the checkpoint. Local, rank 0.
 
     Raises:
@@ -147,15 +149,15 @@ def refuse_running(folder: Path) -> None:
         )
 
 
-def choose_samples(request: CalibrationRequest, batch: int, trainer: Trainer) -> int:
+def choose_branch_samples(request: CalibrationRequest, batch: int, trainer: Trainer) -> int:
     """Return the number of samples to train on at each batch size. Local.
 
     Raises:
-        UsageError: they do not fit (`CalibrationRequest.samples_for`), or branches of this run
+        UsageError: they do not fit (`CalibrationRequest.samples_per_branch`), or branches of this run
             would not take the same samples.
     """
     clock, left = trainer.ctx.clock, math.inf
-    if clock.own_pace:
+    if clock.asynchronous:
         raise UsageError(
             "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
             "take the same samples; calibrate a run with synchronous rules"
@@ -165,16 +167,18 @@ def choose_samples(request: CalibrationRequest, batch: int, trainer: Trainer) ->
         "step",
     ):  # the others end where the run does
         left = clock.total_samples - clock.samples
-    return request.samples_for(batch, clock.samples_per_epoch, left)
+    return request.samples_per_branch(batch, clock.samples_per_epoch, left)
 
 
-def choose_rule(trainer: Trainer) -> LrRule:
+def default_lr_scaling(trainer: Trainer) -> LrScaling:
     """Return the default learning-rate scaling: linear for SGD, otherwise sqrt. Local."""
     name = trainer.ctx.config.optimiser.kind.rpartition(":")[2].lower()
     return "linear" if name.endswith("sgd") else "sqrt"
 
 
-def lr_factor(rule: LrRule, multiple: int, batch: float, noise: NoiseEstimate | None) -> float:
+def lr_scale_factor(
+    rule: LrScaling, multiple: int, batch: float, noise: NoiseEstimate | None
+) -> float:
     """Return the learning-rate multiplier f(k) for a batch k times as large. Local, pure.
 
     Args:
@@ -197,14 +201,14 @@ def lr_factor(rule: LrRule, multiple: int, batch: float, noise: NoiseEstimate | 
     return float(multiple**power)
 
 
-def take_branch(
+def train_branch(
     trainer: Trainer,
     checkpoint: manifest.VerifiedCheckpoint,
     multiple: int,
     factor: float,
     samples: int,
     block: int,
-) -> Branch | None:
+) -> BranchResult | None:
     """Train from the checkpoint with a multiple of the batch size and record the losses.
 
     Collective.
@@ -220,15 +224,15 @@ def take_branch(
     Returns:
         None if a stop was requested.
     """
-    _go_back(trainer, checkpoint)
-    batch_global, gain = _held(trainer)
+    _restore_checkpoint(trainer, checkpoint)
+    batch_global, gain = _batch_size_and_gain(trainer)
     sums_T2: list[tuple[float, float]] = []
     lrs: list[float] = []
     remaining, diverged = samples, False
     try:
         while remaining > 0:
             began = time.perf_counter()
-            batch = trainer.ctx.loader.next(multiple * batch_global, remaining)
+            batch = trainer.ctx.loader.next_batch(multiple * batch_global, remaining)
             unscaled = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
             lrs.append(trainer.learning_rate(unscaled, gain * factor))
             update = trainer.step_runner.run(batch, lrs[-1], began)
@@ -243,22 +247,22 @@ def take_branch(
         return None
     trainer.ctx.sync_rules.finish_pending()
     trainer.ctx.measurement.finish_pending()
-    loss_T, samples_T = _summed(sums_T2, trainer.ctx.comm)
+    loss_T, samples_T = _allreduce_losses(sums_T2, trainer.ctx.comm)
     finite = not diverged and bool(np.isfinite(loss_T).all())
     if finite:
         trainer.evaluator.run()
-    blocks = block_means(loss_T, samples_T, block)
-    return Branch(
+    blocks = block_mean_losses(loss_T, samples_T, block)
+    return BranchResult(
         batch_global=multiple * batch_global,
         lr=lrs[0],
         losses=(loss_T / samples_T).tolist(),
         block_losses=blocks,
-        loss=smoothed(blocks) if finite else math.inf,
+        loss=exponential_average(blocks) if finite else math.inf,
         held_out_loss=trainer.evaluator.results["loss"] if finite else None,
     )
 
 
-def _quiet(loaded: Loaded, ranks: int) -> Loaded:
+def _calibration_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
     """Return the run's configuration with a fixed micro-batch size and no progress display.
 
     `model.start` is cleared: the weights come from the checkpoint, and that file may be gone.
@@ -273,25 +277,27 @@ def _quiet(loaded: Loaded, ranks: int) -> Loaded:
     return replace(loaded, run=run.model_copy(update=changed))
 
 
-def _go_back(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> None:
+def _restore_checkpoint(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> None:
     """Restore the training state from the checkpoint, exactly as a resume does. Collective."""
-    trainer.ctx.control_plane.restart()
+    trainer.ctx.control_plane.reset()
     trainer.ctx.rng.seed_rank(0)
     trainer.load_state_dict(
-        restore.load(ckpt.path, trainer.ctx.comm.rank, trainer.ctx.comm.size, trainer.state_dict())
+        restore.load_states(
+            ckpt.path, trainer.ctx.comm.rank, trainer.ctx.comm.size, trainer.state_dict()
+        )
     )
     if ckpt.size != trainer.ctx.comm.size:
         trainer.ctx.rng.seed_rank(trainer.ctx.clock.samples)
 
 
-def _held(trainer: Trainer) -> tuple[int, float]:
+def _batch_size_and_gain(trainer: Trainer) -> tuple[int, float]:
     """Return the checkpoint's global batch size and its learning-rate multiplier."""
     counters = trainer.ctx.batch_controller.state().counters
     batch = int(counters.get("batch_global") or trainer.ctx.config.batch.batch_global)
     return batch, float(counters.get("gain") or 1.0)
 
 
-def _summed(
+def _allreduce_losses(
     sums_T2: list[tuple[float, float]], comm: Communicator
 ) -> tuple[np.ndarray, np.ndarray]:
     """All-reduce each step's loss sum and sample count, and return both arrays. Collective."""

@@ -12,21 +12,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.loader import Loaded
+from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.diversity import Diversity, Moments
+from hpctrain.noise.diversity import GradientDiversity, GradientMoments
 from hpctrain.noise.full_dataset_diversity import (
-    choose_samples,
+    choose_sample_indices,
     measure_diversity,
     measure_effective_rank,
 )
-from hpctrain.noise.per_sample_gradients import refuse_batch_norm
+from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.lock.open_run import agree_on
-from hpctrain.trainer.builder import World, build_model, load_data
-from hpctrain.trainer.device_setup import choose_device, choose_threads
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.runs.lock.open_run import resolve_checkpoint
+from hpctrain.trainer.builder import ProcessGroupInfo, build_model, load_data
+from hpctrain.trainer.device_setup import choose_device, set_thread_count
+from hpctrain.trainer.rng_state import RngState
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,8 @@ class DiversityReport:
     ranks: str
     batch_global: int
     """The configuration's initial global batch size."""
-    diversity: Diversity
-    rank: float | None
+    diversity: GradientDiversity
+    effective_rank: float | None
     """Effective rank of the per-sample gradients (grad_erank); None if not requested."""
     rank_samples: int
 
@@ -57,17 +57,17 @@ class DiversityReport:
             "batch_global": self.batch_global,
             "samples": total.samples,
             "population": total.population,
-            **_numbers(total),
-            "grad_erank": _finite(self.rank),
+            **_moments_to_dict(total),
+            "grad_erank": _finite_or_none(self.effective_rank),
             "grad_erank_samples": self.rank_samples,
-            "layers": [{"name": name, **_numbers(layer)} for name, layer in total.layers],
+            "layers": [{"name": name, **_moments_to_dict(layer)} for name, layer in total.layers],
         }
         return json.dumps(content, indent=1)
 
 
-def measure_run(
-    loaded: Loaded,
-    world: World,
+def measure_run_diversity(
+    loaded: LoadedConfig,
+    world: ProcessGroupInfo,
     *,
     checkpoint: Path | None = None,
     samples: int | None = None,
@@ -91,19 +91,19 @@ def measure_run(
         NonFinite: A gradient is inf or NaN.
     """
     run, comm = loaded.run, world.comm
-    ckpt = None if checkpoint is None else agree_on(checkpoint, comm)
+    ckpt = None if checkpoint is None else resolve_checkpoint(checkpoint, comm)
     device = choose_device(run.train.device, comm, share=run.train.share_gpus)
-    choose_threads(run.train.threads, comm)
+    set_thread_count(run.train.threads, comm)
     data = load_data(run, comm)
-    rng = RandomState(run.seed, comm.rank)
-    flat = build_model(run, data, device, rng, comm, starts=ckpt is None)
+    rng = RngState(run.seed, comm.rank)
+    flat = build_model(run, data, device, rng, comm, warm_start=ckpt is None)
     if ckpt is not None:
-        _restore(flat, ckpt)
+        _load_weights(flat, ckpt)
     flat.module.eval()
     seed, spec = run.seed, data.spec
     # Fail on bad arguments before the slow measurement.
-    choose_samples(len(data.train), samples, seed)
-    refuse_batch_norm(flat.module)
+    choose_sample_indices(len(data.train), samples, seed)
+    check_no_batch_norm(flat.module)
     diversity = measure_diversity(flat, spec, data.train, comm, count=samples, seed=seed)
     n_rank = min(rank_samples, diversity.samples)
     rank = None
@@ -117,29 +117,29 @@ def measure_run(
         ranks=comm.topology.describe(),
         batch_global=run.batch.batch_global,
         diversity=diversity,
-        rank=rank,
+        effective_rank=rank,
         rank_samples=n_rank if rank is not None else 0,
     )
 
 
-def _restore(flat: FlatModel, ckpt: manifest.VerifiedCheckpoint) -> None:
+def _load_weights(flat: FlatModel, ckpt: manifest.VerifiedCheckpoint) -> None:
     try:
-        flat.load_state(restore.load_part(ckpt.path, "model"))
+        flat.load_state(restore.load_component(ckpt.path, "model"))
     except ConfigError as error:
         raise ConfigError(f"{ckpt.path}: {error}") from None
 
 
-def _numbers(moments: Moments) -> dict[str, Any]:
+def _moments_to_dict(moments: GradientMoments) -> dict[str, Any]:
     return {
         "sum_sq": moments.sum_sq,
         "sum_norm_sq": moments.sum_norm_sq,
-        "delta_s": _finite(moments.delta_s),
-        "b_s": _finite(moments.b_s),
+        "delta_s": _finite_or_none(moments.delta_s),
+        "b_s": _finite_or_none(moments.b_s),
         "resolved": moments.resolved,
         "s2": moments.s2,
         "mu2": moments.mu2,
     }
 
 
-def _finite(value: float | None) -> float | None:
+def _finite_or_none(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None

@@ -10,10 +10,10 @@ from rich.console import Console
 from rich.table import Table
 
 from hpctrain.analysis.diversity import DiversityReport
-from hpctrain.noise.diversity import Diversity
+from hpctrain.noise.diversity import GradientDiversity
 
 
-def show(report: DiversityReport, console: Console, *, layers: bool) -> None:
+def print_diversity_report(report: DiversityReport, console: Console, *, layers: bool) -> None:
     """Print the gradient diversity statistics and their interpretation. Local.
 
     Args:
@@ -26,14 +26,14 @@ def show(report: DiversityReport, console: Console, *, layers: bool) -> None:
     )
     console.print(f"gradient diversity of {report.source}, {report.ranks}")
     console.print(f"parameters: {origin}")
-    console.print(_numbers(report))
+    console.print(_summary_table(report))
     if layers:
-        console.print(_layers(report.diversity))
-    for paragraph in meaning(report.diversity, report.batch_global):
+        console.print(_layer_table(report.diversity))
+    for paragraph in interpret_diversity(report.diversity, report.batch_global):
         console.print(textwrap.fill(paragraph, console.width))
 
 
-def meaning(total: Diversity, batch_global: int) -> list[str]:
+def interpret_diversity(total: GradientDiversity, batch_global: int) -> list[str]:
     """Return paragraphs that explain what a gradient diversity implies for the batch size.
 
     Local, pure.
@@ -50,13 +50,13 @@ def meaning(total: Diversity, batch_global: int) -> list[str]:
     if not total.resolved:
         return [
             f"Not resolved: of the mean gradient of {total.samples:,} samples, squared, more than "
-            f"half is noise. B_S is about {_short(b_s)} or more; take more samples."
+            f"half is noise. B_S is about {_format_number(b_s)} or more; take more samples."
         ]
     return [
         "For SGD at these parameters, to first order: with a learning rate proportional to B, "
         f"a step of B samples has 1 + (B - 1) / B_S times the second moment of B steps of one "
-        f"sample. Up to B = {_short(1 + b_s / 10)} that is 10 % more, and such scaling is safe; at "
-        f"B = {_short(1 + b_s)} it is twice as much, and beyond that a larger batch hardly "
+        f"sample. Up to B = {_format_number(1 + b_s / 10)} that is 10 % more, and such scaling is safe; at "
+        f"B = {_format_number(1 + b_s)} it is twice as much, and beyond that a larger batch hardly "
         f"saves steps. For this configuration's batch of {batch_global:,} it is "
         f"{1 + (batch_global - 1) / b_s:.3g}.",
         "B_S moves while a model trains, usually up. It says nothing about Adam, nor about how "
@@ -64,7 +64,7 @@ def meaning(total: Diversity, batch_global: int) -> list[str]:
     ]
 
 
-def _numbers(report: DiversityReport) -> Table:
+def _summary_table(report: DiversityReport) -> Table:
     total = report.diversity
     table = Table(box=SIMPLE_HEAD, show_header=False, pad_edge=False)
     table.add_column("what", no_wrap=True)
@@ -74,35 +74,39 @@ def _numbers(report: DiversityReport) -> Table:
     table.add_row("n", f"{total.samples:,}", f"training samples measured: {chosen}")
     at_least = "" if total.resolved else ">= "
     table.add_row("Delta_S", f"{at_least}{total.delta_s:.4g}", "sum |g_i|^2 / |sum g_i|^2")
-    table.add_row("B_S", f"{at_least}{_short(total.b_s)}", "n Delta_S, the bound on the batch")
+    table.add_row(
+        "B_S", f"{at_least}{_format_number(total.b_s)}", "n Delta_S, the bound on the batch"
+    )
     table.add_row("s2", f"{total.s2:.4g}", "trace of the covariance of one sample's gradient")
     table.add_row("mu2", f"{total.mu2:.4g}", "squared norm of the mean gradient")
-    table.add_row("s2 / mu2", f"{at_least}{_short(total.b_s - 1)}", "simple noise scale, B_S - 1")
-    if report.rank is not None:
+    table.add_row(
+        "s2 / mu2", f"{at_least}{_format_number(total.b_s - 1)}", "simple noise scale, B_S - 1"
+    )
+    if report.effective_rank is not None:
         table.add_row(
             "grad_erank",
-            f"{report.rank:.1f}",
+            f"{report.effective_rank:.1f}",
             f"effective rank of {report.rank_samples} gradients (how many directions they use; "
             "another quantity)",
         )
     return table
 
 
-def _layers(total: Diversity) -> Table:
+def _layer_table(total: GradientDiversity) -> Table:
     table = Table(box=SIMPLE_HEAD, pad_edge=False)
     table.add_column("parameter")
     for heading in ("B_S alone", "share of s2", "share of mu2"):
         table.add_column(heading, justify="right", no_wrap=True)
     for name, layer in total.layers:
         at_least = "" if layer.resolved else ">= "
-        shares = [_share(layer.s2, total.s2), _share(layer.mu2, total.mu2)]
-        table.add_row(name, f"{at_least}{_short(layer.b_s)}", *shares)
+        shares = [_format_percent(layer.s2, total.s2), _format_percent(layer.mu2, total.mu2)]
+        table.add_row(name, f"{at_least}{_format_number(layer.b_s)}", *shares)
     return table
 
 
-def _share(part: float, total: float) -> str:
+def _format_percent(part: float, total: float) -> str:
     return f"{100 * part / total:.1f} %" if total > 0 else "-"
 
 
-def _short(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,.0f}" if math.isfinite(value) and abs(value) >= 100 else f"{value:.3g}"

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import torch
 
-from hpctrain.config.loader import Loaded
-from hpctrain.config.resume_check import as_begun
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import with_original_classes
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint import restore
-from hpctrain.runs.lock.open_run import agree_on, run_of
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.custom_metrics import OwnMetrics
+from hpctrain.runs.lock.open_run import find_parent_run, resolve_checkpoint
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.evaluator import validate
 
 
 @dataclass(frozen=True)
-class Evaluation:
+class EvaluationResult:
     """The validation metrics of one checkpoint; identical on all ranks."""
 
     checkpoint: str
@@ -29,7 +29,9 @@ class Evaluation:
     """The loss, the accuracy or rmse if the task has one, and the `evaluate.metrics` values."""
 
 
-def evaluate_run(loaded: Loaded, world: World, checkpoint: Path) -> Evaluation:
+def evaluate_checkpoint(
+    loaded: LoadedConfig, world: ProcessGroupInfo, checkpoint: Path
+) -> EvaluationResult:
     """Compute a checkpoint's validation metrics without training or writing. Collective.
 
     Args:
@@ -42,17 +44,17 @@ def evaluate_run(loaded: Loaded, world: World, checkpoint: Path) -> Evaluation:
         ConfigError: The checkpoint is of another model.
         DataError: The checkpoint is corrupt, or data is missing.
     """
-    ckpt = agree_on(checkpoint, world.comm)
-    if folder := run_of(ckpt.path):
-        loaded = replace(loaded, run=as_begun(loaded.run, folder))
-    with open_trainer(loaded, world, Options(dry_run=True)) as trainer:
+    ckpt = resolve_checkpoint(checkpoint, world.comm)
+    if folder := find_parent_run(ckpt.path):
+        loaded = replace(loaded, run=with_original_classes(loaded.run, folder))
+    with open_trainer(loaded, world, StartOptions(dry_run=True)) as trainer:
         try:
             trainer.ctx.flat.load_state(restore.load_model(ckpt.path))
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
-        with torch.no_grad(), trainer.ctx.eval_weights.average():
-            custom = OwnMetrics(trainer.ctx)
-            results = validate(trainer.ctx, trainer.ctx.comm, custom.see) | custom.found(
+        with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
+            custom = CustomMetrics(trainer.ctx)
+            results = validate(trainer.ctx, trainer.ctx.comm, custom.add_batch) | custom.compute(
                 trainer.ctx.comm
             )
-        return Evaluation(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)
+        return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

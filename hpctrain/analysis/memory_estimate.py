@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hpctrain.config.loader import Loaded
+from hpctrain.config.loader import LoadedConfig
 from hpctrain.trainer import memory_report
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.step import accumulate_gradients
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def memory_need(loaded: Loaded, ranks: int) -> list[str]:
+def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
     """Run one rank's forward and backward pass on the CPU and return a memory report. Local.
 
     Args:
@@ -32,12 +32,15 @@ def memory_need(loaded: Loaded, ranks: int) -> list[str]:
     local = replace(loaded, run=run.model_copy(update=sections))
 
     def measure(comm: Communicator) -> list[str]:
-        options = Options(dry_run=True)
-        with memory_report.explained(comm), open_trainer(local, World(comm), options) as trainer:
+        options = StartOptions(dry_run=True)
+        with (
+            memory_report.explain_out_of_memory(comm),
+            open_trainer(local, ProcessGroupInfo(comm), options) as trainer,
+        ):
             accumulate_gradients(
-                trainer.ctx, trainer.ctx.loader.next(share, trainer.ctx.clock.samples_left)
+                trainer.ctx, trainer.ctx.loader.next_batch(share, trainer.ctx.clock.samples_left)
             )
-            return memory_report.report(trainer.ctx, ranks)
+            return memory_report.format_memory_report(trainer.ctx, ranks)
 
     try:
         return run_threads(1, measure)[0]

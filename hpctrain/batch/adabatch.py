@@ -33,32 +33,32 @@ class AdaBatchPolicy:
     """
 
     def __init__(self, config: AdaBatch) -> None:
-        self._table = config
+        self._config = config
         growths_to_max = math.log(config.batch_max / config.batch_global) / math.log(config.factor)
-        self._most = max(0, math.ceil(growths_to_max - 1e-9))
-        self.growths = 0
+        self._max_growths = max(0, math.ceil(growths_to_max - 1e-9))
+        self.n_growths = 0
         """Number of batch size increases so far."""
 
     def decide(self, seen: Seen) -> Decision:
         """Return the scheduled batch size and learning rate factor for the next step. Local."""
-        config = self._table
+        config = self._config
         period = config.every_epochs * seen.samples_per_epoch
-        growths = min(int(seen.samples / period + 1e-9), self._most)
-        batch, gain = self._batch(growths), config.lr_factor**growths
-        if growths == self.growths:
+        growths = min(int(seen.samples / period + 1e-9), self._max_growths)
+        batch, gain = self._batch_size_after(growths), config.lr_factor**growths
+        if growths == self.n_growths:
             return Decision(batch, gain)
-        previous, self.growths = self._batch(self.growths), growths
+        previous, self.n_growths = self._batch_size_after(self.n_growths), growths
         reason = f"{previous} -> {batch}: growth {growths}, every {config.every_epochs:g} epochs"
         return Decision(batch, gain, reason, {"action": "grow", "growths": growths})
 
     def state(self) -> State:
         """Return the number of batch size increases so far, for the checkpoint. Local."""
-        return State(counters={"growths": self.growths})
+        return State(counters={"growths": self.n_growths})
 
     def load_state(self, state: State) -> None:
         """Restore the number of batch size increases from a checkpoint. Local."""
-        self.growths = int(state.counters.get("growths") or 0)
+        self.n_growths = int(state.counters.get("growths") or 0)
 
-    def _batch(self, growths: int) -> int:
+    def _batch_size_after(self, growths: int) -> int:
         """Return the batch size after the given number of increases, clamped to the bounds."""
-        return self._table.within(self._table.batch_global * self._table.factor**growths)
+        return self._config.within(self._config.batch_global * self._config.factor**growths)

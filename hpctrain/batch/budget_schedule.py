@@ -11,7 +11,7 @@ Replanning corrects a wrong speed estimate. The last segment is one step long, a
 million steps has about a hundred segments. They do not depend on how often a job was stopped, how
 much work it lost or on how many nodes it resumed: `used` accounts for all of that.
 
-The reserve, `KEPT` of the budget plus the time of one evaluation, pays for the final checkpoint and
+The reserve, `RESERVE_FRACTION` of the budget plus the time of one evaluation, pays for the final checkpoint and
 evaluation. A run that was killed near its end with nothing left may overspend by up to `LEAST` of
 the budget to finish the decay.
 
@@ -26,16 +26,16 @@ from dataclasses import asdict, dataclass
 
 from hpctrain.state import Counter
 
-KEPT = 0.005
+RESERVE_FRACTION = 0.005
 """Fraction of the budget that is reserved for the final checkpoint."""
-LEAST = 0.01
+MIN_DECAY_FRACTION = 0.01
 """Minimum fraction of the budget spent on a full learning rate decay; half a decay gets half."""
-_PART = 0.1
+_REPLAN_FRACTION = 0.1
 """Fraction of the remaining budget after which the decay is replanned."""
 
 
 @dataclass(frozen=True)
-class Course:
+class LrSegment:
     """One linear segment of the learning rate decay. The field names are checkpoint keys."""
 
     samples: int = 0
@@ -45,7 +45,7 @@ class Course:
     end: int | None = None
     """Sample count at which the decay completes and the run ends; None for a constant factor."""
 
-    def at(self, samples: int, final: float) -> float:
+    def lr_factor_at(self, samples: int, final: float) -> float:
         """Return the learning rate factor at `samples`, decaying towards `final`. Local, pure."""
         if self.end is None:
             return self.height
@@ -53,7 +53,7 @@ class Course:
         return final + (self.height - final) * left
 
 
-class Spending:
+class BudgetSchedule:
     """Plans the learning rate decay so that it ends when the node-hour budget is spent. Local.
 
     Args:
@@ -63,16 +63,16 @@ class Spending:
     """
 
     def __init__(self, budget_s: float, decay_fraction: float, final_fraction: float) -> None:
-        self.budget_s, self.final = budget_s, final_fraction
-        self.course = Course()
+        self.budget_s, self.final_fraction = budget_s, final_fraction
+        self.segment = LrSegment()
         self._decay_s = decay_fraction * budget_s
         self._sample_s = 0.0
         """Latest measured cost of one sample in node-seconds; 0 before the first measurement."""
         self._evaluation_s = 0.0
         """Cost of the last evaluation in node-seconds."""
-        self._evaluated: int | None = None
+        self._eval_started_at: int | None = None
         """Sample count at which an evaluation started whose cost is not known yet."""
-        self._mark: tuple[float, int] | None = None
+        self._window_start: tuple[float, int] | None = None
         """(node-seconds used, samples) at the start of the current speed measurement; None before
         the first update.
         """
@@ -81,10 +81,10 @@ class Spending:
     def counters(self) -> dict[str, Counter]:
         """Return the schedule's state for the checkpoint, under keys starting with "budget."."""
         values = {"whole_s": self.budget_s, "sample_s": self._sample_s}
-        values |= {"evaluation_s": self._evaluation_s, **asdict(self.course)}
+        values |= {"evaluation_s": self._evaluation_s, **asdict(self.segment)}
         return {f"budget.{name}": value for name, value in values.items()}
 
-    def load(self, counters: Mapping[str, Counter]) -> bool:
+    def load_counters(self, counters: Mapping[str, Counter]) -> bool:
         """Restore the schedule from checkpoint counters, if they contain one.
 
         Returns:
@@ -98,14 +98,14 @@ class Spending:
 
         self._sample_s, self._evaluation_s = number("sample_s"), number("evaluation_s")
         end = None if counters["budget.end"] is None else int(number("end"))
-        self.course = Course(int(number("samples")), number("height"), end)
+        self.segment = LrSegment(int(number("samples")), number("height"), end)
         return number("whole_s") >= self.budget_s
 
-    def evaluates(self, samples: int) -> None:
+    def mark_evaluation(self, samples: int) -> None:
         """Record that an evaluation starts, so that its time is excluded from the step speed."""
-        self._evaluated = samples
+        self._eval_started_at = samples
 
-    def look(self, samples: int, batch: int, used_s: float) -> Course | None:
+    def update_plan(self, samples: int, batch: int, used_s: float) -> LrSegment | None:
         """Update the speed estimate before a step, and replan the learning rate decay if due.
 
         Args:
@@ -116,39 +116,39 @@ class Spending:
         Returns:
             The new segment, or None if the current one still applies.
         """
-        starts = self._mark is None
+        starts = self._window_start is None
         if not starts and used_s == self._used_s:
             return None  # no new usage figure since the last call
-        mark_s, mark = self._mark or (used_s, samples)
-        if self._evaluated is not None and samples > self._evaluated:
-            self._evaluation_s, self._evaluated = used_s - self._used_s, None
+        mark_s, mark = self._window_start or (used_s, samples)
+        if self._eval_started_at is not None and samples > self._eval_started_at:
+            self._evaluation_s, self._eval_started_at = used_s - self._used_s, None
             mark_s += self._evaluation_s
         self._used_s = used_s
-        left_s = self.budget_s * (1.0 - KEPT) - self._evaluation_s - used_s
-        end, decaying = self.course.end, self.course.end is not None
-        replan = used_s - mark_s >= _PART * left_s
-        replan |= end is not None and samples - mark >= _PART * (end - mark)
+        left_s = self.budget_s * (1.0 - RESERVE_FRACTION) - self._evaluation_s - used_s
+        end, decaying = self.segment.end, self.segment.end is not None
+        replan = used_s - mark_s >= _REPLAN_FRACTION * left_s
+        replan |= end is not None and samples - mark >= _REPLAN_FRACTION * (end - mark)
         if samples > mark and (replan or not self._sample_s):
             measured_s = max(used_s - mark_s, 0.0) / (samples - mark)
             # At most double the estimate, so that a file system stall does not end the run early.
             self._sample_s = min(measured_s, 2.0 * self._sample_s or math.inf)
-        self._mark = (used_s, samples) if replan else (mark_s, mark)
+        self._window_start = (used_s, samples) if replan else (mark_s, mark)
         if left_s > self._decay_s:
             if starts and decaying:  # resumed with a larger budget
-                self.course = Course(samples)
-                return self.course
+                self.segment = LrSegment(samples)
+                return self.segment
             return None
         if not self._sample_s or (decaying and not (replan or starts)):
             return None
-        self.course = self._down(samples, batch, left_s, starts=starts)
-        return self.course
+        self.segment = self._plan_decay(samples, batch, left_s, starts=starts)
+        return self.segment
 
-    def _down(self, samples: int, batch: int, left_s: float, *, starts: bool) -> Course:
+    def _plan_decay(self, samples: int, batch: int, left_s: float, *, starts: bool) -> LrSegment:
         """Return the segment that completes the decay within the remaining `left_s` seconds."""
-        height = self.course.at(samples, self.final)
+        height = self.segment.lr_factor_at(samples, self.final_fraction)
         if starts:  # the run may have resumed with a larger budget
             height = max(height, min(left_s / self._decay_s, 1.0))
-        left_s = max(left_s, LEAST * self.budget_s * (height - self.final))
+        left_s = max(left_s, MIN_DECAY_FRACTION * self.budget_s * (height - self.final_fraction))
         # Subtract half a batch, so that the run stops at the step that ends closest to the target.
         remaining = max(left_s / self._sample_s - batch / 2, 1.0)
-        return Course(samples, height, samples + round(remaining))
+        return LrSegment(samples, height, samples + round(remaining))

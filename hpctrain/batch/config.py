@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from hpctrain.batch.lr_schedule import LrConfig
-from hpctrain.config_base import PATTERN, Kinds, Method, Train
+from hpctrain.config_base import IMPORT_PATH_RE, KindConfig, KindUnion, Train
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
     from hpctrain.batch.policy import BatchPolicy
 
-Need = Literal["noise", "times", "epoch", "oracle"]
+MeasurementKind = Literal["noise", "times", "epoch", "oracle"]
 """A measurement that a batch size policy can require: `Seen.noise` (and `Seen.latest`),
 `Seen.times`, or `Seen.epoch_diversity`, by DiveBatch's estimator ("epoch") or exactly ("oracle").
 """
 
 
-class BatchTable(Method):
+class BatchTable(KindConfig):
     """Base class of the `[batch]` configuration sections, with the keys of all policies."""
 
     batch_global: int = Field(default=128, ge=1)
@@ -54,7 +54,7 @@ class BatchTable(Method):
     """
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The measurements (noise, step times, diversity) that the policy requires. Local."""
         return frozenset()
 
@@ -73,7 +73,7 @@ class BatchTable(Method):
         return self.batch_global
 
     @model_validator(mode="after")
-    def _micro_within_largest(self) -> BatchTable:
+    def _check_micro_batch(self) -> BatchTable:
         if self.micro_batch is not None and self.micro_batch > self.largest:
             key = "batch_max" if self.adaptive else "batch_global"
             raise ValueError(
@@ -83,7 +83,7 @@ class BatchTable(Method):
         return self
 
     @model_validator(mode="after")
-    def _measures_what_it_needs(self) -> BatchTable:
+    def _check_measurement_enabled(self) -> BatchTable:
         if self.measure == "off" and self.needs & {"noise", "epoch"}:
             raise ValueError(
                 f'measure = "off" and kind = "{getattr(self, "kind", "")}" contradict: this policy '
@@ -173,7 +173,7 @@ class AdaptiveTable(BatchTable):
         return self.batch_max
 
     @model_validator(mode="after")
-    def _bounds_in_order(self) -> AdaptiveTable:
+    def _check_batch_bounds(self) -> AdaptiveTable:
         if self.batch_max < self.batch_global:
             raise ValueError(
                 f"batch_max = {self.batch_max} is below the start, batch_global = "
@@ -220,9 +220,9 @@ class Fixed(BatchTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that keeps the batch size constant. Local."""
-        from hpctrain.batch.fixed_size import FixedPolicy
+        from hpctrain.batch.fixed_size import FixedBatchPolicy
 
-        return FixedPolicy(self.batch_global)
+        return FixedBatchPolicy(self.batch_global)
 
 
 class AdaBatch(AdaptiveTable):
@@ -264,7 +264,7 @@ class DiveBatch(AdaptiveTable):
     """Scale the learning rate in proportion to the batch size; requires [lr] kind = "none"."""
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The required measurement: epoch gradient diversity, by the chosen estimator. Local."""
         return frozenset({self.estimator})
 
@@ -301,7 +301,7 @@ class NormTest(AdaptiveTable):
     """Also reduce the batch size when the test allows a smaller one."""
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The required measurement: the gradient noise. Local."""
         return frozenset({"noise"})
 
@@ -325,7 +325,7 @@ class Cosine(AdaptiveTable):
     """Factor applied to the batch size when the cosine is at or above the target."""
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The required measurement: the gradient noise. Local."""
         return frozenset({"noise"})
 
@@ -357,7 +357,7 @@ class Goodput(AdaptiveTable):
     """
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The required measurements: the gradient noise and the step times. Local."""
         return frozenset({"noise", "times"})
 
@@ -397,9 +397,9 @@ class Replay(BatchTable):
         Raises:
             ConfigError: the plan cannot be read, or starts with another batch size.
         """
-        from hpctrain.batch.replay_policy import follow
+        from hpctrain.batch.replay_policy import build_replay_policy
 
-        return follow(self)
+        return build_replay_policy(self)
 
 
 class CustomBatch(AdaptiveTable):
@@ -411,18 +411,18 @@ class CustomBatch(AdaptiveTable):
     `batch_max`.
     """
 
-    kind: Annotated[str, Field(pattern=PATTERN)]
+    kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     """The factory function: an importable module, a colon, and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
-    goes_by: list[Need] = ["noise", "times"]
+    goes_by: list[MeasurementKind] = ["noise", "times"]
     """Measurements that the policy receives: "noise", "times", and the gradient diversity of whole
     epochs by DiveBatch's estimator ("epoch") or exactly ("oracle"). With [] the policy is called
     before every step, otherwise every `check_every` steps and at the end of each epoch.
     """
 
     @property
-    def needs(self) -> frozenset[Need]:
+    def needs(self) -> frozenset[MeasurementKind]:
         """The required measurements, as listed in `goes_by`. Local."""
         return frozenset(self.goes_by)
 
@@ -432,13 +432,13 @@ class CustomBatch(AdaptiveTable):
         Raises:
             ConfigError: the function cannot be loaded or called, or does not return a policy.
         """
-        from hpctrain.batch.custom_policy import make_policy
+        from hpctrain.batch.custom_policy import build_custom_policy
 
-        return make_policy(self)
+        return build_custom_policy(self)
 
 
 BatchConfig = Annotated[
     Fixed | AdaBatch | DiveBatch | NormTest | Cosine | Goodput | Replay | CustomBatch | BatchTable,
-    Kinds("batch", default="fixed"),
+    KindUnion("batch", default="fixed"),
 ]
 """Type of the `[batch]` configuration section: the union of all policies, selected by `kind`."""

@@ -20,35 +20,35 @@ import torch
 
 from hpctrain.batch import BatchConfig, Decision, Seen, StepTimes
 from hpctrain.batch.lr_schedule import LrConfig, adascale_gain
-from hpctrain.batch.policy import LOSSES
-from hpctrain.batch.step_time_model import TimesFit
-from hpctrain.clock import Clock
+from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
+from hpctrain.batch.step_time_model import StepTimeEstimator
+from hpctrain.clock import TrainingClock
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.measurement import Measurement
-from hpctrain.noise.per_sample_gradients import refuse_batch_norm
+from hpctrain.noise.measurement import NoiseMonitor
+from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.state import Placed, State
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 
-_ALIKE = 0.1
+_BATCH_MATCH_TOLERANCE = 0.1
 """Relative difference up to which the mean batch size of the timed steps counts as the decided one.
 When several steps are reduced at once, an epoch's short last batch lowers their mean.
 """
 
 
 @dataclass(frozen=True)
-class Next:
+class NextBatch:
     """The batch size decision for the next step, and whether to log or announce it."""
 
     decision: Decision
-    considered: bool = False
+    should_log: bool = False
     """True if the policy considered or made a change, so the decision goes into the batch plan."""
-    changes_batch: bool = False
+    batch_size_changed: bool = False
     """True if the batch size differs from the previous step's, so the user is notified."""
 
 
-class BatchControl:
+class BatchController:
     """Feeds measurements to the batch size policy and returns each step's batch size.
 
     Args:
@@ -74,74 +74,79 @@ class BatchControl:
         ranks: int,
         replicas: int,
         flat: FlatModel,
-        measurement: Measurement,
-        whole_set: Callable[[], float],
+        measurement: NoiseMonitor,
+        exact_diversity: Callable[[], float],
     ) -> None:
         config.require_ranks(ranks)
         if "oracle" in config.needs:
-            refuse_batch_norm(flat.module)
+            check_no_batch_norm(flat.module)
         self._config, self._lr = config, lr
         self._ranks, self._replicas = ranks, replicas
-        self._flat, self._measurement, self._whole_set = flat, measurement, whole_set
+        self._flat, self._measurement, self._exact_diversity = flat, measurement, exact_diversity
         self._policy = config.build()
-        self._settings = crc32(f"{config!r} {lr!r} {replicas}".encode())
-        self._held: Decision | None = None
-        self._outdated = False
+        self._config_hash = crc32(f"{config!r} {lr!r} {replicas}".encode())
+        self._decision: Decision | None = None
+        self._decision_outdated = False
         """True if the restored decision was made under a different configuration."""
-        self._times = TimesFit()
-        self._told = Sums()
-        self._losses: deque[tuple[int, float]] = deque(maxlen=LOSSES)
+        self._time_model = StepTimeEstimator()
+        self._previous_sums = SumStats()
+        self._losses: deque[tuple[int, float]] = deque(maxlen=LOSS_HISTORY_LENGTH)
         self._fixed_times: StepTimes | None = None
-        self._epoch = None
+        self._epoch_diversity = None
         if "epoch" in config.needs:
-            self._epoch = EpochDiversity(flat.n_params, flat.grads_P.device)
-        self._epochs = 0
+            self._epoch_diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
+        self._completed_epochs = 0
         """Number of completed epochs."""
         self._epoch_b_s: float | None = None
 
-    def next(self, clock: Clock) -> Next:
+    def next_batch(self, clock: TrainingClock) -> NextBatch:
         """Return the batch size and learning rate factor for the next step.
 
         Queries the policy if a decision is due, and otherwise repeats the last one. Collective if
         the policy or the learning rate depends on measurements, else local.
         """
         epochs = clock.samples // clock.samples_per_epoch
-        ended, self._epochs = epochs > self._epochs, epochs
+        ended, self._completed_epochs = epochs > self._completed_epochs, epochs
         if ended:
-            self._close_epoch(epochs - 1)
-        measured = bool(self._config.needs) or self._goes_by_noise
+            self._finish_epoch(epochs - 1)
+        measured = bool(self._config.needs) or self._needs_noise
         not_due = measured and not ended and clock.step % self._config.check_every
-        if self._held and not_due and not self._outdated:
-            return Next(self._held)
-        inputs = self._seen(clock)
+        if self._decision and not_due and not self._decision_outdated:
+            return NextBatch(self._decision)
+        inputs = self._build_policy_inputs(clock)
         if measured and self._replicas == 1:
-            inputs = self._as_rank_0(inputs)
+            inputs = self._broadcast_noise(inputs)
         decision = self._policy.decide(inputs)
         decision = replace(
-            decision, gain=decision.gain * self._rule_gain(decision.batch_global, inputs.noise)
+            decision,
+            gain=decision.gain * self._adascale_lr_gain(decision.batch_global, inputs.noise),
         )
-        previous, self._held, self._outdated = self._held, decision, False
+        previous, self._decision, self._decision_outdated = self._decision, decision, False
         resized = previous is not None and previous.batch_global != decision.batch_global
-        decision = explained(decision, previous, inputs.splits)
-        return Next(decision, considered=bool(decision.reason), changes_batch=resized)
+        decision = add_change_reason(decision, previous, inputs.splits)
+        return NextBatch(decision, should_log=bool(decision.reason), batch_size_changed=resized)
 
-    def take(self, sums: GroupSums | None) -> None:
+    def accumulate_epoch_diversity(self, sums: GroupSums | None) -> None:
         """Add this step's gradient statistics to the epoch's diversity estimate. Local.
 
         The flat gradient must hold the step's mean gradient. A step without per-group sums is
         assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
         """
         latest = self._measurement.latest
-        if self._epoch is None or latest is None or not self._measures(self._epochs):
+        if (
+            self._epoch_diversity is None
+            or latest is None
+            or not self._needs_epoch_diversity(self._completed_epochs)
+        ):
             return
         samples, mean_grad_P = self._measurement.samples, self._flat.grads_P
         mean_sq = sums.mean_sq if sums else float(mean_grad_P.double().square().sum())
         s2, _ = latest.moments()
-        self._epoch.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
+        self._epoch_diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
 
-    def take_reduced(self, step: int, sums: Sums) -> None:
+    def record_reduced_stats(self, step: int, sums: SumStats) -> None:
         """Record the loss and step times that were all-reduced after `step` steps. Local."""
-        previous, self._told = self._told, sums
+        previous, self._previous_sums = self._previous_sums, sums
         timed = sums.steps_timed - previous.steps_timed
         if "times" not in self._config.needs:
             return
@@ -150,14 +155,19 @@ class BatchControl:
         if timed <= 0:
             return
         samples = (sums.samples_timed - previous.samples_timed) * self._ranks / timed
-        if self._held and abs(samples / self._held.batch_global - 1.0) < _ALIKE:
-            samples = self._held.batch_global
+        if (
+            self._decision
+            and abs(samples / self._decision.batch_global - 1.0) < _BATCH_MATCH_TOLERANCE
+        ):
+            samples = self._decision.batch_global
         step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
         # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
         step_s += sums.sync_s / sums.steps_timed
-        self._times.add(round(samples), step_s, (sums.compute_s - previous.compute_s) / timed)
+        self._time_model.record_step(
+            round(samples), step_s, (sums.compute_s - previous.compute_s) / timed
+        )
 
-    def fix_times(self, times: StepTimes) -> None:
+    def override_step_times(self, times: StepTimes) -> None:
         """Give the policy these fixed step times in place of the measured ones. Local.
 
         For studies on simulated ranks, whose measured times are meaningless.
@@ -167,20 +177,23 @@ class BatchControl:
     def state(self) -> State:
         """Return the policy's state, its inputs and the current decision for the checkpoint.
 
-        Call it after `Measurement.finish_pending`. Local.
+        Call it after `NoiseMonitor.finish_pending`. Local.
         """
-        parts = {"policy": self._policy.state(), "times": self._times.state()}
-        if self._epoch is not None:
-            parts["epoch"] = self._epoch.state()
+        parts = {"policy": self._policy.state(), "times": self._time_model.state()}
+        if self._epoch_diversity is not None:
+            parts["epoch"] = self._epoch_diversity.state()
         state = State.nested(parts)
         state.tensors["losses"] = Placed(torch.tensor(list(self._losses), dtype=torch.float64))
         if self._epoch_b_s is not None:
             b_s = torch.tensor([self._epoch_b_s], dtype=torch.float64)
             state.tensors["epoch_b_s"] = Placed(b_s)
-        state.counters |= {"ranks": self._ranks, "epochs": self._epochs}
-        state.counters |= {"kind": self._config.kind, "settings": self._settings}
-        if self._held is not None:
-            state.counters |= {"batch_global": self._held.batch_global, "gain": self._held.gain}
+        state.counters |= {"ranks": self._ranks, "epochs": self._completed_epochs}
+        state.counters |= {"kind": self._config.kind, "settings": self._config_hash}
+        if self._decision is not None:
+            state.counters |= {
+                "batch_global": self._decision.batch_global,
+                "gain": self._decision.gain,
+            }
         return state
 
     def load_state(self, state: State) -> None:
@@ -193,25 +206,25 @@ class BatchControl:
         if policy != State() and counters.get("kind", self._config.kind) == self._config.kind:
             self._policy.load_state(policy)
         if counters["ranks"] == self._ranks:
-            self._times.load_state(state.below("times"))
-        if self._epoch is not None and epoch.tensors:
-            self._epoch.load_state(epoch)
-        self._epochs = int(counters["epochs"] or 0)
+            self._time_model.load_state(state.below("times"))
+        if self._epoch_diversity is not None and epoch.tensors:
+            self._epoch_diversity.load_state(epoch)
+        self._completed_epochs = int(counters["epochs"] or 0)
         self._epoch_b_s = float(tensors["epoch_b_s"].tensor) if "epoch_b_s" in tensors else None
         self._losses.clear()
         self._losses.extend((int(s), loss) for s, loss in tensors["losses"].tensor.tolist())
         if "batch_global" in counters:
             batch, gain = counters["batch_global"], counters["gain"]
-            self._held = Decision(int(batch or 0), float(gain or 0.0))
-        self._outdated = counters.get("settings", self._settings) != self._settings
+            self._decision = Decision(int(batch or 0), float(gain or 0.0))
+        self._decision_outdated = counters.get("settings", self._config_hash) != self._config_hash
 
     @property
-    def _goes_by_noise(self) -> bool:
+    def _needs_noise(self) -> bool:
         """True if the policy or the AdaScale learning rate uses the gradient noise estimate."""
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
 
-    def _seen(self, clock: Clock) -> Seen:
+    def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
         """Collect the progress and the measurements that the policy decides on."""
         return Seen(
             step=clock.step,
@@ -219,15 +232,15 @@ class BatchControl:
             epoch=clock.epoch,
             samples_per_epoch=clock.samples_per_epoch,
             ranks=self._ranks,
-            noise=self._measurement.estimate() if self._goes_by_noise else None,
+            noise=self._measurement.estimate_noise() if self._needs_noise else None,
             latest=self._measurement.latest,
-            times=self._fixed_times or self._times.times,
+            times=self._fixed_times or self._time_model.step_times,
             epoch_diversity=self._epoch_b_s,
             losses=tuple(self._losses),
             splits=self._measurement.form == "pieces",
         )
 
-    def _as_rank_0(self, inputs: Seen) -> Seen:
+    def _broadcast_noise(self, inputs: Seen) -> Seen:
         """Replace the noise statistics by rank 0's, so that all ranks decide alike. Collective.
 
         Each rank computes the mean gradient's norm itself, and its last digits depend on the number
@@ -236,17 +249,17 @@ class BatchControl:
         noise, latest = inputs.noise, inputs.latest
         return replace(
             inputs,
-            noise=noise and NoiseEstimate(*self._of_rank_0(*astuple(noise))),
-            latest=latest and GroupSums(*self._of_rank_0(*astuple(latest))),
+            noise=noise and NoiseEstimate(*self._broadcast_scalars(*astuple(noise))),
+            latest=latest and GroupSums(*self._broadcast_scalars(*astuple(latest))),
         )
 
-    def _of_rank_0(self, *values: Any) -> list[Any]:
+    def _broadcast_scalars(self, *values: Any) -> list[Any]:
         """Return rank 0's values in place of this rank's, keeping their types. Collective."""
         numbers = np.array(values, np.float64)
         self._measurement.comm.broadcast(numbers, 0)
         return [type(old)(new) for old, new in zip(values, numbers.tolist(), strict=True)]
 
-    def _rule_gain(self, batch_global: int, noise: NoiseEstimate | None) -> float:
+    def _adascale_lr_gain(self, batch_global: int, noise: NoiseEstimate | None) -> float:
         """Return AdaScale's learning rate factor; 1 for other [lr] kinds and in a replay."""
         if self._lr.kind != "adascale" or self._config.replays:
             return 1.0
@@ -255,24 +268,24 @@ class BatchControl:
         batch = batch_global / self._replicas
         return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
 
-    def _measures(self, epoch: int) -> bool:
-        batch = self._held.batch_global if self._held else self._config.batch_global
+    def _needs_epoch_diversity(self, epoch: int) -> bool:
+        batch = self._decision.batch_global if self._decision else self._config.batch_global
         return self._config.measures(epoch, batch)
 
-    def _close_epoch(self, epoch: int) -> None:
+    def _finish_epoch(self, epoch: int) -> None:
         """Compute the finished epoch's gradient diversity, if the policy needs it. Collective."""
         self._epoch_b_s = None
-        if not self._measures(epoch):
+        if not self._needs_epoch_diversity(epoch):
             return
-        if self._epoch is not None:
-            if self._epoch.samples:
-                (self._epoch_b_s,) = self._of_rank_0(self._epoch.b_s())
-            self._epoch.reset()
+        if self._epoch_diversity is not None:
+            if self._epoch_diversity.samples:
+                (self._epoch_b_s,) = self._broadcast_scalars(self._epoch_diversity.b_s())
+            self._epoch_diversity.reset()
         else:
-            (self._epoch_b_s,) = self._of_rank_0(self._whole_set())
+            (self._epoch_b_s,) = self._broadcast_scalars(self._exact_diversity())
 
 
-def explained(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
+def add_change_reason(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
     """Return the decision with a reason filled in if it changes anything. Local, pure.
 
     Only decisions with a reason are written to the batch plan.

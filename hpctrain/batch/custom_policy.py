@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable, CustomBatch
 
 
-def make_policy(config: CustomBatch) -> BatchPolicy:
+def build_custom_policy(config: CustomBatch) -> BatchPolicy:
     """Call the user's factory function, and clamp its policy to the batch size bounds. Local.
 
     Raises:
@@ -30,10 +30,10 @@ def make_policy(config: CustomBatch) -> BatchPolicy:
             f'batch.kind = "{config.kind}" returned {type(policy).__name__} without '
             f"{', '.join(missing)}; it must return a hpctrain.batch.BatchPolicy"
         )
-    return Bounded(policy, config)
+    return ClampedPolicy(policy, config)
 
 
-class Bounded:
+class ClampedPolicy:
     """Wraps a batch size policy and clamps its decisions to `batch_min` and `batch_max`.
 
     Args:
@@ -43,12 +43,12 @@ class Bounded:
 
     def __init__(self, policy: BatchPolicy, config: AdaptiveTable) -> None:
         self._policy = policy
-        self._table = config
+        self._config = config
 
     def decide(self, seen: Seen) -> Decision:
         """Return the wrapped policy's decision with its batch size clamped to the bounds. Local."""
         decision = self._policy.decide(seen)
-        return replace(decision, batch_global=self._table.within(decision.batch_global))
+        return replace(decision, batch_global=self._config.within(decision.batch_global))
 
     def state(self) -> State:
         """Return the wrapped policy's checkpoint state. Local."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, Facts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, Seen
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -36,42 +36,44 @@ class DiveBatchPolicy:
     """
 
     def __init__(self, config: DiveBatch) -> None:
-        self._table = config
-        self.batch = config.batch_global
+        self._config = config
+        self.batch_size = config.batch_global
         """Current global batch size."""
-        self.resized = 0
+        self.last_resize_epoch = 0
         """Number of epochs completed at the last batch size decision."""
 
     def decide(self, seen: Seen) -> Decision:
         """Return the next step's batch size, growing it after each measured epoch. Local."""
-        config, epochs = self._table, seen.samples // seen.samples_per_epoch
-        if epochs <= self.resized or not config.measures(epochs - 1, self.batch):
-            return Decision(self.batch, self._gain())
-        self.resized = epochs
-        diversity, previous = seen.epoch_diversity, self.batch
+        config, epochs = self._config, seen.samples // seen.samples_per_epoch
+        if epochs <= self.last_resize_epoch or not config.measures(epochs - 1, self.batch_size):
+            return Decision(self.batch_size, self._lr_factor())
+        self.last_resize_epoch = epochs
+        diversity, previous = seen.epoch_diversity, self.batch_size
         if diversity is None:
             reason = f"kept {previous}: epoch {epochs - 1} was not measured"
-            return Decision(previous, self._gain(), reason, {"action": "keep"})
+            return Decision(previous, self._lr_factor(), reason, {"action": "keep"})
         target = config.delta * diversity
         finite = math.isfinite(target)
-        facts: Facts = {"epoch_diversity": diversity if finite else None}
-        self.batch = config.within(max(target, previous) if finite else config.batch_max)
-        facts["action"] = "grow" if self.batch > previous else "keep"
+        facts: DecisionFacts = {"epoch_diversity": diversity if finite else None}
+        self.batch_size = config.within(max(target, previous) if finite else config.batch_max)
+        facts["action"] = "grow" if self.batch_size > previous else "keep"
         evidence = (
             f"n * Delta = {diversity:.4g} by estimator {config.estimator}, times {config.delta:g}"
         )
-        change = f"{previous} -> {self.batch}" if self.batch > previous else f"kept {previous}"
-        return Decision(self.batch, self._gain(), f"{change}: {evidence}", facts)
+        change = (
+            f"{previous} -> {self.batch_size}" if self.batch_size > previous else f"kept {previous}"
+        )
+        return Decision(self.batch_size, self._lr_factor(), f"{change}: {evidence}", facts)
 
     def state(self) -> State:
         """Return the batch size and the epoch of the last decision, for the checkpoint. Local."""
-        return State(counters={"batch": self.batch, "resized": self.resized})
+        return State(counters={"batch": self.batch_size, "resized": self.last_resize_epoch})
 
     def load_state(self, state: State) -> None:
         """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
-        batch = state.counters.get("batch") or self._table.batch_global
-        self.batch = self._table.within(int(batch))
-        self.resized = int(state.counters.get("resized") or 0)
+        batch = state.counters.get("batch") or self._config.batch_global
+        self.batch_size = self._config.within(int(batch))
+        self.last_resize_epoch = int(state.counters.get("resized") or 0)
 
-    def _gain(self) -> float:
-        return self.batch / self._table.batch_global if self._table.rescale_lr else 1.0
+    def _lr_factor(self) -> float:
+        return self.batch_size / self._config.batch_global if self._config.rescale_lr else 1.0

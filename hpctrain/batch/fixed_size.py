@@ -9,7 +9,7 @@ from hpctrain.state import State
 
 
 @dataclass(frozen=True)
-class FixedPolicy:
+class FixedBatchPolicy:
     """Stateless batch size policy that uses the same global batch size at every step."""
 
     batch_global: int

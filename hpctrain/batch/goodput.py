@@ -40,34 +40,34 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.growth_guard import Guard
-from hpctrain.batch.periodic_policy import PeriodicPolicy
-from hpctrain.batch.policy import Decision, Facts, Seen, StepTimes
+from hpctrain.batch.growth_guard import BatchGrowthGuard
+from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
+from hpctrain.batch.policy import Decision, DecisionFacts, Seen, StepTimes
 from hpctrain.batch.scaling_efficiency import (
-    best_batch,
-    cap_of,
-    floor_batch,
-    in_words,
-    ladder,
-    noise_facts,
-    scaled,
-    times_facts,
-    weigh,
+    candidate_batch_sizes,
+    find_violated_bound,
+    format_noise_interval,
+    max_efficient_batch,
+    noise_log_fields,
+    optimal_batch_size,
+    rescale_noise_scale,
+    select_batch_size,
+    step_time_log_fields,
 )
-from hpctrain.batch.step_time_model import LEAST
+from hpctrain.batch.step_time_model import MIN_TIMED_STEPS
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import Goodput
 
-_TOLD = LEAST + 2
+_MAX_TRIAL_REPORTS = MIN_TIMED_STEPS + 2
 """Number of all-reduced step reports after which a trial's step times are known. With [[sync]]
 rules a report covers 16 steps, so one may predate the trial and one may straddle its start.
 """
 
 
-class GoodputPolicy(PeriodicPolicy):
+class GoodputPolicy(PeriodicBatchPolicy):
     """Batch size policy that maximizes goodput, from the measured noise and step times.
 
     Args:
@@ -76,105 +76,128 @@ class GoodputPolicy(PeriodicPolicy):
 
     def __init__(self, config: Goodput) -> None:
         super().__init__(config)
-        self._goodput = config
-        self._rungs = ladder(config)
-        self.resolved = False
+        self._goodput_config = config
+        self._batch_sizes = candidate_batch_sizes(config)
+        self.noise_resolved = False
         """True once the policy has seen a resolved gradient noise estimate."""
-        self.tried = 0
+        self.trial_world_size = 0
         """World size at which the last timing trial ran; 0 if there has been none."""
-        self.base: int | None = None
+        self.pre_trial_batch: int | None = None
         """Batch size before the running timing trial; None if no trial is running."""
-        self.guard = Guard()
+        self.guard = BatchGrowthGuard()
 
-    def due(self, seen: Seen) -> bool:
+    def is_check_due(self, seen: Seen) -> bool:
         """Return True every `check_every` steps, and when the noise is first resolved. Local."""
-        return (seen.resolved and not self.resolved) or super().due(seen)
+        return (seen.resolved and not self.noise_resolved) or super().is_check_due(seen)
 
     def decide(self, seen: Seen) -> Decision:
         """Return the next step's batch size, and note when the noise is first resolved. Local."""
         decision = super().decide(seen)
-        self.resolved = self.resolved or seen.resolved
+        self.noise_resolved = self.noise_resolved or seen.resolved
         return decision
 
-    def decide_now(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: Seen) -> Decision:
         """Choose the batch size with the best goodput, unless the guard overrides it. Local."""
         noise, times = seen.noise, seen.times
-        facts: Facts = {**noise_facts(noise), "action": "keep"}
+        facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
         if noise is None:
-            return self.kept("the gradient noise is not known yet", facts)
+            return self.keep_batch_size("the gradient noise is not known yet", facts)
         if times is None:
-            return self.kept("the times of a step are not known yet", facts)
-        low, point, high = self._believed(noise)
-        since = seen.step - (self.changed or 0)
-        override = self.guard.advise(self.batch, seen, since, high, in_words(noise), self._rungs)
+            return self.keep_batch_size("the times of a step are not known yet", facts)
+        low, point, high = self._scaled_noise_interval(noise)
+        since = seen.step - (self.last_change_step or 0)
+        override = self.guard.propose_override(
+            self.batch_size, seen, since, high, format_noise_interval(noise), self._batch_sizes
+        )
         if override is not None:
             facts["action"] = override.action
-            if override.batch == self.batch:
-                return self.kept(override.why, facts)
-            self.base = None
-            return self.moved(override.batch, override.why, facts)
-        if self.changed is not None and since < self._goodput.cool_down_steps:
-            return self.kept("the last change is too recent", facts)
-        reports = sum(step > (self.changed or 0) for step, _ in seen.losses)
-        if self.base and times.from_one_size and reports < _TOLD:
-            return self.kept("the trial is still running", facts)
-        base, self.base = self.base or self.batch, None
-        sizes = [size for size in self._rungs if self.guard.retreat.allows(size, seen.samples)]
-        target, gain, reason = weigh(
+            if override.batch == self.batch_size:
+                return self.keep_batch_size(override.reason, facts)
+            self.pre_trial_batch = None
+            return self.change_batch_size(override.batch, override.reason, facts)
+        if self.last_change_step is not None and since < self._goodput_config.cool_down_steps:
+            return self.keep_batch_size("the last change is too recent", facts)
+        reports = sum(step > (self.last_change_step or 0) for step, _ in seen.losses)
+        if self.pre_trial_batch and times.from_one_size and reports < _MAX_TRIAL_REPORTS:
+            return self.keep_batch_size("the trial is still running", facts)
+        base, self.pre_trial_batch = self.pre_trial_batch or self.batch_size, None
+        sizes = [
+            size
+            for size in self._batch_sizes
+            if self.guard.rollback.is_batch_allowed(size, seen.samples)
+        ]
+        target, gain, reason = select_batch_size(
             base,
             (low, point, high),
             times,
             sizes,
-            floor=self._goodput.efficiency_floor,
-            least=self._goodput.min_gain,
+            floor=self._goodput_config.efficiency_floor,
+            min_gain=self._goodput_config.min_gain,
         )
-        untimed = times.from_one_size and self.tried != seen.ranks
+        untimed = times.from_one_size and self.trial_world_size != seen.ranks
         trial = (
-            target == base and untimed and 2 * base in sizes and self._is_efficient(2 * base, low)
+            target == base
+            and untimed
+            and 2 * base in sizes
+            and self._meets_efficiency_floor(2 * base, low)
         )
         if trial:
-            self.tried, self.base = seen.ranks, base
+            self.trial_world_size, self.pre_trial_batch = seen.ranks, base
             target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
-        facts |= times_facts(point, times)
-        facts |= {"cap": self._cap(base, point, times), "gain": gain}
-        reason = f"{reason} ({in_words(noise)}, half of a step is fixed at {times.b_half:.0f})"
-        if target == self.batch:
-            return self.kept(reason, facts)
-        facts["action"] = "trial" if trial else "grow" if target > self.batch else "shrink"
-        self.guard.retreat.note(self.batch, target, low, seen.samples)
-        return self.moved(target, reason, facts)
+        facts |= step_time_log_fields(point, times)
+        facts |= {"cap": self._limiting_bound(base, point, times), "gain": gain}
+        reason = f"{reason} ({format_noise_interval(noise)}, half of a step is fixed at {times.b_half:.0f})"
+        if target == self.batch_size:
+            return self.keep_batch_size(reason, facts)
+        facts["action"] = "trial" if trial else "grow" if target > self.batch_size else "shrink"
+        self.guard.rollback.record_change(self.batch_size, target, low, seen.samples)
+        return self.change_batch_size(target, reason, facts)
 
     def state(self) -> State:
         """Return the batch size and the state of the trial and the guard for the checkpoint."""
         state = super().state()
-        state.counters |= {"resolved": self.resolved, "tried": self.tried, "base": self.base}
+        state.counters |= {
+            "resolved": self.noise_resolved,
+            "tried": self.trial_world_size,
+            "base": self.pre_trial_batch,
+        }
         state.counters |= State.nested({"guard": self.guard.state()}).counters
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the policy, rounding its batch size down to a candidate size. Local."""
         super().load_state(state)
-        self.batch = max((r for r in self._rungs if r <= self.batch), default=self._rungs[0])
-        self.resolved = bool(state.counters.get("resolved"))
-        self.tried = int(state.counters.get("tried") or 0)
+        self.batch_size = max(
+            (r for r in self._batch_sizes if r <= self.batch_size), default=self._batch_sizes[0]
+        )
+        self.noise_resolved = bool(state.counters.get("resolved"))
+        self.trial_world_size = int(state.counters.get("tried") or 0)
         self.guard.load_state(state.below("guard"))
-        growths = self.guard.retreat.growths
-        self.guard.retreat.growths = [growth for growth in growths if growth[0] in self._rungs]
+        growths = self.guard.rollback.growths
+        self.guard.rollback.growths = [
+            growth for growth in growths if growth[0] in self._batch_sizes
+        ]
         base = int(state.counters.get("base") or 0)
-        self.base = base if base in self._rungs else None
+        self.pre_trial_batch = base if base in self._batch_sizes else None
 
-    def _believed(self, noise: NoiseEstimate) -> tuple[float, float, float]:
+    def _scaled_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
         """Return the (low, point, high) estimates of B_S, scaled by `noise_scale_factor`."""
         point = noise.b_s if noise.resolved else noise.low
-        factor = self._goodput.noise_scale_factor
-        return scaled(noise.low, factor), scaled(point, factor), scaled(noise.high, factor)
+        factor = self._goodput_config.noise_scale_factor
+        return (
+            rescale_noise_scale(noise.low, factor),
+            rescale_noise_scale(point, factor),
+            rescale_noise_scale(noise.high, factor),
+        )
 
-    def _is_efficient(self, batch: int, low: float) -> bool:
-        return batch <= floor_batch(low, self._goodput.efficiency_floor)
+    def _meets_efficiency_floor(self, batch: int, low: float) -> bool:
+        return batch <= max_efficient_batch(low, self._goodput_config.efficiency_floor)
 
-    def _cap(self, batch: int, b_s: float, times: StepTimes) -> str | None:
+    def _limiting_bound(self, batch: int, b_s: float, times: StepTimes) -> str | None:
         """Return the name of the bound that keeps the batch size from its optimum, or None."""
-        floor = floor_batch(b_s, self._goodput.efficiency_floor)
-        above = {"efficiency_floor": floor, "batch_max": self._table.batch_max}
-        below = {"batch_min": self._table.smallest, "half": batch / 2}
-        return cap_of(best_batch(b_s, times), above | {"4 times": 4 * batch}, below)
+        floor = max_efficient_batch(b_s, self._goodput_config.efficiency_floor)
+        above = {"efficiency_floor": floor, "batch_max": self._config.batch_max}
+        below = {"batch_min": self._config.smallest, "half": batch / 2}
+        return find_violated_bound(
+            optimal_batch_size(b_s, times), above | {"4 times": 4 * batch}, below
+        )

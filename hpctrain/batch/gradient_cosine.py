@@ -20,15 +20,15 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.periodic_policy import PeriodicPolicy
-from hpctrain.batch.policy import Decision, Facts, Seen
-from hpctrain.batch.scaling_efficiency import noise_facts
+from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
+from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.scaling_efficiency import noise_log_fields
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import Cosine
 
 
-class CosinePolicy(PeriodicPolicy):
+class CosinePolicy(PeriodicBatchPolicy):
     """Batch size policy that holds the cosine of two half-batch gradients at a target.
 
     Args:
@@ -37,23 +37,23 @@ class CosinePolicy(PeriodicPolicy):
 
     def __init__(self, config: Cosine) -> None:
         super().__init__(config)
-        self._cosine = config
+        self._cosine_config = config
 
-    def decide_now(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: Seen) -> Decision:
         """Grow the batch if the gradient cosine is below the target, else shrink it. Local."""
-        noise, config = seen.noise, self._cosine
-        facts: Facts = {**noise_facts(noise), "action": "keep"}
+        noise, config = seen.noise, self._cosine_config
+        facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
         if noise is None:
-            return self.kept("the gradient noise is not known yet", facts)
-        half_sq = noise.mu2 + 2.0 * noise.s2 / self.batch
+            return self.keep_batch_size("the gradient noise is not known yet", facts)
+        half_sq = noise.mu2 + 2.0 * noise.s2 / self.batch_size
         cosine = noise.mu2 / half_sq if half_sq > 0.0 else -1.0
         facts["cosine"] = cosine
         below = cosine < config.target
         factor = config.grow if below else config.shrink
-        exact = round(factor * self.batch, 6)  # 1.1 * 100 is 110, not a little more
+        exact = round(factor * self.batch_size, 6)  # 1.1 * 100 is 110, not a little more
         batch = config.within(math.ceil(exact) if below else math.floor(exact))
         reason = f"cosine {cosine:.2f}, target {config.target:.2f}"
-        if batch == self.batch:
-            return self.kept(f"{reason}, at its bound", facts)
+        if batch == self.batch_size:
+            return self.keep_batch_size(f"{reason}, at its bound", facts)
         facts["action"] = "grow" if below else "shrink"
-        return self.moved(batch, reason, facts)
+        return self.change_batch_size(batch, reason, facts)

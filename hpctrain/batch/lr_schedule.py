@@ -50,11 +50,11 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from hpctrain.config_base import PATTERN, Table, Train, load_function
+from hpctrain.config_base import IMPORT_PATH_RE, Table, Train, load_function
 from hpctrain.errors import ConfigError
 
-_ONECYCLE_RISES, _ONECYCLE_STARTS = 0.3, 1.0 / 25.0
-_POWER = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
+_ONECYCLE_WARMUP, _ONECYCLE_INITIAL = 0.3, 1.0 / 25.0
+_SCALING_EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
 
 
 def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
@@ -73,7 +73,7 @@ def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
     return 1.0 + (reference - batch) / (b_simple + batch)  # exact for a large b_simple
 
 
-def own_factor(schedule: str, epoch: float, epochs: float) -> float:
+def call_custom_schedule(schedule: str, epoch: float, epochs: float) -> float:
     """Call a user-defined learning rate schedule and return its validated factor. Local.
 
     Args:
@@ -113,7 +113,7 @@ class LrConfig(Table):
     """
     schedule: (
         Literal["constant", "cosine", "onecycle", "wsd", "step"]
-        | Annotated[str, Field(pattern=PATTERN)]
+        | Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     ) = "constant"
     """Learning rate decay after warm-up: none, along a cosine, only at the end of the run, or at
     `milestones`. Or a custom function as "package.module:function", which receives the completed
@@ -135,7 +135,7 @@ class LrConfig(Table):
     """Factor applied to the learning rate at each milestone."""
 
     @model_validator(mode="after")
-    def _combination(self) -> LrConfig:
+    def _check_key_combinations(self) -> LrConfig:
         if self.kind == "none" and self.reference_batch is not None:
             raise ValueError(
                 'reference_batch has no effect with kind = "none"; drop it or set '
@@ -174,7 +174,7 @@ class LrConfig(Table):
             raise ValueError(f"milestones must increase; got {self.milestones}")
         return self
 
-    def require_fit(self, train: Train) -> None:
+    def check_budget_schedule(self, train: Train) -> None:
         """Check that a run with a node-hour budget uses the "wsd" schedule. Local.
 
         Raises:
@@ -197,7 +197,7 @@ class LrConfig(Table):
         delay: int = 0,
         *,
         gain: float = 1.0,
-        fallen: float | None = None,
+        budget_factor: float | None = None,
     ) -> float:
         """Return the learning rate of the next step. Local, pure.
 
@@ -211,15 +211,15 @@ class LrConfig(Table):
             delay: Steps between computing a gradient and applying it.
             gain: Multiplies the result: `Decision.gain`, which includes `adascale_gain` for
                 kind = "adascale".
-            budget_factor: The budget's decay factor (`Course.at`), which replaces the schedule's.
+            budget_factor: The budget's decay factor (`LrSegment.lr_factor_at`), which replaces the schedule's.
         """
         warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
         ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
         decay_factor = 1.0
         if self.schedule == "onecycle":
-            warmup = warmup or _ONECYCLE_RISES * total_samples
+            warmup = warmup or _ONECYCLE_WARMUP * total_samples
             half_wave = (1.0 - math.cos(math.pi * min(1.0, samples_seen / warmup))) / 2.0
-            ramp = _ONECYCLE_STARTS + (1.0 - _ONECYCLE_STARTS) * half_wave
+            ramp = _ONECYCLE_INITIAL + (1.0 - _ONECYCLE_INITIAL) * half_wave
         if self.schedule in ("cosine", "onecycle"):
             rest = max(total_samples - warmup, 1)
             done = min(max((samples_seen - warmup) / rest, 0.0), 1.0)
@@ -234,9 +234,9 @@ class LrConfig(Table):
             decay_factor = self.gamma**passed
         elif ":" in self.schedule:
             epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
-            decay_factor = own_factor(self.schedule, *epochs)
-        if fallen is not None:
-            decay_factor = fallen
+            decay_factor = call_custom_schedule(self.schedule, *epochs)
+        if budget_factor is not None:
+            decay_factor = budget_factor
         batch_update = batch_update or batch_global
         if self.kind == "stich":
             assert self.critical_batch is not None
@@ -245,5 +245,7 @@ class LrConfig(Table):
             slowdown = 1.0 + critical / batch_update + 2.0 * delay
             peak = self.base * (1.0 + critical / self.reference_batch) / slowdown
             return float(peak * ramp * decay_factor * gain)
-        scale = (batch_update / (self.reference_batch or batch_update)) ** _POWER[self.kind]
+        scale = (batch_update / (self.reference_batch or batch_update)) ** _SCALING_EXPONENT[
+            self.kind
+        ]
         return float(self.base * scale * ramp * decay_factor * gain)

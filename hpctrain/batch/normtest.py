@@ -25,16 +25,16 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.periodic_policy import PeriodicPolicy
-from hpctrain.batch.policy import Decision, Facts, Seen
-from hpctrain.batch.scaling_efficiency import noise_facts
+from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
+from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.scaling_efficiency import noise_log_fields
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import NormTest
 
 
-class NormTestPolicy(PeriodicPolicy):
+class NormTestPolicy(PeriodicBatchPolicy):
     """Batch size policy that keeps the gradient noise below a fraction of the gradient norm.
 
     Args:
@@ -43,36 +43,40 @@ class NormTestPolicy(PeriodicPolicy):
 
     def __init__(self, config: NormTest) -> None:
         super().__init__(config)
-        self._test = config
+        self._test_config = config
 
-    def decide_now(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: Seen) -> Decision:
         """Run the norm test and return the batch size needed to pass it. Local."""
-        facts: Facts = {**noise_facts(seen.noise), "action": "keep"}
-        measured = self._measured(seen.noise, seen.latest)
+        facts: DecisionFacts = {**noise_log_fields(seen.noise), "action": "keep"}
+        measured = self._variance_and_norm(seen.noise, seen.latest)
         if measured is None:
-            return self.kept("no step with two groups of samples was measured yet", facts)
+            return self.keep_batch_size(
+                "no step with two groups of samples was measured yet", facts
+            )
         s2, mean_sq = measured
-        allowed = self._test.eta**2 * mean_sq
+        allowed = self._test_config.eta**2 * mean_sq
         facts |= {"step_s2": s2, "mean_sq": mean_sq}
-        passed = s2 / self.batch <= allowed
-        reason = f"noise {s2 / self.batch:.3g}, allowed {allowed:.3g}"
-        if passed and not self._test.may_shrink:
-            return self.kept(f"test passed, {reason}", facts)
+        passed = s2 / self.batch_size <= allowed
+        reason = f"noise {s2 / self.batch_size:.3g}, allowed {allowed:.3g}"
+        if passed and not self._test_config.may_shrink:
+            return self.keep_batch_size(f"test passed, {reason}", facts)
         target = s2 / allowed if allowed > 0.0 else math.inf
-        batch = self._table.within(math.ceil(target) if math.isfinite(target) else math.inf)
-        if batch == self.batch:
-            return self.kept(f"{'test passed' if passed else 'at its bound'}, {reason}", facts)
-        facts["action"] = "grow" if batch > self.batch else "shrink"
-        return self.moved(batch, reason, facts)
+        batch = self._config.within(math.ceil(target) if math.isfinite(target) else math.inf)
+        if batch == self.batch_size:
+            return self.keep_batch_size(
+                f"{'test passed' if passed else 'at its bound'}, {reason}", facts
+            )
+        facts["action"] = "grow" if batch > self.batch_size else "shrink"
+        return self.change_batch_size(batch, reason, facts)
 
-    def _measured(
+    def _variance_and_norm(
         self, noise: NoiseEstimate | None, latest: GroupSums | None
     ) -> tuple[float, float] | None:
         """Return (s2, |g_B|²) for the configured variant, or None if not measured yet."""
-        if self._test.variant == "average":
+        if self._test_config.variant == "average":
             if noise is None:
                 return None
-            return noise.s2, max(noise.mu2, 0.0) + noise.s2 / self.batch
+            return noise.s2, max(noise.mu2, 0.0) + noise.s2 / self.batch_size
         if latest is None or latest.groups < 2:
             return None
         return max(latest.moments()[0], 0.0), latest.mean_sq

@@ -5,14 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, Facts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, Seen
 from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable
 
 
-class PeriodicPolicy(ABC):
+class PeriodicBatchPolicy(ABC):
     """Calls `choose_batch_size` every `check_every` steps, and keeps the result in between.
 
     Args:
@@ -20,53 +20,59 @@ class PeriodicPolicy(ABC):
     """
 
     def __init__(self, config: AdaptiveTable) -> None:
-        self._table = config
-        self.batch = config.batch_global
+        self._config = config
+        self.batch_size = config.batch_global
         """Current global batch size."""
-        self.looked = 0
+        self.last_check_step = 0
         """Step at which the policy last checked the measurements."""
-        self.changed: int | None = None
+        self.last_change_step: int | None = None
         """Step at which the batch size last changed; None if it never has."""
 
     @abstractmethod
-    def decide_now(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: Seen) -> Decision:
         """Choose the batch size for the coming steps from the measurements, with a reason.
 
         Local.
         """
 
-    def due(self, seen: Seen) -> bool:
+    def is_check_due(self, seen: Seen) -> bool:
         """Return True if `check_every` steps have passed since the last check. Local."""
-        return seen.step - self.looked >= self._table.check_every
+        return seen.step - self.last_check_step >= self._config.check_every
 
     def decide(self, seen: Seen) -> Decision:
         """Return the next step's batch size, choosing a new one if a check is due. Local."""
-        if not self.due(seen):
-            return Decision(self.batch)
-        decision = self.decide_now(seen)
-        self.looked = seen.step
-        if decision.batch_global != self.batch:
-            self.changed = seen.step
-        self.batch = decision.batch_global
+        if not self.is_check_due(seen):
+            return Decision(self.batch_size)
+        decision = self.choose_batch_size(seen)
+        self.last_check_step = seen.step
+        if decision.batch_global != self.batch_size:
+            self.last_change_step = seen.step
+        self.batch_size = decision.batch_global
         return decision
 
-    def kept(self, reason: str, facts: Facts) -> Decision:
+    def keep_batch_size(self, reason: str, facts: DecisionFacts) -> Decision:
         """Return a decision that keeps the current batch size, with the given reason. Local."""
-        return Decision(self.batch, reason=f"kept {self.batch}: {reason}", facts=facts)
+        return Decision(self.batch_size, reason=f"kept {self.batch_size}: {reason}", facts=facts)
 
-    def moved(self, batch: int, reason: str, facts: Facts) -> Decision:
+    def change_batch_size(self, batch: int, reason: str, facts: DecisionFacts) -> Decision:
         """Return a decision that changes the batch size, with the given reason. Local."""
-        return Decision(batch, reason=f"{self.batch} -> {batch}: {reason}", facts=facts)
+        return Decision(batch, reason=f"{self.batch_size} -> {batch}: {reason}", facts=facts)
 
     def state(self) -> State:
         """Return the batch size and the steps of the last check and change to checkpoint. Local."""
-        counters = {"batch": self.batch, "looked": self.looked, "changed": self.changed}
+        counters = {
+            "batch": self.batch_size,
+            "looked": self.last_check_step,
+            "changed": self.last_change_step,
+        }
         return State(counters=dict(counters))
 
     def load_state(self, state: State) -> None:
         """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
         counters = state.counters
-        self.batch = self._table.within(int(counters.get("batch") or self._table.batch_global))
-        self.looked = int(counters.get("looked") or 0)
+        self.batch_size = self._config.within(
+            int(counters.get("batch") or self._config.batch_global)
+        )
+        self.last_check_step = int(counters.get("looked") or 0)
         changed = counters.get("changed")
-        self.changed = None if changed is None else int(changed)
+        self.last_change_step = None if changed is None else int(changed)

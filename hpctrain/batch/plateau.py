@@ -7,11 +7,11 @@ parameters oscillate across the valley, and neither the noise nor a rising loss
 (hpctrain/batch/retreat.py) reveals it. If the learning rate does not scale with the batch size, a
 smaller batch only adds noise, the loss does not fall, and the batch size is restored.
 
-    plateau    the slope of a line through the last `WATCHED` losses, all at the current batch size,
+    plateau    the slope of a line through the last `WINDOW` losses, all at the current batch size,
                is not negative by two standard errors
-    test       `TEST` steps at half the batch size, or more until `LAST` losses are reported
-    result     if the mean of the last `LAST` losses is at least `SIGMAS` standard errors below that
-               of the `WATCHED` before the test, the batch size stays halved
+    test       `TEST_STEPS` steps at half the batch size, or more until `TEST_LOSSES` losses are reported
+    result     if the mean of the last `TEST_LOSSES` losses is at least `SIGMAS` standard errors below that
+               of the `WINDOW` before the test, the batch size stays halved
     repeat     not before twice as many samples, so that a run has a logarithmic number of tests
 
 Source: Cohen et al. 2021, "Gradient descent on neural networks typically occurs at the edge of
@@ -27,18 +27,18 @@ from statistics import fmean, linear_regression, variance
 
 from hpctrain.state import State
 
-WATCHED = 30
-TEST = 15
-LAST = 10
+WINDOW = 30
+TEST_STEPS = 15
+TEST_LOSSES = 10
 SIGMAS = 4.0
-_AGAIN = 2
+_BACKOFF_FACTOR = 2
 
-Losses = Sequence[tuple[int, float]]
+LossHistory = Sequence[tuple[int, float]]
 """Pairs of (step, training loss), oldest first, as in `Seen.losses`."""
 
 
 @dataclass
-class Plateau:
+class PlateauTest:
     """Detects a loss plateau and tests whether half the batch size ends it. Local.
 
     The field names are checkpoint keys.
@@ -53,7 +53,7 @@ class Plateau:
     until: int = 0
     """Number of samples that must have been processed before the next test may start."""
 
-    def stands(self, losses: Losses, since: int, samples: int) -> bool:
+    def detect_plateau(self, losses: LossHistory, since: int, samples: int) -> bool:
         """Return True if the loss has plateaued at the current batch size and a test is allowed.
 
         Args:
@@ -61,8 +61,8 @@ class Plateau:
             since: Number of steps since the batch size last changed.
             samples: Number of samples processed so far.
         """
-        window = losses[-WATCHED:]
-        if samples < self.until or len(window) < WATCHED:
+        window = losses[-WINDOW:]
+        if samples < self.until or len(window) < WINDOW:
             return False
         if window[0][0] <= window[-1][0] - since:
             return False
@@ -71,25 +71,25 @@ class Plateau:
         residuals = [y - line.intercept - line.slope * x for x, y in window]
         mean_step = fmean(steps)
         error_sq = (
-            sum(r * r for r in residuals) / (WATCHED - 2) / sum((x - mean_step) ** 2 for x in steps)
+            sum(r * r for r in residuals) / (WINDOW - 2) / sum((x - mean_step) ** 2 for x in steps)
         )
         return bool(line.slope > -2.0 * error_sq**0.5)
 
-    def begin(self, batch: int, losses: Losses, samples: int) -> int:
+    def start_test(self, batch: int, losses: LossHistory, samples: int) -> int:
         """Record the current loss level as the test's baseline, and return half of `batch`."""
-        values = [loss for _, loss in losses[-WATCHED:]]
+        values = [loss for _, loss in losses[-WINDOW:]]
         self.level, self.error_sq = fmean(values), variance(values) / len(values)
-        self.tested, self.until = batch, _AGAIN * samples
+        self.tested, self.until = batch, _BACKOFF_FACTOR * samples
         return batch // 2
 
-    def over(self, losses: Losses, since: int) -> bool:
+    def is_test_finished(self, losses: LossHistory, since: int) -> bool:
         """Return True if the test that started `since` steps ago has enough steps and losses."""
         n_losses = sum(step > losses[-1][0] - since for step, _ in losses)
-        return since >= TEST and n_losses >= LAST
+        return since >= TEST_STEPS and n_losses >= TEST_LOSSES
 
-    def fell(self, losses: Losses) -> bool:
+    def finish_test(self, losses: LossHistory) -> bool:
         """End the test, and return True if the loss fell significantly at half the batch size."""
-        values = [loss for _, loss in losses[-LAST:]]
+        values = [loss for _, loss in losses[-TEST_LOSSES:]]
         self.tested = None
         error_sq = self.error_sq + variance(values) / len(values)
         return bool(fmean(values) < self.level - SIGMAS * error_sq**0.5)

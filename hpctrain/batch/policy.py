@@ -9,7 +9,7 @@ from typing import Protocol
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Stateful
 
-Facts = dict[str, float | bool | str | None]
+DecisionFacts = dict[str, float | bool | str | None]
 """The values behind a batch size decision, by name; None if unknown."""
 
 
@@ -33,7 +33,7 @@ class StepTimes:
         return self.fixed_s / self.per_sample_s
 
 
-LOSSES = 64
+LOSS_HISTORY_LENGTH = 64
 """Number of recent training losses that a batch size policy receives."""
 
 
@@ -58,7 +58,7 @@ class Seen:
     the epoch's end. Set only if the policy requires it.
     """
     losses: Sequence[tuple[int, float]] = ()
-    """The last `LOSSES` all-reduced (step, mean training loss) pairs, oldest first."""
+    """The last `LOSS_HISTORY_LENGTH` all-reduced (step, mean training loss) pairs, oldest first."""
     splits: bool = False
     """True if a single rank splits some batches into two micro-batches to measure the noise."""
 
@@ -77,7 +77,7 @@ class Decision:
     """Factor applied to the learning rate, in addition to the [lr] scaling rule."""
     reason: str = ""
     """Human-readable explanation of the decision; "" if no change was considered."""
-    facts: Facts = field(default_factory=dict)
+    facts: DecisionFacts = field(default_factory=dict)
     """The values behind the decision, written to batch_plan.jsonl."""
 
 

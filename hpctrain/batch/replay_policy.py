@@ -16,26 +16,26 @@ from typing import TYPE_CHECKING
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from hpctrain.batch.policy import Decision, Seen
-from hpctrain.errors import ConfigError, require_format
+from hpctrain.errors import ConfigError, check_format
 from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import Replay
 
 MAX_PLAN_BYTES = 256 << 20
-PLAN = "batch_plan.jsonl"
+PLAN_FILENAME = "batch_plan.jsonl"
 """Name of the batch plan file in a run directory."""
-FORMAT = 1
+PLAN_FORMAT_VERSION = 1
 """Newest format version of the batch plan that can be read."""
 
 
-def follow(config: Replay) -> ReplayPolicy:
+def build_replay_policy(config: Replay) -> ReplayPolicy:
     """Read the configured batch plan and create the policy that replays it. Local.
 
     Raises:
         ConfigError: the plan cannot be read, or starts with another batch size.
     """
-    path, lines = Path(config.plan).expanduser(), planned_by(config)
+    path, lines = Path(config.plan).expanduser(), load_configured_plan(config)
     if lines[0].batch_global != config.batch_global:
         raise ConfigError(
             f"{path} starts with batch_global = {lines[0].batch_global}, and [batch] with "
@@ -44,17 +44,17 @@ def follow(config: Replay) -> ReplayPolicy:
     return ReplayPolicy(lines)
 
 
-def planned_by(config: Replay) -> list[Planned]:
+def load_configured_plan(config: Replay) -> list[PlanEntry]:
     """Read the batch plan that `batch.plan` names, as a file or as a run directory. Local.
 
     Raises:
         ConfigError: the file cannot be read or is not a valid plan.
     """
     path = Path(config.plan).expanduser()
-    return read_plan(path / PLAN if path.is_dir() else path)
+    return read_plan(path / PLAN_FILENAME if path.is_dir() else path)
 
 
-class Planned(BaseModel):
+class PlanEntry(BaseModel):
     """One line of batch_plan.jsonl; keys that replay does not need are ignored."""
 
     model_config = ConfigDict(frozen=True, strict=True, allow_inf_nan=False)
@@ -73,7 +73,7 @@ class Planned(BaseModel):
     """Sample count at which the budget's decay completes and the run ends; None without decay."""
 
 
-def read_plan(path: Path) -> list[Planned]:
+def read_plan(path: Path) -> list[PlanEntry]:
     """Parse a batch plan file and check that its sample counts start at 0 and increase. Local.
 
     Raises:
@@ -86,10 +86,12 @@ def read_plan(path: Path) -> list[Planned]:
         texts = path.read_text("utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
-            f"batch.plan: {path} cannot be read: {error}. Give the {PLAN} of a run, or its folder"
+            f"batch.plan: {path} cannot be read: {error}. Give the {PLAN_FILENAME} of a run, or its folder"
         ) from None
-    require_format(_format_of(texts[-1]) if texts else None, FORMAT, path)
-    lines = [_planned(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)]
+    check_format(_read_format_version(texts[-1]) if texts else None, PLAN_FORMAT_VERSION, path)
+    lines = [
+        _parse_plan_entry(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)
+    ]
     if not lines or lines[0].samples != 0:
         start = f"at sample {lines[0].samples}" if lines else "nowhere"
         raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
@@ -109,10 +111,10 @@ class ReplayPolicy:
         lines: The plan's entries, as `read_plan` returns them.
     """
 
-    def __init__(self, lines: list[Planned]) -> None:
+    def __init__(self, lines: list[PlanEntry]) -> None:
         self._lines = lines
         self._starts = [line.samples for line in lines]
-        self.told = 0
+        self.n_replayed = 0
 
     def decide(self, seen: Seen) -> Decision:
         """Return the recorded batch size and learning rate factor for the next step. Local.
@@ -131,32 +133,32 @@ class ReplayPolicy:
             )
         reached = bisect_right(self._starts, seen.samples)
         line = self._lines[reached - 1]
-        if reached == self.told:
+        if reached == self.n_replayed:
             return Decision(line.batch_global, line.lr_gain)
-        self.told = reached
+        self.n_replayed = reached
         reason = line.reason or f"{line.batch_global}: as recorded"
         return Decision(line.batch_global, line.lr_gain, reason, {"action": "replay"})
 
     def state(self) -> State:
         """Return the number of plan entries replayed so far, for the checkpoint. Local."""
-        return State(counters={"told": self.told})
+        return State(counters={"told": self.n_replayed})
 
     def load_state(self, state: State) -> None:
         """Restore the number of replayed plan entries from a checkpoint. Local."""
-        self.told = int(state.counters.get("told") or 0)
+        self.n_replayed = int(state.counters.get("told") or 0)
 
 
-def _format_of(text: str) -> object:
+def _read_format_version(text: str) -> object:
     try:
         return json.loads(text).get("format")
     except (ValueError, AttributeError):
         return None  # parsing the line reports the error, with the line number
 
 
-def _planned(text: str, where: str) -> Planned:
+def _parse_plan_entry(text: str, where: str) -> PlanEntry:
     """Parse one line of a batch plan; `where` is its file and line number, for the error."""
     try:
-        return Planned.model_validate_json(text)
+        return PlanEntry.model_validate_json(text)
     except ValidationError as error:
         first = error.errors()[0]
         key = "".join(f"{part}: " for part in first["loc"])

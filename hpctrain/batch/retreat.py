@@ -5,13 +5,13 @@ predict: beyond about 2 / (largest curvature) the parameters oscillate across th
 two symptoms.
 
     noise   the mean gradient grows and B_S = 1 + s2 / mu2 falls, often by a factor of 2 to 50: its
-            interval drops below `SUNK` times the lower end that justified the increase
-    loss    the training loss rises: the mean of the last `RECENT` reports (or those since the
-            change) exceeds that of up to `EARLIER` before by more than `SIGMAS` standard errors
+            interval drops below `NOISE_DROP_RATIO` times the lower end that justified the increase
+    loss    the training loss rises: the mean of the last `RECENT_LOSSES` reports (or those since the
+            change) exceeds that of up to `BASELINE_LOSSES` before by more than `SIGMAS` standard errors
 
-Either symptom undoes the last increase and blocks that batch size until `PATIENCE` times as many
+Either symptom undoes the last increase and blocks that batch size until `BACKOFF_FACTOR` times as many
 samples have been processed. It is thus retried a logarithmic number of times, and the next larger
-size later still. Neither symptom is checked within `MENDING` steps of a rollback, while the
+size later still. Neither symptom is checked within `RECOVERY_STEPS` steps of a rollback, while the
 measurements still reflect the larger batch.
 """
 
@@ -24,44 +24,44 @@ from statistics import fmean, stdev
 
 from hpctrain.state import State
 
-SUNK = 0.5
-PATIENCE = 4
-RECENT = 10
-EARLIER = 30
+NOISE_DROP_RATIO = 0.5
+BACKOFF_FACTOR = 4
+RECENT_LOSSES = 10
+BASELINE_LOSSES = 30
 SIGMAS = 4.0
-MENDING = 30
-_FEWEST = 5
+RECOVERY_STEPS = 30
+_MIN_LOSSES = 5
 """Minimum number of recent losses, and of baseline losses, needed to compare them."""
 
 
 @dataclass
-class Retreat:
+class GrowthRollback:
     """Tracks batch size increases, detects harmful ones and blocks them for a while. Local."""
 
     growths: list[tuple[int, float]] = field(default_factory=list)
     """(previous batch size, lower end of B_S) of each increase still in effect, oldest first."""
-    barred: int | None = None
+    blocked_batch: int | None = None
     """Smallest batch size that is blocked after a rollback; None if none is."""
-    until: int = 0
+    blocked_until: int = 0
     """Sample count from which the blocked batch size, but no larger one, is allowed again."""
-    went_back: bool = False
+    rolled_back: bool = False
     """True if the last change of the batch size was a rollback."""
 
-    def note(self, before: int, after: int, low: float, samples: int) -> None:
+    def record_change(self, before: int, after: int, low: float, samples: int) -> None:
         """Record a regular batch size change (not a rollback); `low` is the lower end of B_S."""
-        self.went_back = False
-        if after == self.barred:  # retrying the blocked size: now block the next larger one
-            self.barred, self.until = 2 * after, PATIENCE * samples
+        self.rolled_back = False
+        if after == self.blocked_batch:  # retrying the blocked size: now block the next larger one
+            self.blocked_batch, self.blocked_until = 2 * after, BACKOFF_FACTOR * samples
         if after > before:
             self.growths.append((before, low))
         else:
             self.growths = [growth for growth in self.growths if growth[0] < after]
 
-    def sank(self, high: float) -> bool:
+    def noise_scale_dropped(self, high: float) -> bool:
         """Return True if the upper end of B_S is far below its value at the last increase."""
-        return bool(self.growths) and high < SUNK * self.growths[-1][1]
+        return bool(self.growths) and high < NOISE_DROP_RATIO * self.growths[-1][1]
 
-    def rose(self, losses: Sequence[tuple[int, float]], since: int) -> bool:
+    def loss_increased(self, losses: Sequence[tuple[int, float]], since: int) -> bool:
         """Return True if the training loss has risen significantly after a batch size increase.
 
         Args:
@@ -70,43 +70,47 @@ class Retreat:
         """
         values = [loss for _, loss in losses]
         latest = losses[-1][0] if losses else 0
-        count = min(RECENT, max(sum(step > latest - since for step, _ in losses), 1))
-        recent, earlier = values[-count:], values[-count - EARLIER : -count]
-        if not self.growths or min(len(recent), len(earlier)) < _FEWEST:
+        count = min(RECENT_LOSSES, max(sum(step > latest - since for step, _ in losses), 1))
+        recent, earlier = values[-count:], values[-count - BASELINE_LOSSES : -count]
+        if not self.growths or min(len(recent), len(earlier)) < _MIN_LOSSES:
             return False
         error = stdev(earlier) * (1.0 / len(recent) + 1.0 / len(earlier)) ** 0.5
         return bool(fmean(recent) > fmean(earlier) + SIGMAS * error)
 
-    def mending(self, since: int) -> bool:
+    def recently_rolled_back(self, since: int) -> bool:
         """Return True if the last change, `since` steps ago, was a rollback and is still recent."""
-        return self.went_back and since < MENDING
+        return self.rolled_back and since < RECOVERY_STEPS
 
-    def take_back(self, batch: int, samples: int) -> int:
+    def undo_last_growth(self, batch: int, samples: int) -> int:
         """Undo the last increase, block its size `batch`, and return the previous batch size."""
         before, _ = self.growths[-1]
-        self.bar(batch, before, samples)
-        self.went_back = True
+        self.block_batch_size(batch, before, samples)
+        self.rolled_back = True
         return before
 
-    def bar(self, batch: int, fallback: int, samples: int) -> None:
+    def block_batch_size(self, batch: int, fallback: int, samples: int) -> None:
         """Block sizes from `batch` up for a back-off period; training continues at `fallback`."""
-        self.barred, self.until = batch, PATIENCE * samples
+        self.blocked_batch, self.blocked_until = batch, BACKOFF_FACTOR * samples
         self.growths = [growth for growth in self.growths if growth[0] < fallback]
 
-    def allows(self, batch: int, samples: int) -> bool:
+    def is_batch_allowed(self, batch: int, samples: int) -> bool:
         """Return True if this batch size is not blocked after `samples` samples."""
-        if self.barred is None or batch < self.barred:
+        if self.blocked_batch is None or batch < self.blocked_batch:
             return True
-        return batch == self.barred and samples >= self.until
+        return batch == self.blocked_batch and samples >= self.blocked_until
 
     def state(self) -> State:
-        counters = {"barred": self.barred, "until": self.until, "went_back": self.went_back}
+        counters = {
+            "barred": self.blocked_batch,
+            "until": self.blocked_until,
+            "went_back": self.rolled_back,
+        }
         return State(counters={**counters, "growths": json.dumps(self.growths)})
 
     def load_state(self, state: State) -> None:
         counters = state.counters
-        self.barred = None if counters["barred"] is None else int(counters["barred"])
-        self.until = int(counters["until"] or 0)
-        self.went_back = bool(counters["went_back"])
+        self.blocked_batch = None if counters["barred"] is None else int(counters["barred"])
+        self.blocked_until = int(counters["until"] or 0)
+        self.rolled_back = bool(counters["went_back"])
         growths = json.loads(str(counters["growths"]))
         self.growths = [(int(before), float(low)) for before, low in growths]

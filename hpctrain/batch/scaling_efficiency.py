@@ -21,14 +21,14 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Facts, StepTimes
+from hpctrain.batch.policy import DecisionFacts, StepTimes
 from hpctrain.noise.estimate import NoiseEstimate
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable
 
 
-def efficiency(batch: float, b_s: float) -> float:
+def statistical_efficiency(batch: float, b_s: float) -> float:
     """Return the progress per sample at a batch size, relative to size 1; in (0, 1].
 
     Local, pure.
@@ -36,23 +36,23 @@ def efficiency(batch: float, b_s: float) -> float:
     return 1.0 / (1.0 + (batch - 1.0) / b_s)
 
 
-def goodput(batch: float, b_s: float, times: StepTimes) -> float:
+def compute_goodput(batch: float, b_s: float, times: StepTimes) -> float:
     """Return the goodput: samples per second times statistical efficiency. Local, pure."""
     step_s = times.fixed_s + times.per_sample_s * batch
-    return batch / step_s * efficiency(batch, b_s)
+    return batch / step_s * statistical_efficiency(batch, b_s)
 
 
-def best_batch(b_s: float, times: StepTimes) -> float:
+def optimal_batch_size(b_s: float, times: StepTimes) -> float:
     """Return B*, the batch size that maximizes the goodput. Local, pure."""
     return math.sqrt(times.b_half * max(b_s - 1.0, 0.0))
 
 
-def gain_of(target: int, batch: int, b_s: float, times: StepTimes) -> float:
+def goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float:
     """Return the relative goodput gain of batch size `target` over `batch`. Local, pure."""
-    return goodput(target, b_s, times) / goodput(batch, b_s, times) - 1.0
+    return compute_goodput(target, b_s, times) / compute_goodput(batch, b_s, times) - 1.0
 
 
-def floor_batch(b_s: float, floor: float) -> float:
+def max_efficient_batch(b_s: float, floor: float) -> float:
     """Return the largest batch size whose statistical efficiency is at least `floor`.
 
     Local, pure.
@@ -60,12 +60,12 @@ def floor_batch(b_s: float, floor: float) -> float:
     return (1.0 / floor - 1.0) * b_s + 1.0
 
 
-def scaled(b_s: float, factor: float) -> float:
+def rescale_noise_scale(b_s: float, factor: float) -> float:
     """Return B_S with its noise scale B_S - 1 multiplied by `factor`. Local, pure."""
     return 1.0 + factor * max(b_s - 1.0, 0.0)
 
 
-def ladder(config: AdaptiveTable) -> list[int]:
+def candidate_batch_sizes(config: AdaptiveTable) -> list[int]:
     """Return the initial batch size times powers of two, within the bounds, ascending.
 
     Sizes below the initial one are included only if they divide it exactly. Local, pure.
@@ -78,7 +78,9 @@ def ladder(config: AdaptiveTable) -> list[int]:
     return sizes
 
 
-def cap_of(best: float, above: dict[str, float], below: dict[str, float]) -> str | None:
+def find_violated_bound(
+    best: float, above: dict[str, float], below: dict[str, float]
+) -> str | None:
     """Return the name of the tightest upper or lower bound that `best` violates, or None.
 
     Local, pure.
@@ -90,7 +92,7 @@ def cap_of(best: float, above: dict[str, float], below: dict[str, float]) -> str
     return name if best < below[name] else None
 
 
-def noise_facts(noise: NoiseEstimate | None) -> Facts:
+def noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
     """Return the noise estimate as fields for batch_plan.jsonl; None for unknown values.
 
     Local, pure.
@@ -107,19 +109,19 @@ def noise_facts(noise: NoiseEstimate | None) -> Facts:
     }
 
 
-def percent(share: float) -> str:
+def format_percent(share: float) -> str:
     """Format a fraction as a whole percentage, such as "5 %". Local, pure."""
     return f"{100.0 * share:.0f} %"
 
 
-def in_words(noise: NoiseEstimate) -> str:
+def format_noise_interval(noise: NoiseEstimate) -> str:
     """Format B_S with its confidence interval, or its lower bound if unresolved. Local, pure."""
     if not noise.resolved:
         return f"B_S is at least {noise.low:.0f}"
     return f"B_S {noise.b_s:.0f} [{noise.low:.0f}-{noise.high:.0f}]"
 
 
-def times_facts(b_s: float, times: StepTimes) -> Facts:
+def step_time_log_fields(b_s: float, times: StepTimes) -> DecisionFacts:
     """Return the step time model and the optimal batch size as fields for batch_plan.jsonl.
 
     Local, pure.
@@ -128,18 +130,18 @@ def times_facts(b_s: float, times: StepTimes) -> Facts:
         "fixed_s": times.fixed_s,
         "per_sample_s": times.per_sample_s,
         "b_half": times.b_half,
-        "b_star": best_batch(b_s, times),
+        "b_star": optimal_batch_size(b_s, times),
     }
 
 
-def weigh(
+def select_batch_size(
     batch: int,
     b_s: tuple[float, float, float],
     times: StepTimes,
     sizes: Sequence[int],
     *,
     floor: float,
-    least: float,
+    min_gain: float,
 ) -> tuple[int, float, str]:
     """Select the candidate batch size with the best goodput, if its gain is significant.
 
@@ -158,20 +160,24 @@ def weigh(
     """
     low, point, high = b_s
     smaller = [size for size in sizes if size < batch]
-    if smaller and batch > floor_batch(high, floor):
-        share = percent(efficiency(batch, point))
-        reason = f"efficiency is {share} at {batch}, less than {percent(floor)}"
-        return smaller[-1], gain_of(smaller[-1], batch, point, times), reason
-    limit = max(floor_batch(point, floor), batch)
+    if smaller and batch > max_efficient_batch(high, floor):
+        share = format_percent(statistical_efficiency(batch, point))
+        reason = f"efficiency is {share} at {batch}, less than {format_percent(floor)}"
+        return smaller[-1], goodput_gain(smaller[-1], batch, point, times), reason
+    limit = max(max_efficient_batch(point, floor), batch)
     nearby = [r for r in sizes if batch / 2 <= r <= 4 * batch and r <= limit]
-    target = max(nearby, key=lambda size: goodput(size, point, times), default=batch)
+    target = max(nearby, key=lambda size: compute_goodput(size, point, times), default=batch)
     if target == batch:
         return batch, 0.0, "no nearby batch size is better"
     candidates = [r for r in sizes if batch < r <= target] or [target]
-    gains = {r: gain_of(r, batch, low if r > batch else high, times) for r in candidates}
-    worthwhile = [size for size in candidates if gains[size] > least]
+    gains = {r: goodput_gain(r, batch, low if r > batch else high, times) for r in candidates}
+    worthwhile = [size for size in candidates if gains[size] > min_gain]
     if worthwhile:
-        return worthwhile[-1], gains[worthwhile[-1]], f"gain {percent(gains[worthwhile[-1]])}"
+        return (
+            worthwhile[-1],
+            gains[worthwhile[-1]],
+            f"gain {format_percent(gains[worthwhile[-1]])}",
+        )
     best = max(candidates, key=lambda size: gains[size])
-    reason = f"gain {percent(gains[best])} of {best} is below {percent(least)}"
+    reason = f"gain {format_percent(gains[best])} of {best} is below {format_percent(min_gain)}"
     return batch, gains[best], reason

@@ -28,49 +28,49 @@ from hpctrain.state import Placed, State
 
 WINDOW = 16
 """Number of recent step times that are kept per batch size."""
-SIZES = 16
+MAX_BATCH_SIZES = 16
 """Number of distinct batch sizes whose step times are kept."""
-LEAST = 3
+MIN_TIMED_STEPS = 3
 """Number of steps needed before a batch size enters the fit; a median of three tolerates one
 outlier.
 """
-SPREAD = 1.5
+MIN_SIZE_RATIO = 1.5
 """Minimum ratio of the largest to the smallest batch size for fitting a slope."""
-HALF_LIFE = 200
+HALF_LIFE_STEPS = 200
 """Number of steps after which an unused batch size has lost half of its weight in the fit."""
-FAINTEST = 1e-6
+MIN_WEIGHT_FACTOR = 1e-6
 """Lower limit of the factor by which an unused batch size's weight decays."""
 
 
 @dataclass
-class _Size:
+class _BatchTimings:
     """The most recent step times measured at one batch size."""
 
-    latest: int = 0
+    last_step: int = 0
     """Index of the most recent step at this batch size, counted over all sizes."""
-    rows: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    timings: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=WINDOW))
     """The (step seconds, compute seconds) of the recent steps, oldest first."""
 
     @property
-    def step_s(self) -> float:
-        return median(step_s for step_s, _ in self.rows)
+    def median_step_s(self) -> float:
+        return median(step_s for step_s, _ in self.timings)
 
     @property
-    def compute_s(self) -> float:
-        return median(compute_s for _, compute_s in self.rows)
+    def median_compute_s(self) -> float:
+        return median(compute_s for _, compute_s in self.timings)
 
 
-class TimesFit:
+class StepTimeEstimator:
     """Fits the step time as a linear function of the batch size. Local.
 
     Its inputs are identical on all ranks, so the fit is too.
     """
 
     def __init__(self) -> None:
-        self._sizes: dict[int, _Size] = {}
-        self._added = 0
+        self._sizes: dict[int, _BatchTimings] = {}
+        self._n_steps = 0
 
-    def add(self, batch_global: int, step_s: float, compute_s: float) -> StepTimes | None:
+    def record_step(self, batch_global: int, step_s: float, compute_s: float) -> StepTimes | None:
         """Record the duration of one step and return the updated step time model. Local.
 
         Args:
@@ -82,61 +82,67 @@ class TimesFit:
             The model, with both coefficients positive; None while there are too few steps.
         """
         if batch_global < 1 or not (0.0 < compute_s < math.inf and 0.0 < step_s < math.inf):
-            return self.times
-        self._added += 1
-        size = self._sizes.pop(batch_global, None) or _Size()
-        size.latest = self._added
-        size.rows.append((step_s, compute_s))
+            return self.step_times
+        self._n_steps += 1
+        size = self._sizes.pop(batch_global, None) or _BatchTimings()
+        size.last_step = self._n_steps
+        size.timings.append((step_s, compute_s))
         self._sizes[batch_global] = size
-        if len(self._sizes) > SIZES:
+        if len(self._sizes) > MAX_BATCH_SIZES:
             del self._sizes[next(iter(self._sizes))]
-        return self.times
+        return self.step_times
 
     @property
-    def times(self) -> StepTimes | None:
+    def step_times(self) -> StepTimes | None:
         """The step time model fitted to the recorded steps; None while there are too few. Local."""
-        timed = {b: size for b, size in self._sizes.items() if len(size.rows) >= LEAST}
+        timed = {b: size for b, size in self._sizes.items() if len(size.timings) >= MIN_TIMED_STEPS}
         if not timed:
             return None
-        line = self._line(timed) if max(timed) >= SPREAD * min(timed) else None
+        line = self._fit_least_squares(timed) if max(timed) >= MIN_SIZE_RATIO * min(timed) else None
         if line is None:
             latest, size = next(reversed(timed.items()))
-            line = StepTimes(size.step_s - size.compute_s, size.compute_s / latest, True)
+            line = StepTimes(
+                size.median_step_s - size.median_compute_s, size.median_compute_s / latest, True
+            )
         return line if line.fixed_s > 0.0 and line.per_sample_s > 0.0 else None
 
     def state(self) -> State:
         """Return the recorded steps as rows of (batch size, last step, step_s, compute_s)."""
-        rows_N4 = torch.full((SIZES * WINDOW, 4), math.nan, dtype=torch.float64)
+        rows_N4 = torch.full((MAX_BATCH_SIZES * WINDOW, 4), math.nan, dtype=torch.float64)
         rows = [
-            (batch, size.latest, *row) for batch, size in self._sizes.items() for row in size.rows
+            (batch, size.last_step, *row)
+            for batch, size in self._sizes.items()
+            for row in size.timings
         ]
         if rows:
             rows_N4[: len(rows)] = torch.tensor(rows, dtype=torch.float64)
-        return State({"steps": Placed(rows_N4, resize="reset")}, {"added": self._added})
+        return State({"steps": Placed(rows_N4, resize="reset")}, {"added": self._n_steps})
 
     def load_state(self, state: State) -> None:
         """Restore the recorded step times; start empty if the world size changed. Local."""
-        self._sizes, self._added = {}, int(state.counters.get("added") or 0)
+        self._sizes, self._n_steps = {}, int(state.counters.get("added") or 0)
         if "steps" not in state.tensors:
             return
         for batch, latest, step_s, compute_s in state.tensors["steps"].tensor.tolist():
             if not math.isnan(batch):
-                size = self._sizes.setdefault(int(batch), _Size(int(latest)))
-                size.rows.append((step_s, compute_s))
+                size = self._sizes.setdefault(int(batch), _BatchTimings(int(latest)))
+                size.timings.append((step_s, compute_s))
 
-    def _weight(self, size: _Size) -> float:
+    def _fit_weight(self, size: _BatchTimings) -> float:
         """Return a batch size's weight in the fit: its number of steps, decayed by their age."""
-        faded: float = 0.5 ** ((self._added - size.latest) / HALF_LIFE)
-        return len(size.rows) * max(faded, FAINTEST)
+        faded: float = 0.5 ** ((self._n_steps - size.last_step) / HALF_LIFE_STEPS)
+        return len(size.timings) * max(faded, MIN_WEIGHT_FACTOR)
 
-    def _line(self, timed: dict[int, _Size]) -> StepTimes | None:
+    def _fit_least_squares(self, timed: dict[int, _BatchTimings]) -> StepTimes | None:
         """Fit the step time by weighted least squares; None unless both terms are positive."""
-        weights = {batch: self._weight(size) for batch, size in timed.items()}
+        weights = {batch: self._fit_weight(size) for batch, size in timed.items()}
         total = sum(weights.values())
         mean_b = sum(w * b for b, w in weights.items()) / total
-        mean_s = sum(w * timed[b].step_s for b, w in weights.items()) / total
+        mean_s = sum(w * timed[b].median_step_s for b, w in weights.items()) / total
         variance = sum(w * (b - mean_b) ** 2 for b, w in weights.items())
-        covariance = sum(w * (b - mean_b) * (timed[b].step_s - mean_s) for b, w in weights.items())
+        covariance = sum(
+            w * (b - mean_b) * (timed[b].median_step_s - mean_s) for b, w in weights.items()
+        )
         slope = covariance / variance
         line = StepTimes(mean_s - slope * mean_b, slope)
         return line if line.fixed_s > 0.0 and slope > 0.0 else None

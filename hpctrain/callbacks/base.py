@@ -11,16 +11,16 @@ from typing import Any
 import torch
 from torch import nn
 
-from hpctrain.custom_loop.handle import ranks_for, script_on
-from hpctrain.custom_loop.track import tracked
-from hpctrain.custom_loop.tracked_model import Model, ddp_of
+from hpctrain.custom_loop.handle import get_script_context, resolve_communicator
+from hpctrain.custom_loop.track import get_or_create_handle
+from hpctrain.custom_loop.tracked_model import TrackedModel, find_ddp_wrapper
 from hpctrain.errors import BackendError
-from hpctrain.models.state_serialization import unpack
+from hpctrain.models.state_serialization import deserialize
 from hpctrain.state import CONTENT, State
 from hpctrain.transport.communicator import Communicator
 
 
-def library(package: str, *names: str) -> Any:
+def import_framework(package: str, *names: str) -> Any:
     """Import a framework by one of its module names, preferring one already loaded. Local.
 
     Args:
@@ -36,15 +36,15 @@ def library(package: str, *names: str) -> Any:
     raise BackendError(f"{package} is not installed: pip install {package}")
 
 
-def saved_object(part: State) -> dict[str, Any]:
+def unpack_state_dict(part: State) -> dict[str, Any]:
     """Return the `state_dict()` stored in a checkpoint component. Local."""
     count = sum(name.isdigit() for name in part.tensors)
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
-    state: dict[str, Any] = unpack(str(part.counters[CONTENT]), tensors)
+    state: dict[str, Any] = deserialize(str(part.counters[CONTENT]), tensors)
     return state
 
 
-class Followed:
+class FrameworkTracker:
     """Adds checkpointing to a framework's loop, which resumes at its own epoch and step.
 
     Takes the arguments of `hpctrain.track`, and `is_accumulating`, which returns True during a
@@ -62,37 +62,37 @@ class Followed:
         is_accumulating: Callable[[], bool],
         **objects: Any,
     ) -> None:
-        self._door = tracked(model, optimizer, comm, is_accumulating)
-        self._door.track(**objects)
-        manager = script_on(ranks_for(comm)).tracking
+        self._handle = get_or_create_handle(model, optimizer, comm, is_accumulating)
+        self._handle.track(**objects)
+        manager = get_script_context(resolve_communicator(comm)).resume_manager
         assert manager is not None
-        self._tracking = manager
-        # The library or a callback holds these, and `ChangedAttributes` saves or names the others.
-        manager.omissions.covered |= {"scheduler", "scaler", "average"}
+        self._manager = manager
+        # The library or a callback holds these, and `AttributeTracker` saves or names the others.
+        manager.untracked_check.ignored_categories |= {"scheduler", "scaler", "average"}
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""
         self.warn = manager.warnings.warn
         for loader in self.loaders:
-            loader.skip = 0  # the framework skips finished epochs itself
+            loader.passes_to_skip = 0  # the framework skips finished epochs itself
 
-    def record(self, values: Mapping[str, Any]) -> None:
+    def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Add metric values to the next row of the metrics file. Local."""
-        self._tracking.lines.add(values, samples=1.0)
+        self._manager.metrics.add_values(values, samples=1.0)
 
-    def expect_equal(self, wrapper: nn.Module) -> None:
+    def register_ddp_wrapper(self, wrapper: nn.Module) -> None:
         """Register the framework's DDP wrapper, so checkpoints detect diverged ranks. Local."""
-        if isinstance(self._door.model, Model):
-            self._door.model.ddp = ddp_of(wrapper)
+        if isinstance(self._handle.model, TrackedModel):
+            self._handle.model.ddp = find_ddp_wrapper(wrapper)
 
-    def expect_pruning(self) -> None:
+    def allow_pruned_parameters(self) -> None:
         """Declare that a resume recreates the parameters that pruning renames. Local."""
-        self._tracking._setup.pruning_suffix = "_orig"
+        self._manager._setup.pruning_suffix = "_orig"
 
     def finish_restore(self) -> None:
         """Restore the checkpoint a second time now, not before the first batch. Collective."""
-        self._tracking.between()
+        self._manager.on_batch_boundary()
 
-    def end(self) -> None:
+    def mark_run_complete(self) -> None:
         """Mark the run as complete, so that a relaunch has nothing left to train. Collective."""
-        with self._door:  # unlike `join`, also if `fit` was called from an `except` block
+        with self._handle:  # unlike `join`, also if `fit` was called from an `except` block
             pass

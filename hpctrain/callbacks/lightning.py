@@ -15,12 +15,12 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.callbacks.base import Followed
+from hpctrain.callbacks.base import FrameworkTracker
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.callbacks.lightning_state import NAME, TrainerState
-from hpctrain.custom_loop.handle import ranks_for
+from hpctrain.callbacks.lightning_state import COMPONENT_NAME, TrainerState
+from hpctrain.custom_loop.handle import resolve_communicator
 from hpctrain.custom_loop.resume import ddp_state
-from hpctrain.custom_loop.resume.run_lock import Claim
+from hpctrain.custom_loop.resume.run_lock import RunLock
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.transport.communicator import Communicator
@@ -48,67 +48,69 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
         self._out, self._comm = out, comm
-        self._claim: Claim | None = None
+        self._lock: RunLock | None = None
         """The lock on the run directory, held here until training starts."""
         self._state: TrainerState | None = None
         self._optimizers: list[Any] = []
         self._schedulers: list[Any] = []
-        self._checked = False
-        self._run: Followed | None = None
+        self._state_checked = False
+        self._tracker: FrameworkTracker | None = None
         self._logged: dict[str, Tensor] = {}
-        self._continued = False
+        self._is_resumed = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Lock the run directory, and arrange for the load hooks to be called. Collective."""
         if stage != "fit" or trainer.fast_dev_run:
             return
-        _require_known(trainer)
+        _check_trainer_supported(trainer)
         # A Tuner calls `fit` and leaves it before training starts.
-        self._claim = lock = self._claim or Claim(ranks_for(self._comm), self._out)
+        self._lock = lock = self._lock or RunLock(resolve_communicator(self._comm), self._out)
         self._state = state = TrainerState(trainer)
         if lock.run.checkpoint is None:
             return
-        path, comm = lock.run.checkpoint.path, ranks_for(self._comm)
+        path, comm = lock.run.checkpoint.path, resolve_communicator(self._comm)
         names = restore.load_counters(path).keys()
-        if NAME not in names:
+        if COMPONENT_NAME not in names:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            state.call_load_hooks(restore.load(path, comm.rank, comm.size, lazy=names))
+            state.call_load_hooks(restore.load_states(path, comm.rank, comm.size, lazy=names))
 
         def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
-            self._schedulers = _schedulers(trainer)
+            self._schedulers = _get_lr_schedulers(trainer)
 
         def keep_training() -> None:  # an expired Timer would end `fit` before the model is loaded
             trainer.should_stop = False
 
-        _after(trainer._checkpoint_connector, "_restore_modules_and_callbacks", call_load_hooks)
-        _after(trainer.strategy, "setup", save_schedulers)
-        _after(trainer._checkpoint_connector, "restore_training_state", keep_training)
+        _run_after_next_call(
+            trainer._checkpoint_connector, "_restore_modules_and_callbacks", call_load_hooks
+        )
+        _run_after_next_call(trainer.strategy, "setup", save_schedulers)
+        _run_after_next_call(trainer._checkpoint_connector, "restore_training_state", keep_training)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start tracking, which restores the model, the optimizers and the loaders. Collective."""
-        if self._claim is None or self._state is None:
+        if self._lock is None or self._state is None:
             return
-        lock, self._claim, state = self._claim, None, self._state
+        lock, self._lock, state = self._lock, None, self._state
         fetcher = trainer.fit_loop._data_fetcher
         loaders = fetcher.combined_loader.flattened
         optimizer, *others = self._optimizers = list(trainer.optimizers)
-        self._schedulers = _schedulers(trainer) or self._schedulers
-        state.prepare_model()
+        self._schedulers = _get_lr_schedulers(trainer) or self._schedulers
+        state.restore_pruning_masks()
         objects = {
-            NAME: state,
+            COMPONENT_NAME: state,
             **{f"loader.{n}": loader for n, loader in enumerate(loaders)},
             **{f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)},
             **{f"another.{n}": other for n, other in enumerate(others)},
         }
-        is_accumulating = partial(_accumulates, trainer)
-        self._run = tracker = Followed(
+        is_accumulating = partial(_is_accumulating_gradients, trainer)
+        self._tracker = tracker = FrameworkTracker(
             pl_module, optimizer, self._comm, is_accumulating, out=lock, **objects, **self._options
         )
-        tracker.expect_pruning()
-        tracker.expect_equal(trainer.strategy.model)
-        for hook_state in ddp_state.hook_states(trainer.strategy.model):
+        tracker.allow_pruned_parameters()
+        tracker.register_ddp_wrapper(trainer.strategy.model)
+        for hook_state in ddp_state.comm_hook_states(trainer.strategy.model):
             tracker.warn(
                 "hook",
                 f"the {type(hook_state).__name__} of DDP's communication hook is not saved, so it "
@@ -116,102 +118,108 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             )
         if fetcher.length is None:  # it prefetches, to know which batch is the last one
             for loader in tracker.loaders:
-                loader.ahead = getattr(fetcher, "prefetch_batches", 0)
+                loader.num_prefetched = getattr(fetcher, "prefetch_batches", 0)
         self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
-        self._continued = state.saved is not None
-        if self._continued:  # `Track` has put the loaders where they were
+        self._is_resumed = state.saved is not None
+        if self._is_resumed:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        _after(trainer.strategy, "on_train_start", partial(_begin, trainer, state, tracker))
+        _run_after_next_call(
+            trainer.strategy,
+            "on_train_start",
+            partial(_start_data_fetcher, trainer, state, tracker),
+        )
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Log the metrics that Lightning computed at the end of the previous epoch. Local."""
-        self._record(trainer)
+        self._log_new_metrics(trainer)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Clear Lightning's restart flag after a resume, and warn of new optimizers. Local.
 
         With the flag still set, the epoch would end without stepping its schedulers.
         """
-        if self._continued:
+        if self._is_resumed:
             trainer.fit_loop.on_iteration_done()
-        self._warn_of_replacements(trainer)
+        self._warn_of_replaced_optimizers(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
         """Log the batch's loss and the metrics from `self.log`. Local."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-        if self._run and loss is not None:
-            self._run.record({"loss": loss * trainer.accumulate_grad_batches})
-        if self._run and self._state and not self._checked:
-            self._checked = True
+        if self._tracker and loss is not None:
+            self._tracker.log_metrics({"loss": loss * trainer.accumulate_grad_batches})
+        if self._tracker and self._state and not self._state_checked:
+            self._state_checked = True
             self._state.state_dict()  # refuses now what would fail at the first save
-        self._record(trainer)
+        self._log_new_metrics(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """End the epoch of all loaders, since some of several may be left mid-epoch. Local."""
-        for loader in self._run.loaders if self._run else ():
-            loader.leave()
+        for loader in self._tracker.loaders if self._tracker else ():
+            loader.abandon_pass()
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         """Log the validation metrics to the run's metrics file. Local."""
-        self._record(trainer)
+        self._log_new_metrics(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Log the last metrics and mark the run as complete. Collective."""
-        self._record(trainer)
-        if self._run:
-            self._run.end()
-            self._run = self._state = None
+        self._log_new_metrics(trainer)
+        if self._tracker:
+            self._tracker.mark_run_complete()
+            self._tracker = self._state = None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Release the run directory if training has not started. Local."""
-        if self._claim:
-            self._claim.held.close()
-            self._claim = None
+        if self._lock:
+            self._lock.exit_stack.close()
+            self._lock = None
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Release the run directory if training failed before it started. Local."""
         self.on_fit_end(trainer, pl_module)
 
-    def _warn_of_replacements(self, trainer: Any) -> None:
+    def _warn_of_replaced_optimizers(self, trainer: Any) -> None:
         """Warn about optimizers and schedulers that a hook has installed since training started."""
-        if self._run is None:
+        if self._tracker is None:
             return
         saved = [*self._optimizers, *self._schedulers]
         saved += [getattr(callback, "_swa_scheduler", None) for callback in trainer.callbacks]
-        in_use = {"optimizer": trainer.optimizers, "scheduler": _schedulers(trainer)}
+        in_use = {"optimizer": trainer.optimizers, "scheduler": _get_lr_schedulers(trainer)}
         for category, objects in in_use.items():
             for new in (obj for obj in objects if obj not in saved):
-                self._run.warn(
+                self._tracker.warn(
                     category,
                     f"the {category} {type(new).__name__} was created during training, so a "
                     "resumed run loses its state. Return it from configure_optimizers",
                 )
 
-    def _record(self, trainer: Any) -> None:
+    def _log_new_metrics(self, trainer: Any) -> None:
         """Log the entries of `trainer.callback_metrics` that changed since the last call."""
         before, self._logged = self._logged, dict(trainer.callback_metrics)
-        if self._run:
+        if self._tracker:
             new = {n: value for n, value in self._logged.items() if value is not before.get(n)}
-            self._run.record(new)
+            self._tracker.log_metrics(new)
 
 
-def _begin(trainer: Any, state: TrainerState, tracker: Followed) -> None:
+def _start_data_fetcher(trainer: Any, state: TrainerState, tracker: FrameworkTracker) -> None:
     """Open the tracked loaders, once all `on_train_start` hooks have run. Collective."""
     state.watch_attributes(tracker.warn)
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
         for callback in trainer.callbacks:
-            _prepare_callback(callback, trainer, repeats_epoch_start=state.epoch_had_begun)
-    if state.epoch_had_begun:
+            _prepare_callback_for_resume(
+                callback, trainer, repeats_epoch_start=state.resumes_mid_epoch
+            )
+    if state.resumes_mid_epoch:
         # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
-        _after(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
+        _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
         tracker.finish_restore()  # the next on_train_epoch_start is no repetition, and must stay
     iter(fetcher)
 
 
-def _prepare_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
+def _prepare_callback_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.
@@ -221,7 +229,7 @@ def _prepare_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool)
         callback._accumulate_grad_batches = trainer.accumulate_grad_batches
 
 
-def _after(owner: Any, method: str, action: Callable[[], object]) -> None:
+def _run_after_next_call(owner: Any, method: str, action: Callable[[], object]) -> None:
     """Run an action after the next call of a method, where no callback hook exists. Local."""
     original, patched = getattr(owner, method), method in vars(owner)
 
@@ -236,11 +244,11 @@ def _after(owner: Any, method: str, action: Callable[[], object]) -> None:
     setattr(owner, method, once)
 
 
-def _schedulers(trainer: Any) -> list[Any]:
+def _get_lr_schedulers(trainer: Any) -> list[Any]:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
-def _require_known(trainer: Any) -> None:
+def _check_trainer_supported(trainer: Any) -> None:
     """Raise if this Lightning version or trainer configuration cannot be resumed exactly. Local.
 
     Raises:
@@ -264,7 +272,7 @@ def _require_known(trainer: Any) -> None:
         )
 
 
-def _accumulates(trainer: Any) -> bool:
+def _is_accumulating_gradients(trainer: Any) -> bool:
     """Return True if the last batch accumulated gradients without an optimizer step. Local."""
     progress = trainer.fit_loop.epoch_loop.batch_progress
     return (

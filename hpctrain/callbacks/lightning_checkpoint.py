@@ -16,23 +16,25 @@ from torch.nn.parameter import is_lazy
 from torch.nn.utils import prune
 
 from hpctrain import torch_compat
-from hpctrain.callbacks.base import library
-from hpctrain.state import plain_name
+from hpctrain.callbacks.base import import_framework
+from hpctrain.state import strip_wrappers
 
-lightning: Any = library("lightning", "lightning.pytorch", "pytorch_lightning")
+lightning: Any = import_framework("lightning", "lightning.pytorch", "pytorch_lightning")
 
-_REFERENCE = "hpctrain.tensor"
+_TENSOR_REFERENCE_KEY = "hpctrain.tensor"
 """The only key of a dictionary that stands for one of the model's tensors."""
 
 
-def dump(trainer: Any) -> dict[str, Any]:
+def run_save_hooks(trainer: Any) -> dict[str, Any]:
     """Call Lightning's save hooks, and return the entries that `track` does not save. Local."""
     module = trainer.lightning_module
     counters = {"epoch": trainer.current_epoch, "global_step": trainer.global_step}
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
     if not has_load_hook(trainer):  # nothing would read what the save hooks add
         return checkpoint
-    context = _context(trainer, live_states(trainer), trainer.fit_loop.state_dict())
+    context = _standard_checkpoint_entries(
+        trainer, optimizer_and_scheduler_states(trainer), trainer.fit_loop.state_dict()
+    )
     checkpoint |= context | {"state_dict": module.state_dict()}
     trainer.precision_plugin.on_save_checkpoint(checkpoint)
     for callback in trainer.callbacks:
@@ -41,11 +43,11 @@ def dump(trainer: Any) -> dict[str, Any]:
             callback.on_save_checkpoint(trainer, module, checkpoint)
     module.on_save_checkpoint(checkpoint)
     rest = {key: value for key, value in checkpoint.items() if key not in context}
-    stored: dict[str, Any] = with_references(rest, module)
+    stored: dict[str, Any] = replace_tensors_with_names(rest, module)
     return stored
 
 
-def load(
+def run_load_hooks(
     trainer: Any, state: dict[str, Any], tensors: Callable[[str], Tensor], states: dict[str, Any]
 ) -> None:
     """Call the load hooks of the module, data module and callbacks, in Lightning's order. Local.
@@ -57,7 +59,9 @@ def load(
         states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
-    checkpoint = _context(trainer, states, state["loops"]) | resolved(state["told"], tensors)
+    checkpoint = _standard_checkpoint_entries(
+        trainer, states, state["loops"]
+    ) | resolve_tensor_names(state["told"], tensors)
     if "state_dict" not in checkpoint:
         checkpoint["state_dict"] = module.state_dict()
     module.on_load_checkpoint(checkpoint)
@@ -78,7 +82,7 @@ def has_load_hook(trainer: Any) -> bool:
     return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
 
 
-def live_states(trainer: Any) -> dict[str, Any]:
+def optimizer_and_scheduler_states(trainer: Any) -> dict[str, Any]:
     """Return the current optimizer and scheduler states, under Lightning's keys. Local."""
     # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
     optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
@@ -88,7 +92,9 @@ def live_states(trainer: Any) -> dict[str, Any]:
     }
 
 
-def _context(trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]) -> dict[str, Any]:
+def _standard_checkpoint_entries(
+    trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]
+) -> dict[str, Any]:
     """Return Lightning's standard checkpoint entries, which hooks may read but are not stored."""
     context = states | {
         "pytorch-lightning_version": lightning.__version__,
@@ -103,32 +109,36 @@ def _context(trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]) -> 
 def model_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
     persistent = module.state_dict().keys()
-    tensors: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in module.named_parameters()}
-    tensors |= {f"buffer.{plain_name(n)}": b for n, b in module.named_buffers() if n in persistent}
+    tensors: dict[str, Tensor] = {
+        f"param.{strip_wrappers(n)}": p for n, p in module.named_parameters()
+    }
+    tensors |= {
+        f"buffer.{strip_wrappers(n)}": b for n, b in module.named_buffers() if n in persistent
+    }
     return {name: tensor.detach() for name, tensor in tensors.items() if not is_lazy(tensor)}
 
 
-def with_references(value: Any, module: nn.Module) -> Any:
+def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
     """Return a copy of nested containers with a name in place of each model tensor. Local."""
-    names = {_memory(tensor): name for name, tensor in model_tensors(module).items()}
+    names = {_tensor_memory_key(tensor): name for name, tensor in model_tensors(module).items()}
     names.pop(None, None)
 
     def referenced(entry: Any) -> Any:
-        if isinstance(entry, Tensor) and (name := names.get(_memory(entry))):
-            return {_REFERENCE: name}
-        return _mapped(entry, referenced)
+        if isinstance(entry, Tensor) and (name := names.get(_tensor_memory_key(entry))):
+            return {_TENSOR_REFERENCE_KEY: name}
+        return _map_container(entry, referenced)
 
     return referenced(value)
 
 
-def resolved(value: Any, tensors: Callable[[str], Tensor]) -> Any:
+def resolve_tensor_names(value: Any, tensors: Callable[[str], Tensor]) -> Any:
     """Return a copy of nested containers with each tensor name replaced by its tensor. Local."""
-    if isinstance(value, dict) and value.keys() == {_REFERENCE}:
-        return tensors(value[_REFERENCE])
-    return _mapped(value, lambda entry: resolved(entry, tensors))
+    if isinstance(value, dict) and value.keys() == {_TENSOR_REFERENCE_KEY}:
+        return tensors(value[_TENSOR_REFERENCE_KEY])
+    return _map_container(value, lambda entry: resolve_tensor_names(entry, tensors))
 
 
-def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
+def _map_container(value: Any, function: Callable[[Any], Any]) -> Any:
     """Apply a function to each entry of a mapping, list or tuple; return other values as is."""
     if isinstance(value, Mapping):
         mapped = copy(value) if isinstance(value, dict) else dict(value)
@@ -138,14 +148,14 @@ def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
     return type(value)(map(function, value)) if type(value) in (list, tuple) else value
 
 
-def _memory(tensor: Tensor) -> object:
+def _tensor_memory_key(tensor: Tensor) -> object:
     """Return a key that is equal for tensors that view the same memory in the same way."""
     if is_lazy(tensor) or tensor.layout != torch.strided or not tensor.numel():
         return None
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def pruned(module: nn.Module) -> list[tuple[str, str]]:
+def list_pruned_tensors(module: nn.Module) -> list[tuple[str, str]]:
     """Return the submodule and the name of each tensor that has a pruning mask. Local."""
     return [
         (path, torch_compat.pruned_tensor_name(hook))
@@ -155,15 +165,15 @@ def pruned(module: nn.Module) -> list[tuple[str, str]]:
     ]
 
 
-def add_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
+def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
     """Add the listed pruning masks to the module, so that its saved state fits. Local."""
-    present = set(pruned(module))
+    present = set(list_pruned_tensors(module))
     for path, name in saved:
         if (path, name) not in present:
-            prune.identity(module.get_submodule(path), name)
+            prune.fingerprint(module.get_submodule(path), name)
 
 
-def lottery_weights(trainer: Any) -> list[nn.Parameter]:
+def lottery_ticket_weights(trainer: Any) -> list[nn.Parameter]:
     """Return the weights to which ModelPruning rewinds, and which it does not save. Local."""
     return [
         parameter

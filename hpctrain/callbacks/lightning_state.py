@@ -16,13 +16,13 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
-from hpctrain.callbacks.base import saved_object
+from hpctrain.callbacks.base import unpack_state_dict
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.callbacks.untracked_attributes import ChangedAttributes
-from hpctrain.models.state_serialization import pack
+from hpctrain.callbacks.untracked_attributes import AttributeTracker
+from hpctrain.models.state_serialization import serialize
 from hpctrain.state import State
 
-NAME = "lightning"
+COMPONENT_NAME = "lightning"
 """The name of the checkpoint component that holds the Lightning trainer's state."""
 
 _LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "enable_graph")
@@ -38,15 +38,15 @@ class TrainerState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.saved: dict[str, Any] | None = None
-        self._attributes: ChangedAttributes | None = None
-        self._default_folders = [
+        self._attributes: AttributeTracker | None = None
+        self._default_dirpath_callbacks = [
             callback
             for callback in trainer.checkpoint_callbacks
             if getattr(callback, "dirpath", "") is None
         ]
 
     @property
-    def epoch_had_begun(self) -> bool:
+    def resumes_mid_epoch(self) -> bool:
         """True if the checkpoint was taken after the current epoch's `on_train_epoch_start`."""
         if self.saved is None:
             return False
@@ -55,8 +55,8 @@ class TrainerState:
 
     def call_load_hooks(self, parts: Mapping[str, State]) -> None:
         """Call Lightning's `on_load_checkpoint` hooks with a checkpoint's content (stage 1)."""
-        trainer, saved = self._trainer, saved_object(parts[NAME])
-        for callback in self._default_folders:
+        trainer, saved = self._trainer, unpack_state_dict(parts[COMPONENT_NAME])
+        for callback in self._default_dirpath_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
             folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
             if folder and os.path.isdir(folder):
@@ -64,22 +64,24 @@ class TrainerState:
 
         def state_dicts(*prefixes: str) -> list[Any]:
             names = [name for prefix in prefixes for name in parts if name.startswith(prefix)]
-            return [saved_object(parts[n]) for n in names if checkpoint.has_load_hook(trainer)]
+            return [unpack_state_dict(parts[n]) for n in names if checkpoint.has_load_hook(trainer)]
 
         states = {
             "optimizer_states": state_dicts("optimizer.", "another."),
             "lr_schedulers": state_dicts("schedule."),
         }
-        checkpoint.load(trainer, saved, lambda name: parts["model.0"].tensors[name].tensor, states)
+        checkpoint.run_load_hooks(
+            trainer, saved, lambda name: parts["model.0"].tensors[name].tensor, states
+        )
         self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
 
-    def prepare_model(self) -> None:
+    def restore_pruning_masks(self) -> None:
         """Give the model the pruning masks that it was saved with.
 
         Call it once optimizers exist.
         """
         if self.saved:
-            checkpoint.add_masks(self._trainer.lightning_module, self.saved["pruned"])
+            checkpoint.add_pruning_masks(self._trainer.lightning_module, self.saved["pruned"])
 
     def watch_attributes(self, warn: Callable[[str, str], None]) -> None:
         """Snapshot the module's and callbacks' attributes, to checkpoint those that change.
@@ -87,18 +89,24 @@ class TrainerState:
         Call it after all `on_train_start` hooks.
         """
         trainer, module = self._trainer, self._trainer.lightning_module
-        self._attributes = attributes = ChangedAttributes(module, warn)
-        attributes.add_settings("trainer", trainer)
+        self._attributes = attributes = AttributeTracker(module, warn)
+        attributes.watch_scalar_attributes("trainer", trainer)
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
-        attributes.add(
+        attributes.watch_object(
             "the LightningModule",
             module,
-            None if _overrides(module, lightning.LightningModule, "on_save_checkpoint") else remedy,
+            None
+            if _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
+            else remedy,
             vars(lightning.LightningModule()).keys() - {"training"},
         )
         remedy = "give the callback state_dict() and load_state_dict()"
-        for index, callback in enumerate(filter(_has_undeclared_state, trainer.callbacks)):
-            attributes.add(f"callback {index} ({type(callback).__name__})", callback, remedy)
+        for index, callback in enumerate(
+            filter(_is_user_callback_without_state_dict, trainer.callbacks)
+        ):
+            attributes.watch_object(
+                f"callback {index} ({type(callback).__name__})", callback, remedy
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
@@ -112,18 +120,22 @@ class TrainerState:
             return {}
         trainer, module = self._trainer, self._trainer.lightning_module
         state = {
-            "told": checkpoint.dump(trainer),
+            "told": checkpoint.run_save_hooks(trainer),
             "data": trainer.datamodule and trainer.datamodule.state_dict(),
             "precision": trainer.precision_plugin.state_dict(),
             "logged": dict(trainer.callback_metrics),
             "loops": trainer.fit_loop.state_dict(),
             "should_stop": trainer.should_stop,
             "attributes": self._attributes.state_dict(),
-            "epoch_sums": _epoch_sums(trainer),
-            "pruned": checkpoint.pruned(module),
-            "lottery": checkpoint.with_references(checkpoint.lottery_weights(trainer), module),
+            "epoch_sums": _get_epoch_metric_state(trainer),
+            "pruned": checkpoint.list_pruned_tensors(module),
+            "lottery": checkpoint.replace_tensors_with_names(
+                checkpoint.lottery_ticket_weights(trainer), module
+            ),
         }
-        pack([state["told"], state["data"]], "Lightning's checkpoint")  # stage 1 needs plain values
+        serialize(
+            [state["told"], state["data"]], "Lightning's checkpoint"
+        )  # stage 1 needs plain values
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -133,18 +145,18 @@ class TrainerState:
         """
         trainer = self._trainer
         if self._attributes is None:
-            self._load_loops(state["loops"])
+            self._restore_fit_loop(state["loops"])
         else:
-            self._load_again(state, self._attributes)
+            self._reload_before_first_batch(state, self._attributes)
         trainer.precision_plugin.load_state_dict(state["precision"])
         trainer.callback_metrics.update(state["logged"])
         trainer.should_stop = state.get("should_stop", False)  # as after early stopping
 
-    def _load_loops(self, state: dict[str, Any]) -> None:
+    def _restore_fit_loop(self, state: dict[str, Any]) -> None:
         """Restore the fit loop so that it runs `on_train_epoch_start` and then the next batch."""
         loop = self._trainer.fit_loop
         loop.load_state_dict(state)
-        if self.epoch_had_begun and loop.epoch_loop.batch_progress.current.ready:
+        if self.resumes_mid_epoch and loop.epoch_loop.batch_progress.current.ready:
             loop.reset()
             loop.reset_restart_stage()  # else Lightning would skip on_train_epoch_start
             loop.epoch_loop.reset_restart_stage()  # else a validation here would be repeated
@@ -153,36 +165,42 @@ class TrainerState:
         for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
             epochs.reset_on_restart()
 
-    def _load_again(self, state: dict[str, Any], attributes: ChangedAttributes) -> None:
+    def _reload_before_first_batch(
+        self, state: dict[str, Any], attributes: AttributeTracker
+    ) -> None:
         """Reload the saved state, to undo side effects of the repeated `on_train_epoch_start`."""
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
-        checkpoint.load(trainer, state, tensors, checkpoint.live_states(trainer))
+        checkpoint.run_load_hooks(
+            trainer, state, tensors, checkpoint.optimizer_and_scheduler_states(trainer)
+        )
         attributes.load_state_dict(state.get("attributes", {}))
-        lottery = checkpoint.resolved(state.get("lottery", []), tensors)
-        for parameter, saved in zip(checkpoint.lottery_weights(trainer), lottery, strict=False):
+        lottery = checkpoint.resolve_tensor_names(state.get("lottery", []), tensors)
+        for parameter, saved in zip(
+            checkpoint.lottery_ticket_weights(trainer), lottery, strict=False
+        ):
             parameter.data = saved  # ModelPruning shares this memory with the model once it rewinds
         epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # undo its reset
-        if self.epoch_had_begun and epoch_loop.batch_progress.current.ready:
-            _load_epoch_sums(trainer, state.get("epoch_sums", {}))
+        if self.resumes_mid_epoch and epoch_loop.batch_progress.current.ready:
+            _load_epoch_metric_state(trainer, state.get("epoch_sums", {}))
         self.saved = None
 
 
-def _overrides(value: Any, base: type, method: str) -> bool:
+def _overrides_method(value: Any, base: type, method: str) -> bool:
     return getattr(type(value), method) is not getattr(base, method)
 
 
-def _has_undeclared_state(callback: Any) -> bool:
+def _is_user_callback_without_state_dict(callback: Any) -> bool:
     """Return True for a user-defined callback that does not save its own state."""
     save_methods = ("state_dict", "on_save_checkpoint")
-    if any(_overrides(callback, lightning.Callback, method) for method in save_methods):
+    if any(_overrides_method(callback, lightning.Callback, method) for method in save_methods):
         return False
     libraries = ("lightning", "pytorch_lightning", "hpctrain")
     classes = set(type(callback).__mro__) - {lightning.Callback}
     return not any(kind.__module__.partition(".")[0] in libraries for kind in classes)
 
 
-def _epoch_sums(trainer: Any) -> dict[str, Any]:
+def _get_epoch_metric_state(trainer: Any) -> dict[str, Any]:
     """Return the metrics that `self.log(..., on_epoch=True)` has accumulated in this epoch."""
     return {
         key: {
@@ -198,7 +216,7 @@ def _epoch_sums(trainer: Any) -> dict[str, Any]:
     }
 
 
-def _load_epoch_sums(trainer: Any, sums: dict[str, Any]) -> None:
+def _load_epoch_metric_state(trainer: Any, sums: dict[str, Any]) -> None:
     """Restore the metrics that `self.log(..., on_epoch=True)` had accumulated in this epoch."""
     results = trainer.fit_loop.epoch_loop._results
     classes = sys.modules[type(results).__module__]

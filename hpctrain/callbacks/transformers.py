@@ -17,21 +17,21 @@ from typing import Any
 
 import torch
 
-from hpctrain.callbacks.base import Followed, library
-from hpctrain.callbacks.untracked_attributes import ChangedAttributes
-from hpctrain.custom_loop.handle import ranks_for
+from hpctrain.callbacks.base import FrameworkTracker, import_framework
+from hpctrain.callbacks.untracked_attributes import AttributeTracker
+from hpctrain.custom_loop.handle import resolve_communicator
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.resume.run_lock import Claim
+from hpctrain.custom_loop.resume.run_lock import RunLock
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.models.state_serialization import unpack
+from hpctrain.models.state_serialization import deserialize
 from hpctrain.runs.checkpoint import restore
 from hpctrain.transport.communicator import Communicator
 
-_transformers: Any = library("transformers", "transformers")
+_transformers: Any = import_framework("transformers", "transformers")
 TrainerCallback: Any = _transformers.TrainerCallback
 
-_STATE = "trainer_state.json"
-_OF_THE_RECORD = ("epoch", "learning_rate")
+_TRAINER_STATE_FILE = "trainer_state.json"
+_RESERVED_LOG_KEYS = ("epoch", "learning_rate")
 """Keys of the Trainer's logs that are skipped, since the metrics file already has them."""
 
 
@@ -57,10 +57,10 @@ def track(
         UsageError: Another job uses the run directory, or a Trainer option is not supported.
         BackendError: transformers is too old.
     """
-    _require_known(trainer)
-    lock = Claim(ranks_for(comm), out)
+    _check_trainer_supported(trainer)
+    lock = RunLock(resolve_communicator(comm), out)
     options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
-    callback = _Callback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
+    callback = _ResumeCallback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
     trainer.add_callback(callback)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
     if lock.run.checkpoint is None:
@@ -68,14 +68,14 @@ def track(
     stored = restore.load_counters(lock.run.checkpoint.path)["trainer"]
     text = str(stored.counters["content"])
     placeholders = [torch.zeros(2)] * text.count("{")  # for the tensors of callbacks, unused here
-    state = _transformers.TrainerState(**unpack(text, placeholders)["state"])
-    state.save_to_json(str(Path(callback.folder.name, _STATE)))
-    callback.step = state.global_step
+    state = _transformers.TrainerState(**deserialize(text, placeholders)["state"])
+    state.save_to_json(str(Path(callback.resume_dir.name, _TRAINER_STATE_FILE)))
+    callback.resume_step = state.global_step
     trainer._load_from_checkpoint = lambda *_: None  # on_train_begin restores the model
-    return callback.folder.name
+    return callback.resume_dir.name
 
 
-def _require_known(trainer: Any) -> None:
+def _check_trainer_supported(trainer: Any) -> None:
     """Raise if this transformers version or Trainer setup cannot be resumed exactly. Local.
 
     Raises:
@@ -99,29 +99,29 @@ def _require_known(trainer: Any) -> None:
         )
 
 
-class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not be installed
+class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers need not be installed
     """Trainer callback that tracks the training loop and saves the Trainer's own state."""
 
     def __init__(self, trainer: Any, comm: Communicator | None, options: dict[str, Any]) -> None:
         self._trainer, self._comm, self._options = trainer, comm, options
-        self._run: Followed | None = None
-        self.folder = TemporaryDirectory()
+        self._tracker: FrameworkTracker | None = None
+        self.resume_dir = TemporaryDirectory()
         """Temporary directory with the `trainer_state.json` from which the Trainer resumes."""
-        self.step = 0
+        self.resume_step = 0
         """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
-        self._attributes: ChangedAttributes | None = None
+        self._attributes: AttributeTracker | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start tracking and restore the checkpoint, now that the optimizer exists. Collective."""
-        self.folder.cleanup()
-        if state.global_step != self.step:
+        self.resume_dir.cleanup()
+        if state.global_step != self.resume_step:
             raise UsageError(
                 f"the Trainer begins after step {state.global_step}, and its run folder resumes "
-                f"after step {self.step}: trainer.train(resume_from_checkpoint=track(trainer))"
+                f"after step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
-        self._run = Followed(
+        self._tracker = FrameworkTracker(
             kwargs["model"],
             kwargs["optimizer"],
             self._comm,
@@ -133,47 +133,54 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             trainer=self,
             **self._options,
         )
-        self._run.expect_equal(self._trainer.model_wrapped)
-        self._attributes = self._watch_attributes(kwargs["model"], self._run)
-        (tracked,) = self._run.loaders
+        self._tracker.register_ddp_wrapper(self._trainer.model_wrapped)
+        self._attributes = self._watch_attributes(kwargs["model"], self._tracker)
+        (tracked,) = self._tracker.loaders
         if self._ended:
-            self._run.finish_restore()  # the next on_epoch_begin is no repetition, and must stay
+            self._tracker.finish_restore()  # the next on_epoch_begin is no repetition, and must stay
             self._ended = False
         if self._stopped_early or state.global_step >= state.max_steps:
             control.should_training_stop = True  # the Trainer reads this only after an epoch
             tracked.is_finished = True
-        elif self.step and not _transformers.trainer_utils.has_length(loader):
-            self._trainer._run_epoch = partial(_run_stream, self._trainer._run_epoch, tracked)
+        elif self.resume_step and not _transformers.trainer_utils.has_length(loader):
+            self._trainer._run_epoch = partial(
+                _run_streaming_epoch, self._trainer._run_epoch, tracked
+            )
 
-    def _watch_attributes(self, model: Any, tracker: Followed) -> ChangedAttributes:
-        attributes = ChangedAttributes(model, tracker.warn)
-        attributes.add_settings("model", model)
+    def _watch_attributes(self, model: Any, tracker: FrameworkTracker) -> AttributeTracker:
+        attributes = AttributeTracker(model, tracker.warn)
+        attributes.watch_scalar_attributes("model", model)
         remedy = "give the callback state_dict() and load_state_dict()"
-        for name, callback in self._callbacks().items():
+        for name, callback in self._other_callbacks_by_name().items():
             classes = set(type(callback).__mro__) - {TrainerCallback}
             is_builtin = any(kind.__module__.startswith("transformers.") for kind in classes)
             if not is_builtin and not hasattr(callback, "load_state_dict"):
-                attributes.add(f"the callback {name}", callback, remedy)
+                attributes.watch_object(f"the callback {name}", callback, remedy)
         return attributes
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Write the numbers that the Trainer logs to the run's metrics file. Local."""
-        if self._run:
+        if self._tracker:
             numbers = {n: value for n, value in logs.items() if isinstance(value, (int, float))}
-            self._run.record({n: v for n, v in numbers.items() if n not in _OF_THE_RECORD})
+            self._tracker.log_metrics(
+                {n: v for n, v in numbers.items() if n not in _RESERVED_LOG_KEYS}
+            )
 
     def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Write the final checkpoint and mark the run as complete. Collective."""
-        assert self._run is not None
+        assert self._tracker is not None
         self._stopped_early = state.global_step < state.max_steps
         self._ended = True
         vars(self._trainer).pop("_run_epoch", None)
-        self._run.end()
-        self._run = None
+        self._tracker.mark_run_complete()
+        self._tracker = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the Trainer, its loss scaler and its other callbacks. Local."""
-        callbacks, scaler = self._callbacks().items(), self._trainer.accelerator.scaler
+        callbacks, scaler = (
+            self._other_callbacks_by_name().items(),
+            self._trainer.accelerator.scaler,
+        )
         exportable = _transformers.trainer_callback.ExportableState
         return {
             "state": asdict(self._trainer.state),
@@ -197,7 +204,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         self._ended = state.get("ended", False)
         if state.get("scaler") and self._trainer.accelerator.scaler is not None:
             self._trainer.accelerator.scaler.load_state_dict(state["scaler"])
-        for name, callback in self._callbacks().items():
+        for name, callback in self._other_callbacks_by_name().items():
             for attribute, value in state["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
             if name in state.get("state_dicts", {}):
@@ -205,7 +212,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         if self._attributes:  # only at the second restore, after on_epoch_begin has been repeated
             self._attributes.load_state_dict(state.get("attributes", {}))
 
-    def _callbacks(self) -> dict[str, Any]:
+    def _other_callbacks_by_name(self) -> dict[str, Any]:
         """Return the Trainer's other callbacks by class name; duplicates get a number."""
         by_name, counts = {}, Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:
@@ -216,14 +223,14 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         return by_name
 
 
-def _run_stream(run_epoch: Any, loader: TrackedLoader, **arguments: Any) -> None:
+def _run_streaming_epoch(run_epoch: Any, loader: TrackedLoader, **arguments: Any) -> None:
     """Run an epoch over an iterable dataset from the loader's saved position. Collective.
 
     Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.
     """
     position = {
-        "epoch": loader.passes,
-        "epochs_trained": loader.passes,
+        "epoch": loader.num_passes,
+        "epochs_trained": loader.num_passes,
         "steps_trained_in_current_epoch": loader.batch,
     }
     run_epoch(**arguments | position)

@@ -21,7 +21,7 @@ from torch.utils.data import Dataset
 
 from hpctrain import torch_compat
 from hpctrain.models import stateful_objects
-from hpctrain.models.checksum import checksums
+from hpctrain.models.checksum import checksum_each
 
 _SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
@@ -31,12 +31,12 @@ _MAX_SUBMODULE_BYTES = 64 << 10
 """Larger tensors in a submodule's attributes are caches or activations."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _UNSAVABLE = float("inf")
-_STATE = ".state"
+_STATE_SUFFIX = ".state"
 """Suffix of the key under which the state of a stateful attribute, such as an RNG, is saved."""
 
 
 @dataclass
-class _Holder:
+class _WatchedObject:
     """An object whose attributes are watched for changes, with the limits on saving them."""
 
     value: Any
@@ -46,7 +46,7 @@ class _Holder:
     stateful: Collection[str] = ()
     """Attributes that hold an object with a known state, such as a generator or a scheduler."""
 
-    def attributes(self) -> dict[str, Any]:
+    def read_attributes(self) -> dict[str, Any]:
         """Return the object's watched attributes and non-persistent buffers by name."""
         # Under DDP, Lightning assigns the module's own `forward` to it at every step.
         values = {
@@ -59,14 +59,14 @@ class _Holder:
             transient = torch_compat.non_persistent_buffers(self.value)
             values |= {name: buffers[name] for name in transient if name in buffers}
         for name in values.keys() & self.stateful:
-            if _has_state(values[name]):
-                values[name + _STATE] = stateful_objects.state_of(values.pop(name))
+            if _is_stateful_object(values[name]):
+                values[name + _STATE_SUFFIX] = stateful_objects.get_object_state(values.pop(name))
         if not self.max_bytes:
             values = {n: v for n, v in values.items() if type(v) in _SCALARS and n[0] != "_"}
         return {name: value for name, value in values.items() if name not in self.ignored}
 
 
-class ChangedAttributes:
+class AttributeTracker:
     """Checkpoints the attributes of modules and callbacks that training has changed.
 
     An object's attributes are saved all or none, so that a flag is never restored without the cache
@@ -79,17 +79,21 @@ class ChangedAttributes:
 
     def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
         self._model, self._warn = model, warn
-        self._holders: dict[str, _Holder] = {}
+        self._watched: dict[str, _WatchedObject] = {}
         self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
         """Each attribute's initial fingerprint, and its value, kept so that its id is not reused.
         """
         for path, module in model.named_modules():
-            if path and not _is_metric(module):
+            if path and not _is_torchmetrics_metric(module):
                 of_torch = type(module).__module__.startswith("torch.")
                 limit = 0 if of_torch else _MAX_SUBMODULE_BYTES
-                self._watch(f"model.{path}", _Holder(module, _MODULE_INTERNALS, limit, None))
+                self._snapshot_attributes(
+                    f"model.{path}", _WatchedObject(module, _MODULE_INTERNALS, limit, None)
+                )
 
-    def add(self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()) -> None:
+    def watch_object(
+        self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()
+    ) -> None:
         """Watch an object's attributes for changes, and those of its helper objects.
 
         Args:
@@ -98,39 +102,45 @@ class ChangedAttributes:
             remedy: What the warning advises if an attribute cannot be saved; None for no warning.
             ignored: Attributes that belong to the library.
         """
-        watched = _Holder(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        watched = _WatchedObject(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
         watched.stateful = [
-            key for key, member in watched.attributes().items() if _has_state(member)
+            key for key, member in watched.read_attributes().items() if _is_stateful_object(member)
         ]
-        self._watch(name, watched)
-        for attribute, member in watched.attributes().items():
-            is_helper = _package(member) == _package(value) and hasattr(member, "__dict__")
+        self._snapshot_attributes(name, watched)
+        for attribute, member in watched.read_attributes().items():
+            is_helper = _top_level_package(member) == _top_level_package(value) and hasattr(
+                member, "__dict__"
+            )
             if is_helper and not isinstance(member, (nn.Module, Dataset)):
-                self._watch(f"{name}.{attribute}", _Holder(member, (), _MAX_BYTES, remedy))
+                self._snapshot_attributes(
+                    f"{name}.{attribute}", _WatchedObject(member, (), _MAX_BYTES, remedy)
+                )
 
-    def add_settings(self, name: str, value: Any) -> None:
+    def watch_scalar_attributes(self, name: str, value: Any) -> None:
         """Watch only the public numbers, flags and strings of an object."""
-        self._watch(name, _Holder(value, (), 0, None))
+        self._snapshot_attributes(name, _WatchedObject(value, (), 0, None))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the changed attributes by object, and the states of torchmetrics' metrics."""
-        state, weights = {}, self._weights()
-        for name, watched in self._holders.items():
+        state, weights = {}, self._model_data_pointers()
+        for name, watched in self._watched.items():
             initial = self._initial[name]
             changed = {
                 attribute: value
-                for attribute, value in watched.attributes().items()
+                for attribute, value in watched.read_attributes().items()
                 if attribute not in initial
-                or self._signature(value, watched, weights) != initial[attribute][0]
+                or self._fingerprint_value(value, watched, weights) != initial[attribute][0]
             }
-            sizes = {attribute: _bytes(value, weights) for attribute, value in changed.items()}
+            sizes = {
+                attribute: _serialized_size(value, weights) for attribute, value in changed.items()
+            }
             if sum(sizes.values()) > watched.max_bytes:
                 if watched.remedy:
-                    self._warn("state", _lost(name, sizes, watched.remedy))
+                    self._warn("state", _format_unsaved_warning(name, sizes, watched.remedy))
                 changed = {key: value for key, value in changed.items() if key == "training"}
             if changed:
                 state[name] = changed
-        for name, metric in self._metrics():
+        for name, metric in self._torchmetrics_modules():
             keys = (*metric._defaults, "_update_count")
             state[name] = {key: getattr(metric, key) for key in keys}
         return {
@@ -140,29 +150,33 @@ class ChangedAttributes:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the saved attributes of those watched objects that the script still has."""
-        metrics = dict(self._metrics())
-        objects = {name: watched.value for name, watched in self._holders.items()} | metrics
+        metrics = dict(self._torchmetrics_modules())
+        objects = {name: watched.value for name, watched in self._watched.items()} | metrics
         device = next(self._model.parameters()).device
         for name in state.keys() & objects.keys():
             for attribute, (value, on_gpu) in state[name].items():
-                _assign(objects[name], attribute, _moved(value, device if on_gpu else "cpu"))
+                _restore_attribute(
+                    objects[name], attribute, _move_to_device(value, device if on_gpu else "cpu")
+                )
                 self._initial.get(name, {}).pop(attribute, None)  # later checkpoints need it too
         for metric in metrics.values():
             metric._computed = None
 
-    def _watch(self, name: str, watched: _Holder) -> None:
-        weights = self._weights() if watched.max_bytes == _MAX_BYTES else set()
-        self._holders[name] = watched
+    def _snapshot_attributes(self, name: str, watched: _WatchedObject) -> None:
+        weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
+        self._watched[name] = watched
         self._initial[name] = {
-            attribute: (self._signature(value, watched, weights), value)
-            for attribute, value in watched.attributes().items()
+            attribute: (self._fingerprint_value(value, watched, weights), value)
+            for attribute, value in watched.read_attributes().items()
         }
 
-    def _metrics(self) -> Iterator[tuple[str, Any]]:
+    def _torchmetrics_modules(self) -> Iterator[tuple[str, Any]]:
         modules = self._model.named_modules()
-        return ((f"model.{path}", module) for path, module in modules if _is_metric(module))
+        return (
+            (f"model.{path}", module) for path, module in modules if _is_torchmetrics_metric(module)
+        )
 
-    def _weights(self) -> set[int]:
+    def _model_data_pointers(self) -> set[int]:
         """Return the addresses of the tensors that are saved with the model."""
         tensors = (*self._model.parameters(), *self._model.buffers())
         transient = {
@@ -170,9 +184,13 @@ class ChangedAttributes:
             for module in self._model.modules()
             for name in torch_compat.non_persistent_buffers(module)
         }
-        return {t.data_ptr() for t in tensors if _is_dense(t) and id(t) not in transient} - {0}
+        return {t.data_ptr() for t in tensors if _is_dense_tensor(t) and id(t) not in transient} - {
+            0
+        }
 
-    def _signature(self, value: Any, watched: _Holder, weights: set[int], depth: int = 0) -> Any:
+    def _fingerprint_value(
+        self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
+    ) -> Any:
         """Return a fingerprint that changes when the value is replaced or modified in place."""
         if type(value) in _SCALARS or isinstance(value, np.generic):
             return repr(value)
@@ -180,21 +198,25 @@ class ChangedAttributes:
             if len(value) > _MAX_ENTRIES or depth > 4:
                 return id(value), len(value)
             entries = [*value, *value.values()] if isinstance(value, dict) else value
-            return [self._signature(entry, watched, weights, depth + 1) for entry in entries]
+            return [
+                self._fingerprint_value(entry, watched, weights, depth + 1) for entry in entries
+            ]
         if isinstance(value, np.ndarray) and value.nbytes <= watched.max_bytes:
             return hash(value.tobytes())
         if watched.max_bytes < _MAX_BYTES:
-            is_small = _is_dense(value) and value.nbytes <= watched.max_bytes
+            is_small = _is_dense_tensor(value) and value.nbytes <= watched.max_bytes
             is_state = is_small and not isinstance(value, nn.Parameter)
-            return checksums([value]) if is_state else id(value)
+            return checksum_each([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
-        unsaved = [t for t in tensors if _is_dense(t) and t.data_ptr() not in weights]
+        unsaved = [t for t in tensors if _is_dense_tensor(t) and t.data_ptr() not in weights]
         return (
-            checksums(unsaved) if unsaved and _is_dense(value) else (id(value), checksums(unsaved))
+            checksum_each(unsaved)
+            if unsaved and _is_dense_tensor(value)
+            else (id(value), checksum_each(unsaved))
         )
 
 
-def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
+def _format_unsaved_warning(name: str, sizes: dict[str, float], remedy: str) -> str:
     largest = max(sizes, key=sizes.__getitem__)
     return (
         f"training changes {', '.join(sorted(sizes))} of {name}, which a resumed run loses: "
@@ -202,13 +224,13 @@ def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
     )
 
 
-def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
+def _serialized_size(value: Any, weights: set[int], depth: int = 0) -> float:
     """Return the bytes of a value's tensors and arrays; infinity if it cannot be saved."""
     if type(value) in _SCALARS:
         return 0
     if isinstance(value, (np.ndarray, np.generic)):
         return value.nbytes if value.dtype.kind in "biuf" else _UNSAVABLE
-    if _is_dense(value):
+    if _is_dense_tensor(value):
         is_weight = value.data_ptr() in weights or (value.requires_grad and value.is_leaf)
         return _UNSAVABLE if is_weight else int(value.nbytes)
     # An attribute that is a dictionary is restored in place, and so may be of a subclass.
@@ -216,15 +238,15 @@ def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
     if not is_plain or len(value) > _MAX_ENTRIES or depth > 4:
         return _UNSAVABLE
     entries = [*value, *value.values()] if isinstance(value, dict) else value
-    return sum(_bytes(entry, weights, depth + 1) for entry in entries)
+    return sum(_serialized_size(entry, weights, depth + 1) for entry in entries)
 
 
-def _assign(obj: Any, attribute: str, value: Any) -> None:
+def _restore_attribute(obj: Any, attribute: str, value: Any) -> None:
     """Set an attribute. Containers are refilled, since they may be shared or of a subclass."""
-    name = attribute.removesuffix(_STATE)
+    name = attribute.removesuffix(_STATE_SUFFIX)
     current: Any = getattr(obj, name, None)
     if name != attribute:
-        setattr(obj, name, stateful_objects.restored(current, value))
+        setattr(obj, name, stateful_objects.restore_object_state(current, value))
     elif isinstance(value, dict) and isinstance(current, dict):
         current.clear()
         for key, entry in value.items():
@@ -236,13 +258,13 @@ def _assign(obj: Any, attribute: str, value: Any) -> None:
         setattr(obj, attribute, value)
 
 
-def _moved(value: Any, device: torch.device | str) -> Any:
+def _move_to_device(value: Any, device: torch.device | str) -> Any:
     if isinstance(value, Tensor):
         return value.to(device)
     if isinstance(value, dict):
-        return {key: _moved(entry, device) for key, entry in value.items()}
+        return {key: _move_to_device(entry, device) for key, entry in value.items()}
     if type(value) in (list, tuple, deque):
-        return type(value)(_moved(entry, device) for entry in value)
+        return type(value)(_move_to_device(entry, device) for entry in value)
     return value
 
 
@@ -252,23 +274,23 @@ def _is_on_gpu(value: Any) -> bool:
     return isinstance(value, Tensor) and not value.is_cpu
 
 
-def _is_dense(value: Any) -> bool:
+def _is_dense_tensor(value: Any) -> bool:
     if type(value) not in (Tensor, nn.Parameter) or is_lazy(value):
         return False
     return value.layout == torch.strided and not (value.is_quantized or value.is_meta)
 
 
-def _has_state(value: Any) -> bool:
+def _is_stateful_object(value: Any) -> bool:
     """Return True for a non-framework object with restorable state, such as an RNG."""
-    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_reference(value):
+    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_script_reference(value):
         return False
-    is_of_library = _package(value) in ("lightning", "pytorch_lightning", "transformers")
-    return not is_of_library and stateful_objects.state_of(value) is not None
+    is_of_library = _top_level_package(value) in ("lightning", "pytorch_lightning", "transformers")
+    return not is_of_library and stateful_objects.get_object_state(value) is not None
 
 
-def _is_metric(module: nn.Module) -> bool:
+def _is_torchmetrics_metric(module: nn.Module) -> bool:
     return hasattr(module, "_defaults") and hasattr(module, "_update_count")
 
 
-def _package(value: Any) -> str:
+def _top_level_package(value: Any) -> str:
     return type(value).__module__.partition(".")[0]

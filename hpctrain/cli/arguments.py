@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-Config = Annotated[
+ConfigArgument = Annotated[
     Path | None,
     typer.Argument(metavar="CONFIG.toml", help="Configuration. Default: the built-in digits run."),
 ]
-Set = Annotated[
+SetOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="table.key=value", help="Override a value; repeatable."),
 ]

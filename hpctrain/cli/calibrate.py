@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 import typer
 
-from hpctrain.cli.arguments import Checkpoint, Set
-from hpctrain.cli.output import let_errors_speak, load_run, say
+from hpctrain.cli.arguments import Checkpoint, SetOption
+from hpctrain.cli.output import load_run_config, print_safe, unmute_stderr
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -30,7 +30,7 @@ def calibrate(
     tolerance: Annotated[
         str, typer.Option(metavar="0.01|1%", help="How much higher a larger batch's loss may be.")
     ] = "0.01",
-    set_: Set = None,
+    set_: SetOption = None,
 ) -> None:
     """Find the critical batch size of a run.
 
@@ -40,25 +40,25 @@ def calibrate(
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """
-    from hpctrain.analysis.critical_batch_result import CalibrationRequest, Tolerance
-    from hpctrain.analysis.critical_batch_search import calibrate as find_critical_batch
+    from hpctrain.analysis.critical_batch_result import CalibrationRequest, LossTolerance
+    from hpctrain.analysis.critical_batch_search import find_critical_batch as find_critical_batch
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
-    from hpctrain.runs.lock.open_run import run_of
-    from hpctrain.trainer.builder import World
-    from hpctrain.trainer.entrypoint import on_all_ranks
+    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.trainer.builder import ProcessGroupInfo
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    run = run_of(checkpoint)
+    run = find_parent_run(checkpoint)
     if run is None:
         raise UsageError(
             f"{checkpoint}: no run folder; give one that holds config.toml and checkpoints/, or "
             "one of its checkpoints"
         )
-    loaded = load_run(run, set_ or [])
-    request = CalibrationRequest(most, samples, lr, Tolerance.parse(tolerance))
+    loaded = load_run_config(run, set_ or [])
+    request = CalibrationRequest(most, samples, lr, LossTolerance.parse(tolerance))
 
-    def run_search(world: World) -> bool:
-        log = partial(say, flush=True)
+    def run_search(world: ProcessGroupInfo) -> bool:
+        log = partial(print_safe, flush=True)
         return find_critical_batch(world, loaded, checkpoint, request, log) is not None
 
-    let_errors_speak()
-    raise typer.Exit(EXIT_COMPLETE if on_all_ranks(run_search) else EXIT_STOPPED)
+    unmute_stderr()
+    raise typer.Exit(EXIT_COMPLETE if call_on_all_ranks(run_search) else EXIT_STOPPED)

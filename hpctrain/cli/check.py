@@ -6,15 +6,15 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Config, Set
-from hpctrain.cli.output import print_notice, say
+from hpctrain.cli.arguments import ConfigArgument, SetOption
+from hpctrain.cli.output import print_notice, print_safe
 from hpctrain.errors import DataError
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
 def check(
-    config: Config = None,
-    set_: Set = None,
+    config: ConfigArgument = None,
+    set_: SetOption = None,
     ranks: Annotated[
         int | None,
         typer.Option(
@@ -27,17 +27,17 @@ def check(
     It also warns if the data files are missing on this machine, and parses tabular data files of up
     to 32 MiB.
     """
-    from hpctrain.config.loader import load
+    from hpctrain.config.loader import load_config
 
-    loaded = load(config, set_ or [])
-    missing = loaded.run.data.missing()
+    loaded = load_config(config, set_ or [])
+    missing = loaded.run.data.describe_missing_files()
     if missing and ranks:
         raise DataError(missing)
     if not missing and loaded.run.data.kind in ("table", "libsvm"):
-        from hpctrain.data.text_file_checks import preview
+        from hpctrain.data.text_file_checks import check_text_files
 
-        preview(loaded.run.data)
-    say(
+        check_text_files(loaded.run.data)
+    print_safe(
         f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
         f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "
         f"{loaded.run.exchange.kind})",
@@ -46,6 +46,6 @@ def check(
     if missing:
         print_notice(f"warning: {missing}")
     if ranks:
-        from hpctrain.analysis.memory_estimate import memory_need
+        from hpctrain.analysis.memory_estimate import estimate_rank_memory
 
-        say("\n".join(memory_need(loaded, ranks)))
+        print_safe("\n".join(estimate_rank_memory(loaded, ranks)))

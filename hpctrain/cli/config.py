@@ -6,14 +6,14 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Config, Set
-from hpctrain.cli.output import say
+from hpctrain.cli.arguments import ConfigArgument, SetOption
+from hpctrain.cli.output import print_safe
 from hpctrain.errors import UsageError
 
 
 def config(
-    config: Config = None,
-    set_: Set = None,
+    config: ConfigArgument = None,
+    set_: SetOption = None,
     origin: Annotated[
         bool, typer.Option("--origin", help="Show which file or option set each value.")
     ] = False,
@@ -32,37 +32,37 @@ def config(
                 "--example takes neither CONFIG.toml, --set nor --origin. Save the example first: "
                 "hpctrain config --example NAME > my.toml"
             )
-        from hpctrain.config.example_configs import example_text
+        from hpctrain.config.example_configs import render_example
 
-        say(example_text(example) if example else _example_list(), end="")
+        print_safe(render_example(example) if example else _format_example_list(), end="")
         return
-    from hpctrain.config.loader import load
-    from hpctrain.config.toml_write import to_toml
+    from hpctrain.config.loader import load_config
+    from hpctrain.config.toml_write import config_to_toml
 
-    loaded = load(config, set_ or [])
+    loaded = load_config(config, set_ or [])
     if not origin:
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
-        say(to_toml(loaded.run, without=() if named else ["name"]), end="")
+        print_safe(config_to_toml(loaded.run, without=() if named else ["name"]), end="")
         return
-    rows = list(loaded.rows())
+    rows = list(loaded.iter_values_with_origins())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
     for key, value, origin_name in rows:
-        say(f"{f'{key} = {value}':<{width}}  # {origin_name}")
+        print_safe(f"{f'{key} = {value}':<{width}}  # {origin_name}")
 
 
-def _example_list() -> str:
+def _format_example_list() -> str:
     """Return one line for each example: its name, its data set and what it shows."""
     from textwrap import shorten
 
-    from hpctrain.config.example_configs import examples, summary
-    from hpctrain.config.loader import load
-    from hpctrain.data.required_files import data_set_of
+    from hpctrain.config.example_configs import example_summary, list_examples
+    from hpctrain.config.loader import load_config
+    from hpctrain.data.required_files import registered_dataset_name
 
     rows = [("example", "data set", "")]
-    for name, path in examples().items():
-        data_set = data_set_of(load(path).run.data) or "(built in)"
-        rows.append((name, data_set, shorten(summary(path), 78, placeholder=" ...")))
+    for name, path in list_examples().items():
+        data_set = registered_dataset_name(load_config(path).run.data) or "(built in)"
+        rows.append((name, data_set, shorten(example_summary(path), 78, placeholder=" ...")))
     names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
     lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"
@@ -73,6 +73,6 @@ def schema() -> None:
     """Print the configuration's JSON schema, for editor completion."""
     import json
 
-    from hpctrain.config.loader import file_schema
+    from hpctrain.config.loader import config_json_schema
 
-    say(json.dumps(file_schema(), indent=2))
+    print_safe(json.dumps(config_json_schema(), indent=2))

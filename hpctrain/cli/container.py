@@ -12,13 +12,13 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
-from hpctrain.cli.output import print_notice, say
+from hpctrain.cli.output import print_notice, print_safe
 from hpctrain.errors import BackendError, UsageError
 
 app = typer.Typer(cls=SectionedGroup, no_args_is_help=True)
 
 
-class Mpi(str, Enum):
+class MpiFamily(str, Enum):
     """The MPI families for which an image can be built."""
 
     openmpi = "openmpi"
@@ -46,8 +46,8 @@ def container() -> None:
 def build(
     out: Annotated[Path, typer.Argument(metavar="OUT.sif", help="The image to build.")],
     mpi: Annotated[
-        Mpi, _contents(help="MPI family; must match the host's launcher.")
-    ] = Mpi.openmpi,
+        MpiFamily, _contents(help="MPI family; must match the host's launcher.")
+    ] = MpiFamily.openmpi,
     cuda: Annotated[bool, _contents("--cuda", help="For NVIDIA GPUs: Horovod with NCCL.")] = False,
     requirements: Annotated[
         Path | None, _contents(metavar="FILE", help="A pip requirements file of more packages.")
@@ -63,9 +63,17 @@ def build(
     dry_run: DryRun = False,
 ) -> None:
     """Build an image with hpctrain, torch, Horovod and MPI, without root."""
-    from hpctrain.launch.container import build_words, cache_settings, find_program
-    from hpctrain.launch.container_definitions import ARGUMENTS_CUDA, DEFINITIONS, find_image_source
-    from hpctrain.launch.pip_requirements import requirement_arguments
+    from hpctrain.launch.container import (
+        apptainer_build_argv,
+        find_container_runtime,
+        runtime_cache_env,
+    )
+    from hpctrain.launch.container_definitions import (
+        CUDA_ARGS_FILE,
+        DEFINITION_FILES,
+        find_image_source,
+    )
+    from hpctrain.launch.pip_requirements import requirements_build_args
 
     if out.exists():
         raise UsageError(f"{out} exists: remove it, or give another name.")
@@ -78,18 +86,18 @@ def build(
     files = find_image_source(source)
     # The build runs in another folder, so relative paths of the host are made absolute.
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
-    packages = requirement_arguments(requirements, binds) if requirements else []
-    runtime = find_program(program, required=not dry_run)
-    argv = build_words(
-        DEFINITIONS[mpi.value],
+    packages = requirements_build_args(requirements, binds) if requirements else []
+    runtime = find_container_runtime(program, required=not dry_run)
+    argv = apptainer_build_argv(
+        DEFINITION_FILES[mpi.value],
         str(out.absolute()),
         program=runtime,
-        arguments=[*files.arguments, *packages, *(build_arg or [])],
-        argument_file=ARGUMENTS_CUDA if cuda else None,
+        arguments=[*files.build_args, *packages, *(build_arg or [])],
+        argument_file=CUDA_ARGS_FILE if cuda else None,
         binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
-    _start(argv, cache_settings(runtime), dry_run, files.folder)
+    _print_and_exec(argv, runtime_cache_env(runtime), dry_run, files.folder)
 
 
 @app.command(cls=SectionedCommand)
@@ -116,19 +124,23 @@ def run(
     process is started.
     """
     from hpctrain.launch import container as apptainer
-    from hpctrain.launch.container_image import LABEL_MPI, check_family, labels
-    from hpctrain.launch.hybrid_container_mpi import family_of, folders_of, launcher_here
-    from hpctrain.launch.job_spec import parse_words
-    from hpctrain.launch.mpirun_session_dir import settings
+    from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi, read_image_labels
+    from hpctrain.launch.hybrid_container_mpi import (
+        detect_mpi_family,
+        find_bind_folders,
+        find_host_launcher,
+    )
+    from hpctrain.launch.job_spec import split_command_line
+    from hpctrain.launch.mpirun_session_dir import session_dir_env
     from hpctrain.launch.site_profile import load_site
 
     profile = load_site(site) if site else None
     if ranks and launcher:
         raise UsageError("--ranks or --launcher, not both: put the number into --launcher.")
-    launcher_argv = parse_words("--launcher", launcher) if launcher else []
+    launcher_argv = split_command_line("--launcher", launcher) if launcher else []
     family = None
-    runtime = apptainer.find_program(program or (profile.container if profile else None))
-    extra_env = apptainer.cache_settings(runtime)
+    runtime = apptainer.find_container_runtime(program or (profile.container if profile else None))
+    extra_env = apptainer.runtime_cache_env(runtime)
     environment = {**os.environ, **(profile.environment if profile else {})}
     if not image.exists():
         raise UsageError(f"{image}: no such image (hpctrain container build {image} makes one).")
@@ -137,12 +149,12 @@ def run(
         if profile.launcher == "srun" and profile.srun_mpi:
             launcher_argv.insert(1, f"--mpi={profile.srun_mpi}")
     elif ranks:
-        image_family = labels(image, runtime).get(LABEL_MPI)
-        launcher_argv, family = launcher_here(
+        image_family = read_image_labels(image, runtime).get(LABEL_MPI)
+        launcher_argv, family = find_host_launcher(
             ranks, "mpich" if image_family == "mpich" else "openmpi"
         )
     elif launcher_argv:
-        family = family_of(launcher_argv[0])
+        family = detect_mpi_family(launcher_argv[0])
     if launcher_argv:
         family = profile.mpi if profile else family
         if family is None:
@@ -150,10 +162,10 @@ def run(
                 f"the MPI family of {launcher_argv[0]} is unknown, so the image's is not compared; "
                 "hpctrain itself checks when it starts"
             )
-        elif warning := check_family(image, family, runtime):
+        elif warning := check_image_mpi(image, family, runtime):
             print_notice(warning)
         if family == "openmpi":
-            extra_env |= settings(launcher_argv, environment)
+            extra_env |= session_dir_env(launcher_argv, environment)
         if profile and family == "openmpi" and Path(launcher_argv[0]).name != "srun":
             # Open MPI's mpirun forwards only variables named by -x; srun and Hydra forward all.
             launcher_argv += [flag for name in profile.environment for flag in ("-x", name)]
@@ -161,18 +173,18 @@ def run(
     may_share = bool(launcher_argv) and (not profile or profile.sharens)
     argv = [
         *launcher_argv,
-        *apptainer.exec_words(
+        *apptainer.apptainer_exec_argv(
             str(image.absolute()),
             program=runtime,
-            binds=[*site_binds, *folders_of(arguments or [], environment), *(bind or [])],
+            binds=[*site_binds, *find_bind_folders(arguments or [], environment), *(bind or [])],
             flags=profile.container_flags if profile else [],
-            gpu=apptainer.gpu_flag(),
-            sharens=may_share and apptainer.can_share(runtime),
+            gpu=apptainer.detect_gpu_flag(),
+            sharens=may_share and apptainer.supports_sharens(runtime),
         ),
         "hpctrain",
         *(arguments or []),
     ]
-    _start(argv, extra_env | (profile.environment if profile else {}), dry_run)
+    _print_and_exec(argv, extra_env | (profile.environment if profile else {}), dry_run)
 
 
 @app.command(cls=SectionedCommand)
@@ -184,16 +196,26 @@ def inspect(
     """Show the versions of MPI, torch, Horovod and CUDA in an image."""
     import json as json_
 
-    from hpctrain.launch.container import find_program
-    from hpctrain.launch.container_image import describe, inspect_words, labels
+    from hpctrain.launch.container import find_container_runtime
+    from hpctrain.launch.container_image import (
+        apptainer_inspect_argv,
+        format_image_labels,
+        read_image_labels,
+    )
 
-    runtime = find_program(program)
-    print_notice(shlex.join(inspect_words(image, runtime)))
-    image_labels = labels(image, runtime)
-    say(json_.dumps(image_labels, indent=2, sort_keys=True) if json else describe(image_labels))
+    runtime = find_container_runtime(program)
+    print_notice(shlex.join(apptainer_inspect_argv(image, runtime)))
+    image_labels = read_image_labels(image, runtime)
+    print_safe(
+        json_.dumps(image_labels, indent=2, sort_keys=True)
+        if json
+        else format_image_labels(image_labels)
+    )
 
 
-def _start(argv: list[str], env: dict[str, str], dry_run: bool, folder: Path | None = None) -> None:
+def _print_and_exec(
+    argv: list[str], env: dict[str, str], dry_run: bool, folder: Path | None = None
+) -> None:
     """Print a command as it would be typed, then exec it, so that signals reach it directly."""
     assignments = [f"{name}={shlex.quote(value)}" for name, value in env.items()]
     line = " ".join([*assignments, shlex.join(argv)])

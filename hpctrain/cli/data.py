@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_safe
 from hpctrain.errors import DataError, UsageError
-from hpctrain.units import size_text
+from hpctrain.units import format_size
 
 
 def data(
@@ -37,58 +37,64 @@ def data(
     Run it on a login node. Every file is verified by its checksum, and one that is already there
     is not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
     """
-    from hpctrain.data.dataset_registry import NOVELS, NOVELS_FILES, NOVELS_RECIPE, PUBLISHED
-    from hpctrain.data.download import download, url_of, verified_copy
-    from hpctrain.data.file_io import Root, with_endings
+    from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
+    from hpctrain.data.download import download, find_verified_copy, resolve_url
+    from hpctrain.data.file_io import DataRoot, compression_variants
     from hpctrain.launch.install.command_runner import exit_on_signals
 
     if name is None:
-        width = max(map(len, PUBLISHED))
-        for dataset in PUBLISHED.values():
-            size = size_text(dataset.size_bytes)
-            say(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
-        say(f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do")
+        width = max(map(len, DATASETS))
+        for dataset in DATASETS.values():
+            size = format_size(dataset.size_bytes)
+            print_safe(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
+        print_safe(
+            f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do"
+        )
         return
-    data_set, search = _data_set_named(name), Root.of(root)
+    data_set, search = _resolve_dataset_name(name), DataRoot.resolve(root)
     if data_set is None:
-        say(f"the example {name} needs no download")
+        print_safe(f"the example {name} needs no download")
         return
     if data_set == NOVELS:
-        paths = [search.first(with_endings(path)) for path in NOVELS_FILES]
+        paths = [search.first_existing(compression_variants(path)) for path in NOVELS_FILES]
         if not all(paths):
             raise DataError(f"{NOVELS_RECIPE}\n\nThe data folder is {search.folders[0]}.")
-        say("\n".join(f"{path}: already there" for path in paths))
+        print_safe("\n".join(f"{path}: already there" for path in paths))
         return
-    urls = {file: url_of(file, mirror) for file in PUBLISHED[data_set].files}
+    urls = {file: resolve_url(file, mirror) for file in DATASETS[data_set].files}
     for file, url in urls.items():
-        if path := verified_copy(file, search.folders):
-            say(f"{path}: already there, checksum correct", flush=True)
+        if path := find_verified_copy(file, search.folders):
+            print_safe(f"{path}: already there, checksum correct", flush=True)
             continue
-        replaces = Root(search.folders[:1], search.chosen_by).first([file.path])
+        replaces = DataRoot(search.folders[:1], search.chosen_by).first_existing([file.path])
         with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
             path = download(file, url, search.folders[0], advance)
         note = "; it replaces a file with a wrong checksum" if replaces else ""
-        say(f"{path}: {size_text(file.size_bytes)}, checksum correct{note}", flush=True)
-    if search.folders[0].resolve() not in [folder.resolve() for folder in Root.of("").folders]:
-        say(f"training finds these files with data.root or $HPCTRAIN_DATA = {search.folders[0]}")
+        print_safe(f"{path}: {format_size(file.size_bytes)}, checksum correct{note}", flush=True)
+    if search.folders[0].resolve() not in [
+        folder.resolve() for folder in DataRoot.resolve("").folders
+    ]:
+        print_safe(
+            f"training finds these files with data.root or $HPCTRAIN_DATA = {search.folders[0]}"
+        )
 
 
-def _data_set_named(name: str) -> str | None:
+def _resolve_dataset_name(name: str) -> str | None:
     """Return the data set of this name or of this example; None if the example needs none."""
-    from hpctrain.data.dataset_registry import NOVELS, PUBLISHED
+    from hpctrain.data.dataset_registry import DATASETS, NOVELS
 
-    data_sets = [*PUBLISHED, NOVELS]
+    data_sets = [*DATASETS, NOVELS]
     if name in data_sets:
         return name
     from difflib import get_close_matches
 
-    from hpctrain.config.example_configs import example_name, examples
-    from hpctrain.config.loader import load
-    from hpctrain.data.required_files import data_set_of
+    from hpctrain.config.example_configs import example_name, list_examples
+    from hpctrain.config.loader import load_config
+    from hpctrain.data.required_files import registered_dataset_name
 
-    if path := examples().get(example_name(name)):
-        return data_set_of(load(path).run.data)
-    near = get_close_matches(name.casefold(), [*data_sets, *examples()], n=1)
+    if path := list_examples().get(example_name(name)):
+        return registered_dataset_name(load_config(path).run.data)
+    near = get_close_matches(name.casefold(), [*data_sets, *list_examples()], n=1)
     raise UsageError(
         f"there is no data set or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
         f"The data sets are {', '.join(data_sets)}; `hpctrain config --example` lists the examples"

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Set
-from hpctrain.cli.output import let_errors_speak, load_run, make_console
+from hpctrain.cli.arguments import SetOption
+from hpctrain.cli.output import load_run_config, make_console, unmute_stderr
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -23,7 +23,7 @@ def diversity(
             metavar="RUN|STEP", help="Run folder or checkpoint. Default: initial weights."
         ),
     ] = None,
-    set_: Set = None,
+    set_: SetOption = None,
     samples: Annotated[
         int | None, typer.Option(metavar="N", help="Use N random samples. Default: all.")
     ] = None,
@@ -45,33 +45,35 @@ def diversity(
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
-    from hpctrain.analysis.diversity import measure_run
-    from hpctrain.analysis.diversity_report import show
-    from hpctrain.config.loader import load
+    from hpctrain.analysis.diversity import measure_run_diversity
+    from hpctrain.analysis.diversity_report import print_diversity_report
+    from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
-    from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
-    from hpctrain.runs.lock.open_run import run_of
-    from hpctrain.trainer.builder import World
-    from hpctrain.trainer.entrypoint import on_all_ranks
+    from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.trainer.builder import ProcessGroupInfo
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
 
     if json_ is not None and not json_.parent.is_dir():
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
-    run = None if checkpoint is None else run_of(checkpoint)
-    loaded = load_run(run, set_ or []) if run and not config else load(config, set_ or [])
+    run = None if checkpoint is None else find_parent_run(checkpoint)
+    loaded = (
+        load_run_config(run, set_ or []) if run and not config else load_config(config, set_ or [])
+    )
 
-    def measure_and_report(world: World) -> None:
-        result = measure_run(
+    def measure_and_report(world: ProcessGroupInfo) -> None:
+        result = measure_run_diversity(
             loaded, world, checkpoint=checkpoint, samples=samples, rank_samples=erank
         )
         if world.comm.rank > 0:
             return
-        show(result, make_console(), layers=layers)
+        print_diversity_report(result, make_console(), layers=layers)
         if json_ is not None:
             try:
-                write_durably(json_, f"{result.to_json()}\n".encode())
+                write_atomic(json_, f"{result.to_json()}\n".encode())
             except OSError as error:
-                raise WriteError(f"--json {json_}: {reason(error)}") from None
+                raise WriteError(f"--json {json_}: {describe_error(error)}") from None
 
-    let_errors_speak()
-    on_all_ranks(measure_and_report)
+    unmute_stderr()
+    call_on_all_ranks(measure_and_report)
     raise typer.Exit(EXIT_COMPLETE)

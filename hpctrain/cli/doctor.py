@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import Json
-from hpctrain.cli.output import let_errors_speak, make_console, say
+from hpctrain.cli.output import make_console, print_safe, unmute_stderr
 
 
 def doctor(
@@ -27,21 +27,21 @@ def doctor(
 
     Example: mpirun -n 4 hpctrain doctor
     """
-    from hpctrain.doctor.report import Report
-    from hpctrain.doctor.run_doctor import run
-    from hpctrain.units import option_seconds
+    from hpctrain.doctor.report import DoctorReport
+    from hpctrain.doctor.run_doctor import run_doctor
+    from hpctrain.units import parse_duration_option
 
-    limit_s = option_seconds("--limit", limit)
+    limit_s = parse_duration_option("--limit", limit)
 
-    def show(report: Report) -> int:
+    def show(report: DoctorReport) -> int:
         if json_:
-            say(report.to_json(), flush=True)
+            print_safe(report.to_json(), flush=True)
         else:
-            report.show(make_console())
+            report.print_table(make_console())
         return report.exit_code
 
-    let_errors_speak()
-    raise typer.Exit(run(out, show, with_launcher=mpi or None, limit_s=limit_s))
+    unmute_stderr()
+    raise typer.Exit(run_doctor(out, show, with_launcher=mpi or None, limit_s=limit_s))
 
 
 def topology(
@@ -58,19 +58,19 @@ def topology(
 
     Example: mpirun -n 4 hpctrain topology
     """
-    from hpctrain.doctor.topology_checks import draw, remarks
-    from hpctrain.doctor.topology_command import Survey, run
+    from hpctrain.doctor.topology_checks import build_topology_tree, topology_notes
+    from hpctrain.doctor.topology_command import TopologyReport, run_topology_command
     from hpctrain.errors import EXIT_COMPLETE
 
-    def show(survey: Survey) -> int:
+    def show(survey: TopologyReport) -> int:
         if json_:
-            say(survey.to_json(), flush=True)
+            print_safe(survey.to_json(), flush=True)
             return EXIT_COMPLETE
         console = make_console()
-        console.print(draw(survey.levels, survey.groups, full=full))
-        for warning in remarks(survey.levels.topology, survey.levels.switches):
+        console.print(build_topology_tree(survey.hierarchy, survey.groups, full=full))
+        for warning in topology_notes(survey.hierarchy.topology, survey.hierarchy.switches):
             console.print(warning)
         return EXIT_COMPLETE
 
-    let_errors_speak()
-    raise typer.Exit(run(groups, show))
+    unmute_stderr()
+    raise typer.Exit(run_topology_command(groups, show))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import typer
 
-from hpctrain.cli.arguments import Checkpoint, Json, Set
-from hpctrain.cli.output import let_errors_speak, load_run, say
+from hpctrain.cli.arguments import Checkpoint, Json, SetOption
+from hpctrain.cli.output import load_run_config, print_safe, unmute_stderr
 
-_NOTHING_IS_TRAINED = (
+_EVALUATION_OVERRIDES = (
     "record.progress=none",
     'model.start=""',
     'exchange={kind="dense", scope="world"}',
@@ -18,7 +18,7 @@ _NOTHING_IS_TRAINED = (
 """Overrides that turn off training-only settings, so that any world size can evaluate a run."""
 
 
-def evaluate(run: Checkpoint, set_: Set = None, json_: Json = False) -> None:
+def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> None:
     """Evaluate a run's model on the validation set.
 
     Use --set to evaluate on other data.
@@ -28,22 +28,24 @@ def evaluate(run: Checkpoint, set_: Set = None, json_: Json = False) -> None:
     import json
     from dataclasses import asdict
 
-    from hpctrain.analysis.evaluation import evaluate_run
+    from hpctrain.analysis.evaluation import evaluate_checkpoint
     from hpctrain.errors import EXIT_COMPLETE, UsageError
-    from hpctrain.runs.lock.open_run import run_of
-    from hpctrain.runs.metrics.metrics_file import shown
-    from hpctrain.trainer.entrypoint import on_all_ranks
+    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.runs.metrics.metrics_file import format_metric
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    folder = run_of(run)
+    folder = find_parent_run(run)
     if folder is None:
         raise UsageError(f"{run}: no run folder, and no checkpoint in one")
-    loaded = load_run(folder, [*(set_ or []), *_NOTHING_IS_TRAINED])
-    let_errors_speak()
-    evaluation = on_all_ranks(lambda world: evaluate_run(loaded, world, run))
+    loaded = load_run_config(folder, [*(set_ or []), *_EVALUATION_OVERRIDES])
+    unmute_stderr()
+    evaluation = call_on_all_ranks(lambda world: evaluate_checkpoint(loaded, world, run))
     if json_:
-        say(json.dumps(asdict(evaluation)))
+        print_safe(json.dumps(asdict(evaluation)))
     else:
-        say(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
+        print_safe(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
         for name, value in evaluation.results.items():
-            say(f"{name:<9} {shown(name, value) if name == 'accuracy' else f'{value:.6g}'}")
+            print_safe(
+                f"{name:<9} {format_metric(name, value) if name == 'accuracy' else f'{value:.6g}'}"
+            )
     raise typer.Exit(EXIT_COMPLETE)

@@ -23,7 +23,7 @@ import typer
 
 from hpctrain import __version__
 from hpctrain.cli import startup_timeout
-from hpctrain.cli.arguments import Checkpoint, Config, RunArgument, Set, Walltime
+from hpctrain.cli.arguments import Checkpoint, ConfigArgument, RunArgument, SetOption, Walltime
 from hpctrain.cli.calibrate import calibrate
 from hpctrain.cli.check import check
 from hpctrain.cli.config import config, schema
@@ -34,7 +34,7 @@ from hpctrain.cli.doctor import doctor, topology
 from hpctrain.cli.evaluate import evaluate
 from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
 from hpctrain.cli.horovod import horovod
-from hpctrain.cli.output import print_notice, say
+from hpctrain.cli.output import print_notice, print_safe
 from hpctrain.cli.plan import plan
 from hpctrain.cli.publish import publish
 from hpctrain.cli.report import report
@@ -46,18 +46,19 @@ from hpctrain.cli.verify import verify
 from hpctrain.cli.watch import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError
 from hpctrain.launch.submit_options import MAX_COUNT
-from hpctrain.runs.io_timeout import SAYS_AFTER_S
+from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.transport.launcher_env import launch_from_environment
 
-_ABOUT_ALL = ("-h", "--help", "--version", "--install-completion", "--show-completion")
+_GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of `hpctrain` itself, which belong to no command."""
-_FOR_THE_SHELL = "_HPCTRAIN_COMPLETE"
+_COMPLETION_ENV_VAR = "_HPCTRAIN_COMPLETE"
 """Environment variable that the shell sets when it requests tab completion."""
 
 app = typer.Typer(
     cls=SectionedGroup,
     # Completion support costs 20 ms, so it is enabled only where it may be used.
-    add_completion=_FOR_THE_SHELL in os.environ or sys.argv[1:2] in [[flag] for flag in _ABOUT_ALL],
+    add_completion=_COMPLETION_ENV_VAR in os.environ
+    or sys.argv[1:2] in [[flag] for flag in _GLOBAL_OPTIONS],
     no_args_is_help=False,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -95,13 +96,13 @@ def hpctrain(
     The default command is train: `hpctrain my.toml` means `hpctrain train my.toml`.
     """
     if version:
-        say(f"hpctrain {__version__}")
+        print_safe(f"hpctrain {__version__}")
         raise typer.Exit
 
 
 def train(
-    config: Config = None,
-    set_: Set = None,
+    config: ConfigArgument = None,
+    set_: SetOption = None,
     out: Annotated[
         Path | None,
         typer.Option(help="Run folder. Default: the next free runs/NAME-001, -002, ..."),
@@ -126,22 +127,22 @@ def train(
 
     Example: mpirun -n 4 hpctrain train my.toml --out runs/a
     """
-    from hpctrain.config.loader import load
-    from hpctrain.units import option_seconds
+    from hpctrain.config.loader import load_config
+    from hpctrain.units import parse_duration_option
 
     if walltime is not None:  # refused before torch is loaded, which takes seconds
-        option_seconds("--walltime", walltime)
+        parse_duration_option("--walltime", walltime)
     # Garbage collection during the imports would cost each rank 0.3 s and find nothing.
     gc.disable()
-    from hpctrain.trainer.entrypoint import launch, parse_options
+    from hpctrain.trainer.entrypoint import parse_options, run_from_command_line
 
     gc.freeze()
     gc.enable()
 
     options = parse_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)
-    loaded = load(config or _config_of_the_run(out, resume), set_ or [])
-    _speak()
-    raise typer.Exit(launch(loaded, options))
+    loaded = load_config(config or _find_resumed_config(out, resume), set_ or [])
+    _unmute_output()
+    raise typer.Exit(run_from_command_line(loaded, options))
 
 
 def status(
@@ -153,11 +154,14 @@ def status(
 
     Without RUN it lists the runs in runs/, the newest first.
     """
-    from hpctrain.launch.job_monitor import unless_waiting
+    from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
-    from hpctrain.runs.run_listing import listing
+    from hpctrain.runs.run_listing import format_run_table
 
-    say(listing(run) or unless_waiting(run, lambda: status_text.status(run)))
+    print_safe(
+        format_run_table(run)
+        or describe_run_or_pending_job(run, lambda: status_text.format_status(run))
+    )
 
 
 def stop(run: RunArgument) -> None:
@@ -167,7 +171,7 @@ def stop(run: RunArgument) -> None:
     """
     from hpctrain.launch import job_monitor
 
-    say(job_monitor.stop(run))
+    print_safe(job_monitor.stop_run(run))
 
 
 def logs(
@@ -176,10 +180,10 @@ def logs(
     lines: Annotated[int, typer.Option(min=1, max=MAX_COUNT, help="Number of lines.")] = 40,
 ) -> None:
     """Print the last lines of one rank's log."""
-    from hpctrain.launch.job_monitor import unless_waiting
+    from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
 
-    say(unless_waiting(run, lambda: status_text.logs(run, rank, lines)))
+    print_safe(describe_run_or_pending_job(run, lambda: status_text.tail_log(run, rank, lines)))
 
 
 def export(
@@ -197,40 +201,42 @@ def export(
     from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.checkpoint import atomic_io, manifest
     from hpctrain.runs.hf_model_files import copy_pretrained_files, has_pretrained_files
-    from hpctrain.runs.model_export import MODEL, export_model
-    from hpctrain.runs.status_text import last_step
+    from hpctrain.runs.model_export import MODEL_FILE, export_model
+    from hpctrain.runs.status_text import read_last_step
 
-    checkpoint = manifest.named(run)
+    checkpoint = manifest.find_at_path(run)
     run_folder = checkpoint.path.parent.parent
     pretrained = has_pretrained_files(run_folder)
     if out is None:
         is_run_folder = (
             checkpoint.path != run
         )  # a named checkpoint must not replace the run's final model
-        out = run_folder / (MODEL if is_run_folder else f"model-{checkpoint.path.name}.safetensors")
+        out = run_folder / (
+            MODEL_FILE if is_run_folder else f"model-{checkpoint.path.name}.safetensors"
+        )
     elif pretrained and out.suffix != ".safetensors":
-        out /= MODEL
-    as_folder = pretrained and out.name == MODEL
-    if any((folder / manifest.MANIFEST).exists() for folder in out.parents[: 1 + as_folder]):
+        out /= MODEL_FILE
+    as_folder = pretrained and out.name == MODEL_FILE
+    if any((folder / manifest.MANIFEST_FILE).exists() for folder in out.parents[: 1 + as_folder]):
         raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
     try:
         if as_folder:
             copy_pretrained_files(run_folder, out.parent)
         export_model(checkpoint.path, out)
     except OSError as error:
-        raise WriteError(f"{out}: {atomic_io.reason(error)}") from None
-    say(f"{out}: the model after step {checkpoint.step:,}")
-    if checkpoint.path != run and (final_step := last_step(run_folder)) > checkpoint.step:
+        raise WriteError(f"{out}: {atomic_io.describe_error(error)}") from None
+    print_safe(f"{out}: the model after step {checkpoint.step:,}")
+    if checkpoint.path != run and (final_step := read_last_step(run_folder)) > checkpoint.step:
         print_notice(
             f"warning: the run reached step {final_step:,}, but its newest good checkpoint "
             f"is of step {checkpoint.step:,}: the exported model lacks the steps in between"
         )
     if as_folder:
-        say(f'from_pretrained("{out.parent}") loads it')
+        print_safe(f'from_pretrained("{out.parent}") loads it')
         return
-    say(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
+    print_safe(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
     if pretrained:
-        say(f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER")
+        print_safe(f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER")
 
 
 COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
@@ -262,12 +268,12 @@ def run_command_line(arguments: list[str]) -> int:
     launch = launch_from_environment()
     rank = launch.rank
     if rank > 0:
-        _hush()
+        _mute_output()
     first = arguments[0] if arguments else ""
     if first == "help":
         arguments = [*arguments[1:2], "--help"]
         first = arguments[0]
-    is_global = _FOR_THE_SHELL in os.environ or first in _ABOUT_ALL
+    is_global = _COMPLETION_ENV_VAR in os.environ or first in _GLOBAL_OPTIONS
     if not is_global and (not first or first.startswith("-") or first.endswith(".toml")):
         arguments = ["train", *arguments]
     if first == "config" and arguments[-1] == "--example":
@@ -276,15 +282,15 @@ def run_command_line(arguments: list[str]) -> int:
     if first == "submit" and "--" in arguments:
         separator = arguments.index("--")
         arguments, user_argv = arguments[:separator], arguments[separator + 1 :]
-    if not is_global and arguments[0] in _START_MPI and not launch.local_rank:
+    if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
         # One rank per node, since mounts differ by node. Rank 0 warns first, usually for all.
-        wait_s = SAYS_AFTER_S if rank == 0 else 6 * SAYS_AFTER_S
-        startup_timeout.begin(lambda message: _tell(rank, message), wait_s)
+        wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
+        startup_timeout.start_timers(lambda message: _print_to_real_stderr(rank, message), wait_s)
     try:
-        program = app if is_global else _with_only(arguments[0])
+        program = app if is_global else _app_with_single_command(arguments[0])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)
     except HpctrainError as error:
-        _complain(rank, str(error))
+        _report_startup_error(rank, str(error))
         return error.exit_code
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -292,20 +298,22 @@ def run_command_line(arguments: list[str]) -> int:
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
             limits = "255 bytes for a name and 4,095 for a path"
-            _complain(rank, f"{str(error.filename)[:60]}...: is too long; the limits are {limits}")
+            _report_startup_error(
+                rank, f"{str(error.filename)[:60]}...: is too long; the limits are {limits}"
+            )
             return EXIT_USAGE
         if not hasattr(error, "format_message"):
             raise
-        from hpctrain.cli.suggestions import answer
+        from hpctrain.cli.suggestions import explain_usage_error
 
-        _complain(rank, answer(error, arguments))
+        _report_startup_error(rank, explain_usage_error(error, arguments))
         return EXIT_USAGE
     finally:
-        startup_timeout.over()
+        startup_timeout.cancel_timers()
     return result if isinstance(result, int) else EXIT_COMPLETE
 
 
-def _with_only(command: str) -> typer.Typer:
+def _app_with_single_command(command: str) -> typer.Typer:
     """Return a copy of the typer app with only this command, which is faster to build."""
     program = copy(app)
     program.registered_commands = [
@@ -317,7 +325,7 @@ def _with_only(command: str) -> typer.Typer:
     return program if program.registered_commands or program.registered_groups else app
 
 
-def _config_of_the_run(out: Path | None, resume: str) -> Path | None:
+def _find_resumed_config(out: Path | None, resume: str) -> Path | None:
     """Return the stored config.toml of the run that is being resumed, if there is one."""
     if resume == "never":
         return None
@@ -326,7 +334,7 @@ def _config_of_the_run(out: Path | None, resume: str) -> Path | None:
     return path if path and path.is_file() else None
 
 
-def _complain(rank: int, message: str) -> None:
+def _report_startup_error(rank: int, message: str) -> None:
     """Print an error that occurs before training: at once on rank 0, after a delay on others.
 
     Any other rank waits for its launcher to kill it, and prints only if that does not happen, since
@@ -334,29 +342,29 @@ def _complain(rank: int, message: str) -> None:
     all ranks as soon as one exits with an error.
     """
     if rank > 0:
-        time.sleep(_RANK_0_SPEAKS_WITHIN_S)
-    _tell(rank, message)
+        time.sleep(_RANK_0_ERROR_GRACE_S)
+    _print_to_real_stderr(rank, message)
 
 
-def _tell(rank: int, message: str) -> None:
+def _print_to_real_stderr(rank: int, message: str) -> None:
     """Print a message to the original stderr; a muted rank adds its rank number and host."""
     if rank > 0:
         message = f"[rank {rank} {socket.gethostname()}] {message}"
-    say(f"hpctrain: {message}", file=_voices[1], flush=True)
+    print_safe(f"hpctrain: {message}", file=_original_streams[1], flush=True)
 
 
-_START_MPI = {"train", "run", "calibrate", "diversity", "evaluate", "plan", "doctor", "topology"}
+_MPI_COMMANDS = {"train", "run", "calibrate", "diversity", "evaluate", "plan", "doctor", "topology"}
 """Commands that initialise MPI, and call `unmute_stderr` or `_unmute_output` just before."""
-_RANK_0_SPEAKS_WITHIN_S = 10.0
-_voices = (sys.stdout, sys.stderr)
+_RANK_0_ERROR_GRACE_S = 10.0
+_original_streams = (sys.stdout, sys.stderr)
 
 
-def _hush() -> None:
+def _mute_output() -> None:
     """Redirect stdout and stderr to /dev/null, so that only rank 0 prints during startup."""
     sys.stdout = sys.stderr = open(os.devnull, "w")  # noqa: SIM115 - lives as long as the process
 
 
-def _speak() -> None:
+def _unmute_output() -> None:
     """Restore stdout and stderr and cancel the startup timeout, just before MPI starts."""
-    startup_timeout.over()
-    sys.stdout, sys.stderr = _voices
+    startup_timeout.cancel_timers()
+    sys.stdout, sys.stderr = _original_streams

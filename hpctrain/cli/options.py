@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.launch.submit_options import JobOptions, Request, Row, rows
+from hpctrain.launch.submit_options import JobOptions, OptionSpec, SubmitRequest, iter_option_specs
 
 MAX_LOCAL_RANKS = 1024
 """The limit for ranks that a command starts on this machine."""
@@ -31,33 +31,37 @@ def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
     """Decorate a typer command that takes `**options` so that it accepts every submit option."""
     signature = inspect.signature(command, eval_str=True)
     declared = [p for p in signature.parameters.values() if p.kind is not p.VAR_KEYWORD]
-    added = {spec.name: _parameter(spec, False) for spec in rows(Request)}
-    added |= {spec.name: _parameter(spec, True) for spec in rows(JobOptions)}
+    added = {
+        spec.name: _make_typer_parameter(spec, False) for spec in iter_option_specs(SubmitRequest)
+    }
+    added |= {
+        spec.name: _make_typer_parameter(spec, True) for spec in iter_option_specs(JobOptions)
+    }
     ordered = [added[name] for name in {**_HEADINGS, **added}]
     command.__signature__ = signature.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
     return command
 
 
-def _parameter(spec: Row, has_site_default: bool) -> Parameter:
+def _make_typer_parameter(spec: OptionSpec, has_site_default: bool) -> Parameter:
     """Convert an option's spec into a function parameter that typer understands.
 
     An option that a site profile can set defaults to None, so that the profile's value applies.
     """
-    option, repeatable = spec.option, spec.kind == Sequence[str]
+    option, repeatable = spec.option, spec.value_type == Sequence[str]
     text = option.help
-    if option.only:
-        text = f"{option.only.upper()}: {text[:1].lower()}{text[1:]}"
+    if option.scheduler:
+        text = f"{option.scheduler.upper()}: {text[:1].lower()}{text[1:]}"
     if has_site_default and spec.default:
         text = f"{text} Default: {spec.default}.".strip()
-    names = [spec.flag, *option.also.split()]
-    if spec.kind is bool:
+    names = [spec.flag, *option.aliases.split()]
+    if spec.value_type is bool:
         names = ["/".join(names)]
-    metavar = option.metavar or {int: "N", str: "NAME", Path: "DIR"}.get(spec.kind)
+    metavar = option.metavar or {int: "N", str: "NAME", Path: "DIR"}.get(spec.value_type)
     heading = _HEADINGS.get(spec.name)
     info = typer.Option(
-        *names, help=text, metavar=metavar, min=option.least, rich_help_panel=heading
+        *names, help=text, metavar=metavar, min=option.minimum, rich_help_panel=heading
     )
-    kind = list[str] if repeatable else spec.kind
+    kind = list[str] if repeatable else spec.value_type
     default = None if has_site_default or repeatable else spec.default
     hint = Annotated[kind | None if default is None else kind, info]  # type: ignore[valid-type]
     return Parameter(spec.name, Parameter.KEYWORD_ONLY, default=default, annotation=hint)

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, TextIO
 
 from hpctrain.cli import startup_timeout
-from hpctrain.errors import printable
+from hpctrain.errors import escape_controls
 from hpctrain.transport.launcher_env import launch_from_environment
 
 if TYPE_CHECKING:
@@ -15,10 +15,12 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from hpctrain.config.loader import Loaded
+    from hpctrain.config.loader import LoadedConfig
 
 
-def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None) -> None:
+def print_safe(
+    text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None
+) -> None:
     """Print untrusted text, such as a run folder's contents, with control characters escaped.
 
     Local.
@@ -31,26 +33,26 @@ def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None 
         flush: Flush the stream afterwards.
         file: The stream to write to; None: standard output.
     """
-    text = printable(text)
+    text = escape_controls(text)
     stream = file or sys.stdout
     try:
         text.encode(getattr(stream, "encoding", None) or "utf-8")
     except UnicodeEncodeError:
-        text = "".join(map(_in_ascii, text))
+        text = "".join(map(_escape_non_ascii, text))
     print(text, end=end, flush=flush, file=stream)
 
 
 def print_notice(text: str) -> None:
     """Print a note or a warning to stderr, prefixed with the program's name. Local."""
-    say(f"hpctrain: {text}", file=sys.stderr)
+    print_safe(f"hpctrain: {text}", file=sys.stderr)
 
 
-def _in_ascii(character: str) -> str:
+def _escape_non_ascii(character: str) -> str:
     code = ord(character)
     return character if code < 0x80 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
 
 
-def load_run(run: Path, overrides: Sequence[str]) -> Loaded:
+def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
     """Load the configuration of a run folder. Local.
 
     It first lists the user-defined functions outside the project that the configuration imports,
@@ -59,13 +61,13 @@ def load_run(run: Path, overrides: Sequence[str]) -> Loaded:
     Raises:
         ConfigError: The configuration is invalid.
     """
-    from hpctrain.config.loader import load, merged
-    from hpctrain.config_base import functions_from_elsewhere
+    from hpctrain.config.loader import load_config, merge_config_layers
+    from hpctrain.config_base import find_external_functions
 
-    tree, _, _ = merged(run / "config.toml", overrides)
-    for function in functions_from_elsewhere(tree, run.parent):
+    tree, _, _ = merge_config_layers(run / "config.toml", overrides)
+    for function in find_external_functions(tree, run.parent):
         print_notice(f"the run's configuration calls {function}")
-    return load(run / "config.toml", overrides)
+    return load_config(run / "config.toml", overrides)
 
 
 def make_console() -> Console:
@@ -80,11 +82,11 @@ def make_console() -> Console:
     return console.make_console(display, terminal, os.environ)
 
 
-def let_errors_speak() -> None:
+def unmute_stderr() -> None:
     """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts. Local.
 
     Those ranks were muted at startup, but from here on an error may occur on one rank alone.
     """
-    startup_timeout.over()
+    startup_timeout.cancel_timers()
     if launch_from_environment().rank > 0 and sys.__stderr__ is not None:
         sys.stderr = sys.__stderr__

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Config, Json, Set
+from hpctrain.cli.arguments import ConfigArgument, Json, SetOption
 from hpctrain.cli.options import MAX_PLANNED_RANKS
-from hpctrain.cli.output import let_errors_speak, say
+from hpctrain.cli.output import print_safe, unmute_stderr
 from hpctrain.errors import UsageError
 
 if TYPE_CHECKING:
-    from hpctrain.analysis.plan.cost_model import Network
+    from hpctrain.analysis.plan.cost_model import NetworkModel
     from hpctrain.transport.communicator import Communicator
 
 _cluster = partial(typer.Option, rich_help_panel="Target cluster")
@@ -22,7 +22,7 @@ _batch = partial(typer.Option, rich_help_panel="Batch size")
 
 
 def plan(
-    config: Config = None,
+    config: ConfigArgument = None,
     nodes: Annotated[str, _cluster(metavar="1,2,4,8", help="Node counts to compare.")] = "1,2,4,8",
     ranks_per_node: Annotated[
         int | None, _cluster(min=1, max=MAX_PLANNED_RANKS, help="Default: as many as run here.")
@@ -39,7 +39,7 @@ def plan(
     noise: Annotated[
         float | None, _batch(min=1.0, help="Gradient diversity B_S, from `hpctrain status`.")
     ] = None,
-    set_: Set = None,
+    set_: SetOption = None,
     json_: Json = False,
 ) -> None:
     """Forecast step time, traffic and node-hours for more nodes.
@@ -51,54 +51,61 @@ def plan(
 
     Example: mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit
     """
-    counts, batches = _numbers("--nodes", nodes), _numbers("--batch", batch)
+    counts, batches = _parse_positive_ints("--nodes", nodes), _parse_positive_ints("--batch", batch)
     if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
         raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
-    from hpctrain.analysis.plan.cost_model import from_measured, parse_link, read_doctor
+    from hpctrain.analysis.plan.cost_model import fit_network, parse_link, read_doctor_report
 
     if link and network:
         raise UsageError("give --link or --network, not both")
-    given_network = parse_link(link) if link else read_doctor(network) if network else None
+    given_network = parse_link(link) if link else read_doctor_report(network) if network else None
 
-    from hpctrain.analysis.plan.format_plan import HEADINGS, conclusion, row, to_json
-    from hpctrain.analysis.plan.planner import Question, forecasts
+    from hpctrain.analysis.plan.format_plan import (
+        TABLE_HEADER,
+        forecasts_to_json,
+        format_forecast_row,
+        format_recommendations,
+    )
+    from hpctrain.analysis.plan.planner import PlanRequest, iter_forecasts
     from hpctrain.transport.launcher_env import launch_from_environment
 
-    def run_forecasts(comm: Communicator | None, network_model: Network, local_ranks: int) -> None:
+    def run_forecasts(
+        comm: Communicator | None, network_model: NetworkModel, local_ranks: int
+    ) -> None:
         def log(line: str) -> None:
             if (comm is None or comm.rank == 0) and not json_:
-                say(line, flush=True)
+                print_safe(line, flush=True)
 
-        question = Question(counts, ranks_per_node or local_ranks, batches, noise)
+        question = PlanRequest(counts, ranks_per_node or local_ranks, batches, noise)
         barrier = comm.barrier if comm else lambda: None
         results = []
-        log(HEADINGS)
-        for forecast in forecasts(config, set_ or [], question, network_model, log, barrier):
+        log(TABLE_HEADER)
+        for forecast in iter_forecasts(config, set_ or [], question, network_model, log, barrier):
             results.append(forecast)
-            log(row(forecast))
+            log(format_forecast_row(forecast))
         if json_ and (comm is None or comm.rank == 0):
-            say(to_json(results))
+            print_safe(forecasts_to_json(results))
         if results:
-            log("\n" + "\n".join(conclusion(results)))
+            log("\n" + "\n".join(format_recommendations(results)))
 
-    let_errors_speak()
+    unmute_stderr()
     if launch_from_environment().family == "none":
-        run_forecasts(None, given_network or from_measured([], 1), 1)
+        run_forecasts(None, given_network or fit_network([], 1), 1)
         return
-    from hpctrain.doctor.network_bandwidth import measure
-    from hpctrain.trainer.builder import World
-    from hpctrain.trainer.entrypoint import on_all_ranks
+    from hpctrain.doctor.network_bandwidth import measure_bandwidth
+    from hpctrain.trainer.builder import ProcessGroupInfo
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    def measure_and_forecast(world: World) -> None:
+    def measure_and_forecast(world: ProcessGroupInfo) -> None:
         comm = world.comm
-        network_model = given_network or from_measured(measure(comm), comm.topology.n_nodes)
+        network_model = given_network or fit_network(measure_bandwidth(comm), comm.topology.n_nodes)
         run_forecasts(comm, network_model, comm.topology.node_of.count(0))
 
-    on_all_ranks(measure_and_forecast)
+    call_on_all_ranks(measure_and_forecast)
 
 
-def _numbers(option: str, text: str) -> list[int]:
+def _parse_positive_ints(option: str, text: str) -> list[int]:
     """Parse an option's comma-separated positive integers into a sorted list."""
     try:
         numbers = sorted({int(item) for item in text.split(",") if item.strip()})

@@ -8,7 +8,7 @@ import typer
 
 from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.options import MAX_INTERVAL_S
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_safe
 
 
 def publish(
@@ -26,14 +26,14 @@ def publish(
     Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
     the new metrics. With --every it does so until the run ends.
     """
-    from hpctrain.analysis.publish import TRACKERS, connect, follow
-    from hpctrain.analysis.publish import publish as send
+    from hpctrain.analysis.publish import TRACKERS, connect_tracker, publish_until_done
+    from hpctrain.analysis.publish import publish_run as send
     from hpctrain.errors import UsageError
 
     if to not in TRACKERS:
         raise UsageError(f"--to {to}: write mlflow or wandb")
     if every:
-        follow(run, to, lambda: connect(to, url, project), every, say)
+        publish_until_done(run, to, lambda: connect_tracker(to, url, project), every, print_safe)
         return
-    count, run_id = send(run, to, connect(to, url, project))
-    say(f"{count} steps sent to {to}, project {project}, run {run_id}")
+    count, run_id = send(run, to, connect_tracker(to, url, project))
+    print_safe(f"{count} steps sent to {to}, project {project}, run {run_id}")

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.output import print_notice, say
-from hpctrain.units import size_text
+from hpctrain.cli.output import print_notice, print_safe
+from hpctrain.units import format_size
 
 
 def report(
@@ -45,45 +45,45 @@ def report(
     import sys
 
     from hpctrain.analysis.report import export_rows
-    from hpctrain.analysis.report.html_page import page as charts
-    from hpctrain.analysis.report.run_comparison import as_text, compare
+    from hpctrain.analysis.report.html_page import render_page as charts
+    from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
     from hpctrain.analysis.report.run_history import load_histories
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.runs.discovery import recorded_runs
-    from hpctrain.runs.text_escaping import one_line
+    from hpctrain.runs.discovery import resolve_runs
+    from hpctrain.runs.text_escaping import escape_line
 
     kind = out.suffix.lower() if out else ".html"
     if kind not in (".html", ".htm", ".csv", ".json"):
         raise UsageError(f"--out {out}: end its name in .html (a page), .csv or .json (rows)")
-    row_kind = export_rows.known_each(each)
-    folders, unreadable = recorded_runs(runs)
+    row_kind = export_rows.parse_row_unit(each)
+    folders, unreadable = resolve_runs(runs)
     if unreadable:
-        print_notice(f"no readable metrics yet: {', '.join(map(one_line, unreadable))}")
+        print_notice(f"no readable metrics yet: {', '.join(map(escape_line, unreadable))}")
     histories = load_histories(folders)
     if json:
-        say(export_rows.as_json(export_rows.rows_of(histories, row_kind)), end="")
+        print_safe(export_rows.rows_to_json(export_rows.build_rows(histories, row_kind)), end="")
     else:
-        say(as_text(*compare(histories, by)))
+        print_safe(format_text_table(*build_comparison_table(histories, by)))
     if not out and (json or not page):
         return
     target = out or folders[0] / "report.html"
     if kind in (".csv", ".json"):
-        rows = export_rows.rows_of(histories, row_kind)
-        text = export_rows.as_csv(rows) if kind == ".csv" else export_rows.as_json(rows)
+        rows = export_rows.build_rows(histories, row_kind)
+        text = export_rows.rows_to_csv(rows) if kind == ".csv" else export_rows.rows_to_json(rows)
         summary = f"rows  {target}  ({len(rows):,}; pandas.read_{kind[1:]} opens it)"
     else:
-        text = charts(histories, [_configuration(folder) for folder in folders], by)
-        summary = f"page  {target}  ({size_text(len(text.encode()))}; opens in any browser)"
+        text = charts(histories, [_read_config_text(folder) for folder in folders], by)
+        summary = f"page  {target}  ({format_size(len(text.encode()))}; opens in any browser)"
     try:
         target.write_text(text, "utf-8")
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
-    say(f"\n{one_line(summary)}", file=sys.stderr if json else None)
+    print_safe(f"\n{escape_line(summary)}", file=sys.stderr if json else None)
 
 
-def _configuration(run: Path) -> str:
+def _read_config_text(run: Path) -> str:
     """Return the text of a run's config.toml, or "" if it has none."""
-    from hpctrain.runs.bounded_read import read_small
+    from hpctrain.runs.bounded_read import read_bounded
 
     file = run / "config.toml"
-    return read_small(file).decode("utf-8", "replace") if file.is_file() else ""
+    return read_bounded(file).decode("utf-8", "replace") if file.is_file() else ""

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import Walltime
-from hpctrain.cli.output import let_errors_speak, print_notice
+from hpctrain.cli.output import print_notice, unmute_stderr
 from hpctrain.errors import UsageError
 
 
@@ -41,45 +41,45 @@ def run(
 
     Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """
-    from hpctrain.custom_loop.env_vars import OUT, START_FOLDER, WALLTIME
-    from hpctrain.trainer.stop_request import hold_for_script
-    from hpctrain.transport.compile_caches import keep_caches_private
-    from hpctrain.units import option_seconds
+    from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
+    from hpctrain.trainer.stop_request import block_sigusr1_until_import
+    from hpctrain.transport.compile_caches import use_private_cache_dirs
+    from hpctrain.units import parse_duration_option
 
     argv = list(program or ())
     if not argv:
         raise UsageError("give the program: hpctrain run --out runs/a train.py --lr 0.1")
     if argv[0].endswith(".py"):
         argv.insert(0, sys.executable)
-    os.environ[START_FOLDER] = os.getcwd()
+    os.environ[START_FOLDER_VAR] = os.getcwd()
     if out is not None:
         out = out.expanduser()
-        os.environ[OUT] = str(out.absolute())
+        os.environ[RUN_DIR_VAR] = str(out.absolute())
     if walltime is not None:
-        os.environ[WALLTIME] = str(option_seconds("--walltime", walltime))
+        os.environ[WALLTIME_VAR] = str(parse_duration_option("--walltime", walltime))
     if ddp:
-        _set_for_torch(out.parent if out else Path())
-    keep_caches_private()
-    hold_for_script()
+        _export_torchrun_env(out.parent if out else Path())
+    use_private_cache_dirs()
+    block_sigusr1_until_import()
     try:
         os.execvp(argv[0], argv)
     except OSError as error:
         raise UsageError(f"{argv[0]}: cannot be started: {error.strerror}") from None
 
 
-def _set_for_torch(folder: Path) -> None:
+def _export_torchrun_env(folder: Path) -> None:
     """Set the environment variables that torch.distributed reads, like torchrun. Collective."""
     from hpctrain.launch import torch_env
-    from hpctrain.transport.launcher_env import launch_from_environment, torch_launcher
+    from hpctrain.transport.launcher_env import detect_torch_launcher, launch_from_environment
 
-    if torch_launcher() == "torchrun":
+    if detect_torch_launcher() == "torchrun":
         raise UsageError(
             "torchrun has started this process, and has set RANK and its like itself: leave out "
             "--ddp, or start with mpirun or srun in place of torchrun"
         )
-    let_errors_speak()
+    unmute_stderr()
     launch = launch_from_environment()
-    env = torch_env.variables(launch, folder, sys.argv[1:])
+    env = torch_env.rendezvous_torchrun_env(launch, folder, sys.argv[1:])
     if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
         print_notice(f"--ddp sets {', '.join(overwritten)} anew")
     os.environ.update(env)

@@ -10,9 +10,9 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_safe
 from hpctrain.errors import BackendError, UsageError, WriteError
-from hpctrain.launch.submit_options import Request, request
+from hpctrain.launch.submit_options import SubmitRequest, make_submit_request
 
 app = typer.Typer(cls=SectionedGroup, no_args_is_help=True, help="List and create site profiles.")
 _trial = partial(typer.Option, rich_help_panel="Test job")
@@ -21,13 +21,13 @@ _trial = partial(typer.Option, rich_help_panel="Test job")
 @app.command(name="list")
 def list_() -> None:
     """List the name, title and file of every site profile."""
-    from hpctrain.launch.site_profile import known_sites, load_site
+    from hpctrain.launch.site_profile import find_site_profiles, load_site
 
-    profiles = known_sites()
+    profiles = find_site_profiles()
     width = max(map(len, profiles))
     for name, path in profiles.items():
-        say(f"{name:<{width}}  {load_site(name).title or path}")
-        say(f"{'':<{width}}  {path}")
+        print_safe(f"{name:<{width}}  {load_site(name).title or path}")
+        print_safe(f"{'':<{width}}  {path}")
 
 
 @app.command(cls=SectionedCommand)
@@ -44,20 +44,20 @@ def new(
     First load the modules that your environment needs: the profile records them. An existing
     profile is not overwritten; --try then only tests it, for example after you have edited it.
     """
-    from hpctrain.launch.site_wizard import draft
+    from hpctrain.launch.site_wizard import draft_site_profile
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise UsageError(f"{name!r}: letters, digits, '.', '_' and '-', at most 64")
     path = Path.home() / ".config" / "hpctrain" / "sites" / f"{name}.toml"
     if not path.exists():
-        text = draft(name)
+        text = draft_site_profile(name)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text, encoding="utf-8")
         except OSError as error:
             raise WriteError(f"cannot write {path}: {error.strerror}") from None
-        say(text, end="")
-        say(f"\nwritten: {path}")
+        print_safe(text, end="")
+        print_safe(f"\nwritten: {path}")
     elif not try_:
         raise UsageError(f"{path} is there already: edit it, test it (--try), or use another name")
     if try_:
@@ -67,28 +67,30 @@ def new(
             "queue": queue,
             "account": account,
         }
-        _try(path, request(options))
-    say(f"next: hpctrain submit my.toml --site {name} --dry-run")
+        _test_site_profile(path, make_submit_request(options))
+    print_safe(f"next: hpctrain submit my.toml --site {name} --dry-run")
 
 
-def _try(profile: Path, resources: Request) -> None:
+def _test_site_profile(profile: Path, resources: SubmitRequest) -> None:
     """Submit a test job with this site profile, wait for it, and print its output.
 
     Raises:
         BackendError: The job failed, or the scheduler rejected it.
     """
-    from hpctrain.launch.site_wizard import exit_code, said_by, submit_trial
+    from hpctrain.launch.site_wizard import parse_exit_code, read_job_output, submit_test_job
 
-    job = submit_trial(profile, resources)
+    job = submit_test_job(profile, resources)
     folder = job.script.parent
-    say(f"job {job.id} tests it; Ctrl-C leaves it running; its log is in {folder}/", flush=True)
+    print_safe(
+        f"job {job.id} tests it; Ctrl-C leaves it running; its log is in {folder}/", flush=True
+    )
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
-    log = said_by(job)
-    say(f"\n{log}")
-    if code := exit_code(log):
+    log = read_job_output(job)
+    print_safe(f"\n{log}")
+    if code := parse_exit_code(log):
         raise BackendError(f"the job ended with {code}: correct {profile}, and call this again")
     if code is None:
         raise BackendError(f"the job logged no exit code in {folder}/: the scheduler may say why")

@@ -10,12 +10,12 @@ import threading
 from collections.abc import Callable
 
 from hpctrain.errors import EXIT_CANNOT_WRITE
-from hpctrain.runs.io_timeout import LONGEST_S, SAYS_AFTER_S
+from hpctrain.runs.io_timeout import IO_TIMEOUT_S, WARN_AFTER_S
 
 _timers: list[threading.Timer] = []
 
 
-def begin(warn: Callable[[str], None], after_s: float = SAYS_AFTER_S) -> None:
+def start_timers(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
     """Start the timers that warn about a slow startup, and exit with code 73 after an hour. Local.
 
     They cover the imports and the reading of the command's files, until `cancel_timers`.
@@ -33,14 +33,14 @@ def begin(warn: Callable[[str], None], after_s: float = SAYS_AFTER_S) -> None:
         "still starting: the processors are busy, or the file system of the program, or of a file "
         "or folder that the command names, is slow or does not answer"
     )
-    for seconds, action in ((after_s, lambda: warn(slow_message)), (LONGEST_S, give_up)):
+    for seconds, action in ((after_s, lambda: warn(slow_message)), (IO_TIMEOUT_S, give_up)):
         timer = threading.Timer(seconds, action)
         timer.daemon = True
         timer.start()
         _timers.append(timer)
 
 
-def over() -> None:
+def cancel_timers() -> None:
     """Cancel the startup timers, because MPI is about to start or the command has ended. Local."""
     while _timers:
         _timers.pop().cancel()

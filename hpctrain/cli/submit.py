@@ -7,16 +7,16 @@ from typing import Annotated, Any
 
 import typer
 
-from hpctrain.cli.arguments import Config
+from hpctrain.cli.arguments import ConfigArgument
 from hpctrain.cli.options import add_submit_options
-from hpctrain.cli.output import print_notice, say
-from hpctrain.launch.submit_options import request
+from hpctrain.cli.output import print_notice, print_safe
+from hpctrain.launch.submit_options import make_submit_request
 
 
 @add_submit_options
 def submit(
     context: typer.Context,
-    config: Config = None,
+    config: ConfigArgument = None,
     dry_run: Annotated[
         bool,
         typer.Option("--dry-run", help="Only print the script; sbatch --test-only checks it."),
@@ -35,41 +35,43 @@ def submit(
     """
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
-    from hpctrain.launch.job_request import job_for
+    from hpctrain.launch.job_request import resolve_job
     from hpctrain.runs.schedulers.registry import SCHEDULERS
 
     if context.obj == []:
         raise UsageError("give the program after --: hpctrain submit ... -- python train.py")
 
     argv = ("hpctrain", *(argument for argument in sys.argv[1:] if argument != "--dry-run"))
-    profile, job = job_for(
-        request(options, config=config, program=tuple(context.obj or ()), command=argv)
+    profile, job = resolve_job(
+        make_submit_request(options, config=config, program=tuple(context.obj or ()), command=argv)
     )
     scheduler = SCHEDULERS[profile.scheduler]
-    if job.container and (note := launch.check_image(job, profile)):
+    if job.container and (note := launch.check_job_image(job, profile)):
         print_notice(note)
-    for note in filter(None, (launch.budget_left(job), launch.few_cores(job))):
+    for note in filter(
+        None, (launch.format_remaining_budget(job), launch.single_core_warning(job))
+    ):
         print_notice(note)
     if dry_run:
-        text = launch.render(job, profile)
-        say(text, end="", flush=True)
-        _warn(job.warnings)
-        if message := scheduler.verdict(text):
+        text = launch.render_job_script(job, profile)
+        print_safe(text, end="", flush=True)
+        _print_warnings(job.warnings)
+        if message := scheduler.validate_script(text):
             print_notice(message)
         return
-    script = launch.keep_job(job, profile)
-    duplicate = launch.same_name(job, profile)
-    _warn(job.warnings)
-    say(f"script      {script}")
+    script = launch.write_job_files(job, profile)
+    duplicate = launch.duplicate_job_warning(job, profile)
+    _print_warnings(job.warnings)
+    print_safe(f"script      {script}")
     job_id, cluster = scheduler.submit(script)
     location = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
     folder = job.out + ("-seed-N" if job.seeds else "-SETTINGS" if job.grid else "")
-    say(f"job         {job_id} ({location}), its log in {job.folder}/")
-    say(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
-    for message in filter(None, (duplicate, scheduler.doubt(job_id, cluster))):
+    print_safe(f"job         {job_id} ({location}), its log in {job.folder}/")
+    print_safe(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
+    for message in filter(None, (duplicate, scheduler.diagnose_stuck_job(job_id, cluster))):
         print_notice(message)
 
 
-def _warn(warnings: tuple[str, ...]) -> None:
+def _print_warnings(warnings: tuple[str, ...]) -> None:
     for text in warnings:
         print_notice(f"warning: {text}")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from hpctrain.config.error_messages import key_meant
-from hpctrain.config.key_synonyms import TOLD_TO_THE_LAUNCHER
+from hpctrain.config.error_messages import suggest_key
+from hpctrain.config.key_synonyms import LAUNCHER_KEYS
 from hpctrain.config.run_config import Run
 
-_ON_EACH_NODE = "--ranks-per-node, and --nodes: ranks are counted on each node"
-_SUBMIT = {
-    "-n": _ON_EACH_NODE,
-    "--ntasks": _ON_EACH_NODE,
+_PER_NODE_HINT = "--ranks-per-node, and --nodes: ranks are counted on each node"
+_SCHEDULER_OPTION_HINTS = {
+    "-n": _PER_NODE_HINT,
+    "--ntasks": _PER_NODE_HINT,
     "--ntasks-per-node": "--ranks-per-node",
     "--cpus-per-task": "--cpus-per-rank",
     "--job-name": "--name",
@@ -26,7 +26,7 @@ _SUBMIT = {
     "--output": "--out for the run's folder; the job's own output lies in runs/NAME.job",
 }
 """Options of sbatch and qsub, and their equivalents in `hpctrain submit`."""
-_ALL = {
+_COMMON_OPTION_HINTS = {
     "-o": "--out",
     "--output": "--out",
     "--output-dir": "--out",
@@ -35,7 +35,7 @@ _ALL = {
 }
 
 
-def answer(error: Any, argv: Sequence[str]) -> str:
+def explain_usage_error(error: Any, argv: Sequence[str]) -> str:
     """Turn a command-line parse error into a one-line message with a suggested fix. Local.
 
     Args:
@@ -51,14 +51,14 @@ def answer(error: Any, argv: Sequence[str]) -> str:
     command_path = context.command_path if context else "hpctrain"
     option = getattr(error, "option_name", "")
     if message.startswith("No such option"):
-        suggestion = _option(option, argv, getattr(error, "possibilities", None) or ())
+        suggestion = _suggest_option(option, argv, getattr(error, "possibilities", None) or ())
         message = f"No such option: {option}" + (f". Write {suggestion}" if suggestion else "")
     elif option == "--resume":
         message += ": auto, never or a run folder"
     elif message.startswith("Missing argument") and (help_text := getattr(error.param, "help", "")):
         message += f". {help_text.removesuffix('.')}"
     elif "extra argument" in message:
-        message += _left_over(argv)
+        message += _suggest_for_extra_arguments(argv)
     elif message.startswith("No such command") and "." in argv[0]:
         message = f"{argv[0]}: neither a command nor a configuration, whose name ends in .toml"
         if argv[0].endswith(".py"):
@@ -66,16 +66,18 @@ def answer(error: Any, argv: Sequence[str]) -> str:
     return f"{message} (see {command_path} --help)"
 
 
-def _option(option: str, argv: Sequence[str], close_matches: Sequence[str]) -> str:
+def _suggest_option(option: str, argv: Sequence[str], close_matches: Sequence[str]) -> str:
     """Suggest what to type instead of an unknown option; "" if there is no good guess."""
     is_submit = argv[0] == "submit"
     name = option.lstrip("-").replace("-", "_")
-    if hint := (_SUBMIT if is_submit else {}).get(option) or _ALL.get(option):
+    if hint := (_SCHEDULER_OPTION_HINTS if is_submit else {}).get(
+        option
+    ) or _COMMON_OPTION_HINTS.get(option):
         return hint
     value = next(iter(argv[argv.index(option) + 1 :]), "...") if option in argv else "..."
-    if name in TOLD_TO_THE_LAUNCHER or option in ("-n", "-np"):
+    if name in LAUNCHER_KEYS or option in ("-n", "-np"):
         return f"the number of ranks before the program: mpirun -n 4 hpctrain {argv[0]}"
-    if len(name) > 1 and (key := key_meant((name,), Run, {})):
+    if len(name) > 1 and (key := suggest_key((name,), Run, {})):
         return f"--set {'.'.join(map(str, key[0]))}={value}"
     if close_matches := [match for match in close_matches if match != "--help"]:
         return " or ".join(sorted(close_matches))
@@ -84,7 +86,7 @@ def _option(option: str, argv: Sequence[str], close_matches: Sequence[str]) -> s
     return ""
 
 
-def _left_over(argv: Sequence[str]) -> str:
+def _suggest_for_extra_arguments(argv: Sequence[str]) -> str:
     """Guess what unexpected positional arguments were meant to be, and return a hint."""
     if argv[0] == "submit":
         return ". A training script goes after --: hpctrain submit ... -- python train.py"

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Set
-from hpctrain.cli.output import say
+from hpctrain.cli.arguments import SetOption
+from hpctrain.cli.output import print_safe
 
 _grid = partial(typer.Option, rich_help_panel="Search space")
 
@@ -23,7 +23,7 @@ def sweep(
     launch: Annotated[
         str, typer.Option(metavar="'mpirun -n 4'", help="Launcher of each run. Default: none.")
     ] = "",
-    set_: Set = None,
+    set_: SetOption = None,
     out: Annotated[
         Path | None, typer.Option(help="Prefix of the run folders. Default: runs/NAME.")
     ] = None,
@@ -35,36 +35,40 @@ def sweep(
     """
     import shlex
 
-    from hpctrain.analysis.report.run_comparison import as_text, compare
+    from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
     from hpctrain.analysis.report.run_history import load_history
-    from hpctrain.config.loader import load, merged
-    from hpctrain.config.resume_check import require_same_settings
+    from hpctrain.config.loader import load_config, merge_config_layers
+    from hpctrain.config.resume_check import is_run_complete
     from hpctrain.config.toml_write import tree_to_toml
     from hpctrain.errors import UsageError
     from hpctrain.launch import sweep as sweep_runner
-    from hpctrain.launch.job_spec import parse_seeds, parse_words
-    from hpctrain.launch.submit import keep
-    from hpctrain.launch.sweep_grid import expand
+    from hpctrain.launch.job_spec import parse_seeds, split_command_line
+    from hpctrain.launch.submit import write_numbered_file
+    from hpctrain.launch.sweep_grid import expand_grid
 
-    variants = expand(grid or [], parse_seeds(seeds))
+    variants = expand_grid(grid or [], parse_seeds(seeds))
     if len(variants) < 2:
         raise UsageError("sweep: one run; give --grid lr.base=0.05,0.1, or --seeds 1-3")
     # Validate all runs first: a mistake in the last must not waste the time of the others.
-    runs = [load(config, [*(set_ or []), *variant.settings]) for variant in variants]
+    runs = [load_config(config, [*(set_ or []), *variant.overrides]) for variant in variants]
     out = out or Path("runs") / runs[-1].run.name
-    pairs = zip((variant.folder(out) for variant in variants), runs, strict=True)
-    complete = [folder for folder, run in pairs if require_same_settings(folder, run)]
-    config_text = tree_to_toml(merged(config)[0])
-    code, folders = sweep_runner.sweep(
-        keep(f"{out}.job", "config.toml", lambda _: config_text),  # the file may change meanwhile
+    pairs = zip((variant.run_folder(out) for variant in variants), runs, strict=True)
+    complete = [folder for folder, run in pairs if is_run_complete(folder, run)]
+    config_text = tree_to_toml(merge_config_layers(config)[0])
+    code, folders = sweep_runner.run_sweep(
+        write_numbered_file(
+            f"{out}.job", "config.toml", lambda _: config_text
+        ),  # the file may change meanwhile
         variants,
         out,
-        launcher=parse_words("--launch", launch),
+        launcher=split_command_line("--launch", launch),
         settings=set_ or [],
         complete=complete,
-        say=lambda line: say(line, flush=True),
+        log=lambda line: print_safe(line, flush=True),
     )
     if folders:
-        say(f"\n{as_text(*compare([load_history(folder) for folder in folders]))}")
-        say(f"\nnext: hpctrain report {shlex.join(map(str, folders))}")
+        print_safe(
+            f"\n{format_text_table(*build_comparison_table([load_history(folder) for folder in folders]))}"
+        )
+        print_safe(f"\nnext: hpctrain report {shlex.join(map(str, folders))}")
     raise typer.Exit(code)

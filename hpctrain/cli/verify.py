@@ -9,11 +9,11 @@ import typer
 
 from hpctrain.cli.arguments import Json
 from hpctrain.cli.options import MAX_LOCAL_RANKS
-from hpctrain.cli.output import make_console, say
+from hpctrain.cli.output import make_console, print_safe
 from hpctrain.launch.submit_options import MAX_COUNT
 
 if TYPE_CHECKING:
-    from hpctrain.verify.runner import Report
+    from hpctrain.verify.runner import VerifyReport
 
 
 def verify(
@@ -46,24 +46,26 @@ def verify(
     """
     from hpctrain.errors import UsageError
     from hpctrain.transport.launcher_env import launch_from_environment
-    from hpctrain.units import option_seconds
-    from hpctrain.verify.runner import verify as run
+    from hpctrain.units import parse_duration_option
+    from hpctrain.verify.runner import verify_script as run
 
     if launch_from_environment().family != "none":
         raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")
-    report = run(program or [], ranks, steps, option_seconds("--limit", limit), shlex.split(again))
-    say(report.to_json()) if json_ else _show(report)
+    report = run(
+        program or [], ranks, steps, parse_duration_option("--limit", limit), shlex.split(again)
+    )
+    print_safe(report.to_json()) if json_ else _print_report(report)
     raise typer.Exit(report.exit_code)
 
 
-def _show(report: Report) -> None:
+def _print_report(report: VerifyReport) -> None:
     """Print the findings of each verification stage, the script's last output, and the verdict."""
-    from hpctrain.doctor.report import show_findings
+    from hpctrain.doctor.report import print_findings
 
     console = make_console()
     comparison = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
     console.print(f"{report.command}: {comparison}\n", markup=False)
-    show_findings(report.findings, console)
+    print_findings(report.findings, console)
     outputs = [finding.values["said"] for finding in report.findings if "said" in finding.values]
     if outputs and outputs[-1]:
         console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)

@@ -8,7 +8,7 @@ import typer
 
 from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.options import MAX_INTERVAL_S
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_safe
 
 
 def watch(
@@ -26,15 +26,17 @@ def watch(
     import sys
     import time
 
-    from hpctrain.launch.job_monitor import frame
+    from hpctrain.launch.job_monitor import render_watch_screen
 
     clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
     previous = ""
     while True:
-        text, active = frame(run, width=max(10, min(60, shutil.get_terminal_size().columns - 30)))
+        text, active = render_watch_screen(
+            run, width=max(10, min(60, shutil.get_terminal_size().columns - 30))
+        )
         if clear or text != previous:
             print(clear, end="")
-            say(text, flush=True)
+            print_safe(text, flush=True)
         previous = text
         if once or not active:
             return

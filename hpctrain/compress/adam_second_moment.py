@@ -26,17 +26,17 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class Scaling:
+class AdamScaling:
     """Hyperparameters with which AdamW's second moment scales the update direction."""
 
     betas: tuple[float, float]
     """AdamW's decay rates; the first is the momentum of the update direction."""
     eps: float
-    parties: int
+    n_groups: int
     """Number of compression groups (nodes or ranks) that select elements independently."""
 
 
-class SecondMoment:
+class AdamSecondMoment:
     """AdamW's second moment of one gradient shard, on the gradient's device. Local.
 
     Args:
@@ -48,24 +48,26 @@ class SecondMoment:
     """
 
     def __init__(
-        self, scaling: Scaling, params_N: Tensor, updates_R: np.ndarray, lengths_R: np.ndarray
+        self, scaling: AdamScaling, params_N: Tensor, updates_R: np.ndarray, lengths_R: np.ndarray
     ) -> None:
-        self.squares_N = torch.zeros_like(params_N)
+        self.exp_avg_sq_N = torch.zeros_like(params_N)
         """The second moment v after the last committed step."""
         self._next_N = torch.zeros_like(params_N)
         self._scaling, self._updates_R, self._lengths_R = scaling, updates_R, lengths_R
         self._factor_N: float | Tensor = 1.0
         self._eps_N: float | Tensor = 0.0
 
-    def begin(self) -> None:
+    def begin_step(self) -> None:
         """Compute this step's bias corrections, per element if update counts differ."""
         (b1, b2), t_R = self._scaling.betas, self._updates_R + 1.0
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
-        factor_R = np.sqrt(self._scaling.parties / (1.0 - b2**t_R)) / first_R
-        self._factor_N, self._eps_N = map(self._spread, (factor_R, self._scaling.eps / first_R))
+        factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
+        self._factor_N, self._eps_N = map(
+            self._expand_to_elements, (factor_R, self._scaling.eps / first_R)
+        )
 
-    def divide(
-        self, direction_K: Tensor, grad_K: Tensor, where: slice, *, look: bool = False
+    def normalize_direction(
+        self, direction_K: Tensor, grad_K: Tensor, region: slice, *, dry_run: bool = False
     ) -> Tensor:
         """Divide the velocity by the root of the second moment, and return a new tensor.
 
@@ -76,24 +78,26 @@ class SecondMoment:
             dry_run: Do not store the updated v for the next `commit_step`.
         """
         b2 = self._scaling.betas[1]
-        moment_K = torch.mul(self.squares_N[where], b2, out=None if look else self._next_N[where])
-        moment_K.addcmul_(grad_K, grad_K, value=(1.0 - b2) * self._scaling.parties)
+        moment_K = torch.mul(
+            self.exp_avg_sq_N[region], b2, out=None if dry_run else self._next_N[region]
+        )
+        moment_K.addcmul_(grad_K, grad_K, value=(1.0 - b2) * self._scaling.n_groups)
         factor, eps = (
-            part if isinstance(part, float) else part[where]
+            part if isinstance(part, float) else part[region]
             for part in (self._factor_N, self._eps_N)
         )
         root = moment_K.sqrt().mul_(factor).add_(eps)
         return torch.div(direction_K, root, out=root)
 
-    def _spread(self, values_R: np.ndarray) -> float | Tensor:
+    def _expand_to_elements(self, values_R: np.ndarray) -> float | Tensor:
         """Expand one value per parameter to one per element, or a float if all are equal."""
         present = values_R[self._lengths_R > 0]
         if not len(present) or (present == present[0]).all():
             return float(present[:1].sum())
-        return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.squares_N)
+        return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.exp_avg_sq_N)
 
-    def commit(self, kept: Sequence[slice] = ()) -> None:
+    def commit_step(self, frozen: Sequence[slice] = ()) -> None:
         """Adopt this step's second moment, except in the regions `frozen`."""
-        for region in kept:
-            self._next_N[region] = self.squares_N[region]
-        self.squares_N, self._next_N = self._next_N, self.squares_N
+        for region in frozen:
+            self._next_N[region] = self.exp_avg_sq_N[region]
+        self.exp_avg_sq_N, self._next_N = self._next_N, self.exp_avg_sq_N

@@ -38,15 +38,15 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 import torch
 
-from hpctrain.compress.adam_second_moment import SecondMoment
-from hpctrain.compress.topk_select import BLOCK, Picked, Selector
+from hpctrain.compress.adam_second_moment import AdamSecondMoment
+from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
 from hpctrain.transport.communicator import Handle
 
 Vector = TypeVar("Vector", np.ndarray, torch.Tensor)
 
 
 @dataclass(frozen=True)
-class LocalRule:
+class LocalUpdateRule:
     """The part of the optimizer's update rule that is applied locally, before top-k selection."""
 
     momentum: float = 0.0
@@ -59,7 +59,7 @@ class LocalRule:
     """Zero the velocity of the elements that are sent; requires momentum."""
 
 
-class Residual(Generic[Vector]):
+class ResidualBuffers(Generic[Vector]):
     """An error-feedback residual that can be rolled back without copying it. Local.
 
     Without momentum, each step writes the next residual into another buffer. Two buffers alternate;
@@ -68,32 +68,32 @@ class Residual(Generic[Vector]):
 
     residual_N: Vector
     """The residual after the last committed step."""
-    _squares: Any
+    _residual_sq: Any
     """The residual's squared norm, in a form that the subclass chooses."""
-    _turns: list[Vector]
+    _buffers: list[Vector]
     """The alternating residual buffers; empty with momentum or without a residual."""
-    _remembered: tuple[Vector, Any] | None = None
+    _snapshot: tuple[Vector, Any] | None = None
 
     @property
-    def owed_N(self) -> Vector:
+    def saved_residual_N(self) -> Vector:
         """The residual that `undo` would restore: the snapshot, or else the current one."""
-        return self.residual_N if self._remembered is None else self._remembered[0]
+        return self.residual_N if self._snapshot is None else self._snapshot[0]
 
     def remember(self) -> None:
         """Snapshot the residual for `undo`, unless a snapshot exists. Requires no momentum."""
-        if self._remembered is None:
-            self._remembered = self.residual_N, self._squares
+        if self._snapshot is None:
+            self._snapshot = self.residual_N, self._residual_sq
 
     def undo(self) -> None:
         """Roll the residual back to the snapshot taken by `remember`, if there is one."""
-        if self._remembered is not None:
-            self.residual_N, self._squares = self._remembered
+        if self._snapshot is not None:
+            self.residual_N, self._residual_sq = self._snapshot
 
     def forget(self) -> None:
         """Drop the residual's snapshot, which makes the steps since `remember` final."""
-        self._remembered = None
+        self._snapshot = None
 
-    def ask_pick(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
+    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
         """Start the top-k selection on the GPU, and return handles to wait on.
 
         Once they complete, `select_topk` does not block; other buckets can proceed meanwhile. On
@@ -101,29 +101,29 @@ class Residual(Generic[Vector]):
         """
         return ()
 
-    def ask_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
+    def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
         """Start copying accumulator elements to the host for `gather_values`; return handles."""
         return ()
 
-    def ask_sample(self, where: slice) -> Sequence[Handle]:
+    def prefetch_sample(self, where: slice) -> Sequence[Handle]:
         """Start copying a strided sample of the accumulator to the host; return handles."""
         return ()
 
-    def ask_total(self) -> Sequence[Handle]:
+    def prefetch_dense(self) -> Sequence[Handle]:
         """Start copying the accumulator to the host for a dense all-reduce; return handles."""
         return ()
 
-    def _next(self) -> Vector:
+    def _next_free_buffer(self) -> Vector:
         """Return a buffer that holds neither the current residual nor its snapshot."""
-        needed = self.residual_N, self.owed_N
-        free = [v for v in self._turns if all(v is not used for used in needed)]
+        needed = self.residual_N, self.saved_residual_N
+        free = [v for v in self._buffers if all(v is not used for used in needed)]
         if not free:
             free = [self.residual_N * 0]
-            self._turns += free
+            self._buffers += free
         return free[0]
 
 
-class Feedback(Residual[np.ndarray]):
+class ErrorFeedback(ResidualBuffers[np.ndarray]):
     """Error-feedback residual and momentum of one gradient shard on the CPU. Local.
 
     Args:
@@ -140,15 +140,15 @@ class Feedback(Residual[np.ndarray]):
 
     def __init__(
         self,
-        rule: LocalRule,
+        rule: LocalUpdateRule,
         grad_N: np.ndarray,
         peer_grads: Sequence[np.ndarray],
         params_N: np.ndarray,
         dense_N: np.ndarray | None = None,
-        second: SecondMoment | None = None,
+        second_moment: AdamSecondMoment | None = None,
         residual_N: np.ndarray | None = None,
         *,
-        block: int = BLOCK,
+        block: int = BLOCK_ELEMENTS,
     ) -> None:
         self.n = len(grad_N)
         has_residual = dense_N is None
@@ -158,28 +158,35 @@ class Feedback(Residual[np.ndarray]):
             self.residual_N = residual_N
         self.velocity_N = np.zeros(self.n if rule.momentum else 0, np.float32)
         """The momentum buffer after the last committed step; empty without momentum."""
-        self._squares = 0.0
-        self._rule, self._waits, self._block, self.second = rule, has_residual, block, second
-        self._grad_N, self._neighbours, self._params_N = grad_N, peer_grads, params_N
+        self._residual_sq = 0.0
+        self._rule, self._has_residual, self._block, self.second_moment = (
+            rule,
+            has_residual,
+            block,
+            second_moment,
+        )
+        self._grad_N, self._peer_grads, self._params_N = grad_N, peer_grads, params_N
         self._next_velocity_N = np.zeros_like(self.velocity_N)
         self._in_place = has_residual and (bool(rule.momentum) or preallocated)
-        self._turns = [] if self._in_place or not has_residual else [self.residual_N]
+        self._buffers = [] if self._in_place or not has_residual else [self.residual_N]
         self.acc_N = grad_N if dense_N is None else dense_N
-        self._lr, self._clip, self._watch = 0.0, 1.0, True
-        self._prepared, self._finite = False, True
-        self._looks = False
+        self._lr, self._clip, self._track_norm = 0.0, 1.0, True
+        self._accumulated, self._finite = False, True
+        self._check_finite = False
         """True if `accumulate_block` checks for inf and NaN."""
-        self._grads = self._blocks_of(self._grad_N)
-        self._accs = self._blocks_of(self.acc_N)
-        self._residuals = self._blocks_of(self.residual_N)
+        self._grads = self._split_into_blocks(self._grad_N)
+        self._accs = self._split_into_blocks(self.acc_N)
+        self._residuals = self._split_into_blocks(self.residual_N)
         """Blocks of the residual as it was at the start of the step."""
-        self._velocities = self._blocks_of(self.velocity_N)
-        self._next_velocities = self._blocks_of(self._next_velocity_N)
-        self._params = self._blocks_of(params_N)
-        parts = [self._blocks_of(peer_grad) for peer_grad in peer_grads]
-        self._neighbour_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
+        self._velocities = self._split_into_blocks(self.velocity_N)
+        self._next_velocities = self._split_into_blocks(self._next_velocity_N)
+        self._params = self._split_into_blocks(params_N)
+        parts = [self._split_into_blocks(peer_grad) for peer_grad in peer_grads]
+        self._peer_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
 
-    def begin(self, lr: float, clip: float = 1.0, *, watch: bool = True, step: int = 0) -> None:
+    def begin_step(
+        self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
+    ) -> None:
         """Set the learning rate and clipping factor of a new step, and reset the accumulator.
 
         Args:
@@ -189,36 +196,36 @@ class Feedback(Residual[np.ndarray]):
             step: The step number. On a GPU it determines the threshold sample, so that a resumed
                 run samples the same elements.
         """
-        self._lr, self._clip, self._watch = lr, clip, watch
-        self._prepared, self._looks, self._finite = False, False, True
-        if self._turns:
-            self.acc_N = self._next()
-            self._accs = self._blocks_of(self.acc_N)
-        self._residuals = self._blocks_of(self.residual_N)
-        if self.second:
-            self.second.begin()
+        self._lr, self._clip, self._track_norm = lr, clip, track_norm
+        self._accumulated, self._check_finite, self._finite = False, False, True
+        if self._buffers:
+            self.acc_N = self._next_free_buffer()
+            self._accs = self._split_into_blocks(self.acc_N)
+        self._residuals = self._split_into_blocks(self.residual_N)
+        if self.second_moment:
+            self.second_moment.begin_step()
 
     @property
     def residual_sq(self) -> float:
         """The squared norm of the committed residual; NaN after a step without `track_norm`."""
-        return float(self._squares)
+        return float(self._residual_sq)
 
-    def fresh_sq(self) -> float:
+    def grad_norm_sq(self) -> float:
         """Return the squared norm of the node's summed gradient. Call before `begin_step`."""
         norm_sq = 0.0
-        for grad, peer_grads in zip(self._grads, self._neighbour_blocks, strict=True):
+        for grad, peer_grads in zip(self._grads, self._peer_blocks, strict=True):
             total = sum(peer_grads, grad)
             norm_sq += float(torch.dot(total, total))
         return norm_sq
 
     @np.errstate(all="ignore")
-    def sample(self, region: slice) -> np.ndarray:
+    def sample_accumulator(self, region: slice) -> np.ndarray:
         """Return the values that the accumulator will have in `region`, without side effects."""
-        if self._prepared:
+        if self._accumulated:
             return self.acc_N[region]
         rule = self._rule
         grad: np.ndarray = self._grad_N[region].copy()
-        for peer_grad in self._neighbours:
+        for peer_grad in self._peer_grads:
             grad += peer_grad[region]
         if self._clip != 1.0:
             grad *= self._clip
@@ -228,21 +235,21 @@ class Feedback(Residual[np.ndarray]):
         if rule.momentum:
             velocity = rule.momentum * self.velocity_N[region] + grad
             direction = grad + rule.momentum * velocity if rule.nesterov else velocity
-        if self.second:
+        if self.second_moment:
             parts = torch.from_numpy(direction), torch.from_numpy(grad)
-            direction = self.second.divide(*parts, region, look=True).numpy()
+            direction = self.second_moment.normalize_direction(*parts, region, dry_run=True).numpy()
         direction *= np.float32(self._lr)
-        if self._keeps:
+        if self._uses_residual:
             direction += self.residual_N[region]
         return direction
 
-    def prepare(self, start: int, stop: int) -> None:
+    def accumulate_block(self, start: int, stop: int) -> None:
         """Compute one block of the accumulator, residual + lr * direction, once per step."""
-        if self._prepared:
+        if self._accumulated:
             return
         rule, index = self._rule, start // self._block
         grad, acc, params = self._grads[index], self._accs[index], self._params[index]
-        for peer_grad in self._neighbour_blocks[index]:
+        for peer_grad in self._peer_blocks[index]:
             grad.add_(peer_grad)
         if self._clip != 1.0:
             grad.mul_(self._clip)
@@ -253,42 +260,46 @@ class Feedback(Residual[np.ndarray]):
             velocity = self._next_velocities[index]
             torch.add(grad, self._velocities[index], alpha=rule.momentum, out=velocity)
             direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
-        if self.second:
-            direction = self.second.divide(direction, grad, slice(start, stop))
-        if self._keeps:
+        if self.second_moment:
+            direction = self.second_moment.normalize_direction(direction, grad, slice(start, stop))
+        if self._uses_residual:
             torch.add(self._residuals[index], direction, alpha=self._lr, out=acc)
         else:
             torch.mul(direction, self._lr, out=acc)
-        if self._looks and not math.isfinite(float(torch.dot(acc, acc))):
+        if self._check_finite and not math.isfinite(float(torch.dot(acc, acc))):
             self._finite = self._finite and bool(torch.isfinite(acc).all())
 
-    def prepare_all(self) -> bool:
+    def accumulate_all(self) -> bool:
         """Compute the entire accumulator, and return True if it is finite."""
-        self._looks = True
+        self._check_finite = True
         for start in range(0, self.n, self._block):
-            self.prepare(start, min(start + self._block, self.n))
-        self._prepared = True
+            self.accumulate_block(start, min(start + self._block, self.n))
+        self._accumulated = True
         return self._finite
 
-    def pick(self, selector: Selector, k: int, start: int = 0, stop: int | None = None) -> Picked:
+    def select_topk(
+        self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
+    ) -> SparseEntries:
         """Select the k elements of largest magnitude from the accumulator's range [start, stop).
 
         A partial range requires `accumulate_all` first. The returned indices count from `start`.
         """
-        if self._prepared:
-            return selector.pick(self.acc_N[start:stop], k)
+        if self._accumulated:
+            return selector.select_topk(self.acc_N[start:stop], k)
         assert (start, stop) == (0, None), "call accumulate_all() before selecting from a range"
-        return selector.pick(self.acc_N, k, sample=self.sample, prepare=self.prepare)
+        return selector.select_topk(
+            self.acc_N, k, sample=self.sample_accumulator, prepare=self.accumulate_block
+        )
 
-    def values(self, indices_K: np.ndarray) -> np.ndarray:
+    def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the accumulator's values at the given indices."""
         return np.asarray(self.acc_N[indices_K])
 
-    def total(self) -> tuple[np.ndarray, bool]:
+    def dense_accumulator(self) -> tuple[np.ndarray, bool]:
         """Return the entire accumulator for an in-place all-reduce, and whether it is finite."""
-        return self.acc_N, self.prepare_all()
+        return self.acc_N, self.accumulate_all()
 
-    def take(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
+    def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
         """Subtract the sent values from the accumulator, and mask their momentum if enabled.
 
         No index may occur twice.
@@ -297,23 +308,23 @@ class Feedback(Residual[np.ndarray]):
         if self._rule.masking:
             self._next_velocity_N[indices_K] = 0.0
 
-    def publish(self) -> None:
+    def publish_accumulator(self) -> None:
         """Place the accumulator in the shared memory that the node's other ranks read.
 
         That is the buffer `dense_N` if it was given, else this rank's gradient.
         """
-        if self._waits and not self._in_place:
+        if self._has_residual and not self._in_place:
             self._grad_N[:] = self.acc_N
 
-    def commit(self, *, sent_all: bool = False, kept: Sequence[slice] = ()) -> None:
+    def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
         """Make the accumulator the new residual, or zero the residual if everything was sent.
 
         The residual and the velocity keep their old values in the regions `frozen`.
         """
         vectors = (self.residual_N, self.velocity_N)
-        before = [[vector[region].copy() for region in kept] for vector in vectors]
+        before = [[vector[region].copy() for region in frozen] for vector in vectors]
         zero_residual = sent_all or not self._rule.feedback
-        if not self._waits:
+        if not self._has_residual:
             self.residual_N = self.residual_N[:0]
         elif self._in_place:
             self.residual_N[:] = 0.0 if zero_residual else self.acc_N
@@ -325,48 +336,56 @@ class Feedback(Residual[np.ndarray]):
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
             self._velocities, self._next_velocities = self._next_velocities, self._velocities
         for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
-            for region, values in zip(kept, parts, strict=True):
+            for region, values in zip(frozen, parts, strict=True):
                 vector[region] = values[: len(vector[region])]
-        if self.second:
-            self.second.commit(kept)
-        if (sent_all or not self._keeps) and not kept:
-            self._squares = 0.0
+        if self.second_moment:
+            self.second_moment.commit_step(frozen)
+        if (sent_all or not self._uses_residual) and not frozen:
+            self._residual_sq = 0.0
         else:
-            self._squares = self._squared() if self._watch else math.nan
+            self._residual_sq = self._compute_residual_sq() if self._track_norm else math.nan
 
-    def stored(self) -> tuple[torch.Tensor, torch.Tensor]:
+    def state_tensors(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the residual (N,) and the velocity (N,) for a checkpoint.
 
         The residual is the one that `undo` would restore. The velocity is empty without momentum.
         Both may alias live memory.
         """
-        residual_N = self.owed_N if len(self.owed_N) else np.zeros(self.n, np.float32)
+        residual_N = (
+            self.saved_residual_N if len(self.saved_residual_N) else np.zeros(self.n, np.float32)
+        )
         return torch.from_numpy(residual_N), torch.from_numpy(self.velocity_N)
 
-    def load(
-        self, residual_N: torch.Tensor, velocity_N: torch.Tensor | None, *, watched: bool = True
+    def load_state_tensors(
+        self,
+        residual_N: torch.Tensor,
+        velocity_N: torch.Tensor | None,
+        *,
+        norm_tracked: bool = True,
     ) -> None:
         """Restore the residual and the velocity from a checkpoint.
 
         `norm_tracked` is the `track_norm` of the last step before the checkpoint.
         """
-        if not self._waits:
+        if not self._has_residual:
             self.residual_N = np.zeros(self.n if residual_N.any() else 0, np.float32)
         self.residual_N[:] = residual_N[: len(self.residual_N)]
-        self._squares = self._squared()
-        if self._squares and not watched:
-            self._squares = math.nan
+        self._residual_sq = self._compute_residual_sq()
+        if self._residual_sq and not norm_tracked:
+            self._residual_sq = math.nan
         if velocity_N is not None:
             self.velocity_N[:] = velocity_N
 
-    def _squared(self) -> float:
+    def _compute_residual_sq(self) -> float:
         """Compute the squared norm of the residual, block by block."""
-        return sum(float(torch.dot(part, part)) for part in self._blocks_of(self.residual_N))
+        return sum(
+            float(torch.dot(part, part)) for part in self._split_into_blocks(self.residual_N)
+        )
 
     @property
-    def _keeps(self) -> bool:
+    def _uses_residual(self) -> bool:
         """True if error feedback is enabled and there is a residual to add."""
         return self._rule.feedback and len(self.residual_N) > 0
 
-    def _blocks_of(self, vector: np.ndarray) -> Sequence[torch.Tensor]:
+    def _split_into_blocks(self, vector: np.ndarray) -> Sequence[torch.Tensor]:
         return torch.from_numpy(vector).split(self._block) if len(vector) else ()

@@ -15,15 +15,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.adam_second_moment import SecondMoment
-from hpctrain.compress.error_feedback import Feedback, LocalRule, Residual
-from hpctrain.compress.topk_select import Picked, Selector
-from hpctrain.compress.topk_select_gpu import pick_on_device
+from hpctrain.compress.adam_second_moment import AdamSecondMoment
+from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule, ResidualBuffers
+from hpctrain.compress.topk_select import SparseEntries, TopkSelector
+from hpctrain.compress.topk_select_gpu import select_topk_on_device
 from hpctrain.transport.communicator import Handle
-from hpctrain.transport.pinned_memory import HostCopy, host_copy
+from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
 
-class DeviceFeedback(Residual[Tensor]):
+class GpuErrorFeedback(ResidualBuffers[Tensor]):
     """Error-feedback residual and momentum of one gradient shard on a GPU. Local.
 
     It has the same interface as `ErrorFeedback`.
@@ -39,177 +39,191 @@ class DeviceFeedback(Residual[Tensor]):
 
     def __init__(
         self,
-        rule: LocalRule,
+        rule: LocalUpdateRule,
         grad_N: Tensor,
         params_N: Tensor,
         sum_N: np.ndarray,
-        second_moment: SecondMoment | None = None,
+        second_moment: AdamSecondMoment | None = None,
         *,
-        waits: bool,
+        has_residual: bool,
     ) -> None:
         self.n = len(grad_N)
-        self.residual_N = torch.zeros_like(grad_N if waits else grad_N[:0])
+        self.residual_N = torch.zeros_like(grad_N if has_residual else grad_N[:0])
         self.velocity_N = torch.zeros_like(grad_N if rule.momentum else grad_N[:0])
-        self._squares = HostCopy(torch.zeros((), device="cpu"))
-        self._turns = [self.residual_N] if waits else []
+        self._residual_sq = AsyncHostCopy(torch.zeros((), device="cpu"))
+        self._buffers = [self.residual_N] if has_residual else []
         self._rule, self._grad_N, self._params_N = rule, grad_N, params_N
-        self._sum_N, self._waits, self.second = sum_N, waits, second_moment
+        self._sum_N, self._has_residual, self.second_moment = sum_N, has_residual, second_moment
         self._next_velocity_N = torch.zeros_like(self.velocity_N)
-        self._acc_N = self.residual_N if waits else torch.zeros_like(grad_N)
-        self._lr, self._clip, self._watch, self._step = 0.0, 1.0, True, 0
-        self._prepared = False
-        self._asked: HostCopy | None = None
+        self._acc_N = self.residual_N if has_residual else torch.zeros_like(grad_N)
+        self._lr, self._clip, self._track_norm, self._step = 0.0, 1.0, True, 0
+        self._accumulated = False
+        self._prefetched: AsyncHostCopy | None = None
         """The device-to-host copy that the last `prefetch_*` call started."""
-        self._finite: HostCopy | None = None
+        self._finite: AsyncHostCopy | None = None
         """Host copy of the flag that the accumulator is finite; None until it is requested."""
 
     @property
     def residual_sq(self) -> float:
         """The squared norm of the committed residual; waits for the GPU if not yet copied."""
-        return float(self._squares.read())
+        return float(self._residual_sq.read())
 
-    def begin(self, lr: float, clip: float = 1.0, *, watch: bool = True, step: int = 0) -> None:
+    def begin_step(
+        self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
+    ) -> None:
         """Set the learning rate and clipping factor of a new step, and reset the accumulator."""
-        self._lr, self._clip, self._watch, self._step = lr, clip, watch, step
-        self._prepared, self._asked, self._finite = False, None, None
-        if self._turns:
-            self._acc_N = self._next()
-        if self.second:
-            self.second.begin()
+        self._lr, self._clip, self._track_norm, self._step = lr, clip, track_norm, step
+        self._accumulated, self._prefetched, self._finite = False, None, None
+        if self._buffers:
+            self._acc_N = self._next_free_buffer()
+        if self.second_moment:
+            self.second_moment.begin_step()
 
-    def prepare_all(self) -> bool:
+    def accumulate_all(self) -> bool:
         """Compute the entire accumulator, and return True if it is finite.
 
         This waits for the GPU, unless a range of the accumulator or all of it was prefetched.
         """
-        self._prepare()
+        self._accumulate()
         if self._finite is None:
-            self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
+            self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
         return bool(self._finite.read())
 
-    def ask_sample(self, region: slice) -> Sequence[Handle]:
+    def prefetch_sample(self, region: slice) -> Sequence[Handle]:
         """Start copying a strided sample of the accumulator to the host; return the handle."""
-        self._prepare()
-        return self._send(self._acc_N[region])
+        self._accumulate()
+        return self._start_host_copy(self._acc_N[region])
 
-    def sample(self, region: slice) -> np.ndarray:
+    def sample_accumulator(self, region: slice) -> np.ndarray:
         """Return the accumulator's values in `region` as a host array."""
-        if self._asked is None:
-            self.ask_sample(region)
-        return self._answer()
+        if self._prefetched is None:
+            self.prefetch_sample(region)
+        return self._read_prefetched()
 
-    def ask_pick(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
+    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
         """Start the top-k selection and the copy of its result to the host; return the handle."""
-        self._prepare()
+        self._accumulate()
         if (start, stop) != (0, None):
-            self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
-        selected = pick_on_device(self._acc_N[start:stop], k, self._step)
+            self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
+        selected = select_topk_on_device(self._acc_N[start:stop], k, self._step)
         # Pack everything into one copy, so that the host waits for the device only once.
         indices, finite = selected.indices_K.to(torch.int32), selected.finite.to(torch.uint8)
         parts = [indices, selected.values_K, finite]
-        return self._send(torch.cat([part.reshape(-1).view(torch.uint8) for part in parts]))
+        return self._start_host_copy(
+            torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
+        )
 
-    def pick(self, selector: Selector, k: int, start: int = 0, stop: int | None = None) -> Picked:
+    def select_topk(
+        self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
+    ) -> SparseEntries:
         """Return about the k largest elements of the accumulator's range, as host arrays."""
-        if self._asked is None:
-            self.ask_pick(k, start, stop)
-        message = self._answer()
+        if self._prefetched is None:
+            self.prefetch_topk(k, start, stop)
+        message = self._read_prefetched()
         indices, values = np.split(message[:-1], 2)
         values = values.view(np.float32)
         nonzero = values != 0.0
-        return Picked(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
+        return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
 
-    def ask_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
+    def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
         """Start copying the accumulator's values at these indices to the host."""
-        return self._send(self._acc_N[self._there(indices_K)])
+        return self._start_host_copy(self._acc_N[self._indices_to_device(indices_K)])
 
-    def values(self, indices_K: np.ndarray) -> np.ndarray:
+    def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the accumulator's values at the given indices as a host array."""
-        if self._asked is None:
-            self.ask_values(indices_K)
-        return self._answer()
+        if self._prefetched is None:
+            self.prefetch_values(indices_K)
+        return self._read_prefetched()
 
-    def take(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
+    def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
         """Subtract the sent values from the accumulator, and mask their momentum if enabled."""
-        indices = self._there(indices_K)
+        indices = self._indices_to_device(indices_K)
         self._acc_N.index_add_(0, indices, to_device(-sent_K, self._acc_N.device))
         if self._rule.masking:
             self._next_velocity_N[indices] = 0.0
 
-    def ask_total(self) -> Sequence[Handle]:
+    def prefetch_dense(self) -> Sequence[Handle]:
         """Start copying the entire accumulator to the host; return the handle."""
-        self._prepare()
-        self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
-        return self._send(self._acc_N)
+        self._accumulate()
+        self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
+        return self._start_host_copy(self._acc_N)
 
-    def total(self) -> tuple[np.ndarray, bool]:
+    def dense_accumulator(self) -> tuple[np.ndarray, bool]:
         """Return a host copy of the accumulator for an all-reduce, and whether it is finite."""
-        if self._asked is None:
-            self.ask_total()
-        self._sum_N[:] = self._answer()
-        return self._sum_N, self.prepare_all()
+        if self._prefetched is None:
+            self.prefetch_dense()
+        self._sum_N[:] = self._read_prefetched()
+        return self._sum_N, self.accumulate_all()
 
-    def publish(self) -> None:
+    def publish_accumulator(self) -> None:
         """Do nothing: `dense_accumulator` already returned the buffer that holds the sum."""
 
-    def commit(self, *, sent_all: bool = False, kept: Sequence[slice] = ()) -> None:
+    def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
         """Make the accumulator the new residual, except in the regions `frozen`."""
         vectors = (self.residual_N, self.velocity_N)
-        before = [[vector[region].clone() for region in kept] for vector in vectors]
-        if not self._waits:
+        before = [[vector[region].clone() for region in frozen] for vector in vectors]
+        if not self._has_residual:
             self.residual_N = self.residual_N[:0]
         elif sent_all or not self._rule.feedback:
             self.residual_N = self._acc_N.zero_()
-            self._squares = HostCopy(torch.zeros((), device="cpu"))
+            self._residual_sq = AsyncHostCopy(torch.zeros((), device="cpu"))
         else:
             self.residual_N = self._acc_N
             self._measure_residual()
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
-        if self.second:
-            self.second.commit(kept)
+        if self.second_moment:
+            self.second_moment.commit_step(frozen)
         for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
-            for region, values in zip(kept, parts, strict=True):
+            for region, values in zip(frozen, parts, strict=True):
                 vector[region] = values[: len(vector[region])]
-        if kept:
+        if frozen:
             self._measure_residual()
 
     def _measure_residual(self) -> None:
         """Start copying the residual's squared norm to the host; NaN if it is not tracked."""
-        self._squares = HostCopy(
-            _squared(self.residual_N) if self._watch else torch.tensor(math.nan, device="cpu")
+        self._residual_sq = AsyncHostCopy(
+            _squared_norm(self.residual_N)
+            if self._track_norm
+            else torch.tensor(math.nan, device="cpu")
         )
 
-    def stored(self) -> tuple[Tensor, Tensor]:
+    def state_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the residual and the velocity for a checkpoint; they may alias live memory."""
-        residual_N = self.owed_N if len(self.owed_N) else torch.zeros_like(self._grad_N)
+        residual_N = (
+            self.saved_residual_N if len(self.saved_residual_N) else torch.zeros_like(self._grad_N)
+        )
         return residual_N, self.velocity_N
 
-    def load(self, residual_N: Tensor, velocity_N: Tensor | None, *, watched: bool = True) -> None:
+    def load_state_tensors(
+        self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
+    ) -> None:
         """Restore the residual and the velocity from a checkpoint."""
-        if not self._waits and residual_N.any():
+        if not self._has_residual and residual_N.any():
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
-        unknown = not watched and bool(self.residual_N.any())
-        self._squares = HostCopy(torch.tensor(math.nan) if unknown else _squared(self.residual_N))
+        unknown = not norm_tracked and bool(self.residual_N.any())
+        self._residual_sq = AsyncHostCopy(
+            torch.tensor(math.nan) if unknown else _squared_norm(self.residual_N)
+        )
         if velocity_N is not None:
             self.velocity_N.copy_(velocity_N)
 
-    def _send(self, values: Tensor) -> Sequence[Handle]:
-        self._asked = HostCopy(values)
-        return (self._asked,)
+    def _start_host_copy(self, values: Tensor) -> Sequence[Handle]:
+        self._prefetched = AsyncHostCopy(values)
+        return (self._prefetched,)
 
-    def _answer(self) -> np.ndarray:
+    def _read_prefetched(self) -> np.ndarray:
         """Wait for the pending device-to-host copy and return its array."""
-        assert self._asked is not None
-        copy, self._asked = self._asked, None
+        assert self._prefetched is not None
+        copy, self._prefetched = self._prefetched, None
         return copy.read().numpy()
 
-    def _prepare(self) -> None:
+    def _accumulate(self) -> None:
         """Compute the accumulator, residual + lr * direction, once per step."""
-        if self._prepared:
+        if self._accumulated:
             return
-        self._prepared = True
+        self._accumulated = True
         rule, grad = self._rule, self._grad_N
         if self._clip != 1.0:
             grad.mul_(self._clip)
@@ -220,27 +234,27 @@ class DeviceFeedback(Residual[Tensor]):
             velocity = self._next_velocity_N
             torch.add(grad, self.velocity_N, alpha=rule.momentum, out=velocity)
             direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
-        if self.second:
-            direction = self.second.divide(direction, grad, slice(None))
+        if self.second_moment:
+            direction = self.second_moment.normalize_direction(direction, grad, slice(None))
         if rule.feedback and len(self.residual_N):
             torch.add(self.residual_N, direction, alpha=self._lr, out=self._acc_N)
         else:
             torch.mul(direction, self._lr, out=self._acc_N)
 
-    def _there(self, indices_K: np.ndarray) -> Tensor:
+    def _indices_to_device(self, indices_K: np.ndarray) -> Tensor:
         return to_device(indices_K.astype(np.int64), self._acc_N.device)
 
 
 def to_device(values: np.ndarray, device: torch.device) -> Tensor:
     """Copy a NumPy array to `device` on the current stream, without blocking the host. Local."""
-    return host_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
+    return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
 
 
-def _squared(vector: Tensor) -> Tensor:
+def _squared_norm(vector: Tensor) -> Tensor:
     """Return the squared Euclidean norm as a scalar tensor on the vector's device."""
     norm: Tensor = torch.linalg.vector_norm(vector)
     return norm.square()
 
 
-AnyFeedback = Feedback | DeviceFeedback
+AnyErrorFeedback = ErrorFeedback | GpuErrorFeedback
 """Error feedback for a gradient on either the CPU or a GPU."""

@@ -29,11 +29,11 @@ from hpctrain.compress import int4_levels as levels
 from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.numba_fallback import INT4, choose_kernel
 
-_AT_ONCE = 64 * CHUNK
+_BLOCK_ELEMENTS = 64 * CHUNK
 """Elements per block of the torch fallback, so that its temporaries fit in the CPU cache."""
 
 
-class FourBits:
+class Int4Codec:
     """Encoder and decoder between float32 vectors and 4-bit quantized messages.
 
     Args:
@@ -42,46 +42,49 @@ class FourBits:
 
     def __init__(self, max_elements: int) -> None:
         self.kernel = choose_kernel(INT4, max_elements)
-        self._write, self._add = write, add
+        self._encode_kernel, self._decode_kernel = encode_chunks, decode_add_chunks
         if self.kernel == "numba":
             from hpctrain.compress import int4_numba
 
-            self._write, self._add = int4_numba.write, int4_numba.add
+            self._encode_kernel, self._decode_kernel = (
+                int4_numba.encode_chunks,
+                int4_numba.decode_add_chunks,
+            )
 
     def message_bytes(self, n: int) -> int:
         """Return the size in bytes of the message for n elements; always an even number."""
         return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
 
-    def write(self, x_N: Tensor, message: np.ndarray) -> None:
+    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
         """Quantize a float32 vector into `message`, and leave the residual in the vector. Local.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
         """
-        _require_fit(x_N, message, self.message_bytes(x_N.numel()))
-        scales, codes = self._parts(message)
-        for chunks, rows in _in_chunks(x_N):
-            self._write(chunks, scales[rows], codes[rows])
+        _check_buffers(x_N, message, self.message_bytes(x_N.numel()))
+        scales, codes = self._split_message(message)
+        for chunks, rows in _iter_padded_chunks(x_N):
+            self._encode_kernel(chunks, scales[rows], codes[rows])
 
-    def add(self, message: np.ndarray, out_N: Tensor, *, to_zero: bool = False) -> None:
+    def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
         """Decode a message and add it to a float32 vector, or overwrite the vector. Local.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
         """
-        _require_fit(out_N, message, self.message_bytes(out_N.numel()))
-        scales, codes = self._parts(message)
-        for chunks, rows in _in_chunks(out_N):
-            self._add(chunks, scales[rows], codes[rows], to_zero)
+        _check_buffers(out_N, message, self.message_bytes(out_N.numel()))
+        scales, codes = self._split_message(message)
+        for chunks, rows in _iter_padded_chunks(out_N):
+            self._decode_kernel(chunks, scales[rows], codes[rows], overwrite)
 
-    def _parts(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _split_message(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return views of a message's scales (C,) and codes (C, bytes)."""
         n_chunks = len(message) // (SCALE_BYTES + CODE_BYTES)
         codes = message[SCALE_BYTES * n_chunks :].reshape(n_chunks, CODE_BYTES)
         return message[: SCALE_BYTES * n_chunks].view(np.int16), codes
 
 
-class Bfloat16:
+class Bfloat16Codec:
     """Encoder and decoder between float32 vectors and bfloat16 messages, like `Int4Codec`."""
 
     kernel = "torch"
@@ -90,21 +93,21 @@ class Bfloat16:
         """Return the size in bytes of the message for n elements."""
         return 2 * n
 
-    def write(self, x_N: Tensor, message: np.ndarray) -> None:
+    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
         """Round a float32 vector into `message`, and leave the residual in the vector. Local."""
-        _require_fit(x_N, message, self.message_bytes(x_N.numel()))
-        x_N.sub_(self._entries(message).copy_(x_N))
+        _check_buffers(x_N, message, self.message_bytes(x_N.numel()))
+        x_N.sub_(self._view_as_bfloat16(message).copy_(x_N))
 
-    def add(self, message: np.ndarray, out_N: Tensor, *, to_zero: bool = False) -> None:
+    def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
         """Decode a message and add it to a float32 vector, or overwrite the vector. Local."""
-        _require_fit(out_N, message, self.message_bytes(out_N.numel()))
-        (out_N.copy_ if to_zero else out_N.add_)(self._entries(message))
+        _check_buffers(out_N, message, self.message_bytes(out_N.numel()))
+        (out_N.copy_ if overwrite else out_N.add_)(self._view_as_bfloat16(message))
 
-    def _entries(self, message: np.ndarray) -> Tensor:
+    def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
 
 
-def _require_fit(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
+def _check_buffers(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
     """Check the dtype, shape and contiguity of a vector and of its message of `nbytes`. Local.
 
     Raises:
@@ -122,7 +125,7 @@ def _require_fit(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
         )
 
 
-def _in_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
+def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
     """Yield writable runs of full chunks of a vector, each with its slice of chunk indices.
 
     A partial last chunk is zero-padded and copied back afterwards. NumPy is used because every
@@ -138,27 +141,29 @@ def _in_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
         values_N[-remainder:] = last[:remainder]
 
 
-def write(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
+def encode_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
     """Quantize full chunks into scales and codes, and leave the rounding error in `x_N`."""
-    for start in range(0, len(x_N), _AT_ONCE):
-        x_CK = torch.from_numpy(x_N[start : start + _AT_ONCE]).view(-1, CHUNK)
+    for start in range(0, len(x_N), _BLOCK_ELEMENTS):
+        x_CK = torch.from_numpy(x_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
         rows = slice(start // CHUNK, start // CHUNK + len(x_CK))
-        scales, codes = round_off(x_CK)
+        scales, codes = quantize_chunks(x_CK)
         scales_C[rows], codes_CB[rows] = scales.view(torch.int16).numpy(), codes.numpy()
 
 
-def add(out_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray, to_zero: bool) -> None:
+def decode_add_chunks(
+    out_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray, overwrite: bool
+) -> None:
     """Dequantize full chunks and add them to `out_N`, or overwrite it with them."""
-    for start in range(0, len(out_N), _AT_ONCE):
-        out_CK = torch.from_numpy(out_N[start : start + _AT_ONCE]).view(-1, CHUNK)
+    for start in range(0, len(out_N), _BLOCK_ELEMENTS):
+        out_CK = torch.from_numpy(out_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
         rows = slice(start // CHUNK, start // CHUNK + len(out_CK))
-        if to_zero:
+        if overwrite:
             out_CK.zero_()
         scales = torch.from_numpy(scales_C[rows]).view(torch.bfloat16)
-        out_CK += entries(scales, torch.from_numpy(codes_CB[rows]))
+        out_CK += dequantize_chunks(scales, torch.from_numpy(codes_CB[rows]))
 
 
-def round_off(x_CK: Tensor) -> tuple[Tensor, Tensor]:
+def quantize_chunks(x_CK: Tensor) -> tuple[Tensor, Tensor]:
     """Quantize chunks on any device, and return their scales (C,) and codes (C, 128).
 
     Args:
@@ -168,20 +173,20 @@ def round_off(x_CK: Tensor) -> tuple[Tensor, Tensor]:
     while total.shape[1] > 1:  # pairwise, in the same order as the numba kernel
         total = total[:, : total.shape[1] // 2] + total[:, total.shape[1] // 2 :]
     scale = total / (x_CK != 0).sum(1, keepdim=True).clamp_min(1)
-    scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * levels.LEAST_SHARE)
+    scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * levels.MIN_SCALE_RATIO)
     scales_C = (scale[:, 0].view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
     scale = scales_C[:, None].float()
     level = torch.zeros_like(x_CK, dtype=torch.uint8)
-    for threshold in levels.CUTS:
+    for threshold in levels.THRESHOLDS:
         level += (magnitude > scale * threshold).view(torch.uint8)
     level = level.float()
     signed = torch.where(x_CK < 0, -level, level)
-    low, high = (signed + levels.MIDDLE).to(torch.uint8).split(CODE_BYTES, 1)
+    low, high = (signed + levels.ZERO_CODE).to(torch.uint8).split(CODE_BYTES, 1)
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))
     return scales_C, low | high << 4
 
 
-def entries(scales_C: Tensor, codes_CB: Tensor) -> Tensor:
+def dequantize_chunks(scales_C: Tensor, codes_CB: Tensor) -> Tensor:
     """Decode 4-bit codes and their scales into (C, 256) float32 values, on their device."""
-    signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(levels.MIDDLE)
+    signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(levels.ZERO_CODE)
     return signed.abs().mul_(B).add_(A).mul_(signed).mul_(scales_C[:, None])

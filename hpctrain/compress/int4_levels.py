@@ -12,12 +12,12 @@ CHUNK = 256
 SCALE_BYTES = 2
 CODE_BYTES = CHUNK // 2
 """Bytes that the codes of one chunk take."""
-MIDDLE = 7
+ZERO_CODE = 7
 """The code of zero, which is also the number of levels on each side of zero."""
 A, B = 0.22, 0.055
 """Coefficients of the levels, which reach up to 4.2 times the mean magnitude."""
-SIZES = [d * (A + B * d) for d in range(MIDDLE + 1)]
-CUTS = [(low + high) / 2 for low, high in pairwise(SIZES)]
+LEVELS = [d * (A + B * d) for d in range(ZERO_CODE + 1)]
+THRESHOLDS = [(low + high) / 2 for low, high in pairwise(LEVELS)]
 """Rounding thresholds, halfway between adjacent levels."""
-LEAST_SHARE = 1 / SIZES[-1]
+MIN_SCALE_RATIO = 1 / LEVELS[-1]
 """The smallest scale of a chunk, as a fraction of its largest magnitude."""

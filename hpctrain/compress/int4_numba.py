@@ -10,20 +10,32 @@ from __future__ import annotations
 import numpy as np
 from numba import boolean, float32, int16, njit, uint8, void
 
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, CUTS, LEAST_SHARE, MIDDLE, A, B
+from hpctrain.compress.int4_levels import (
+    CHUNK,
+    CODE_BYTES,
+    MIN_SCALE_RATIO,
+    THRESHOLDS,
+    ZERO_CODE,
+    A,
+    B,
+)
 
-_CUTS, _LEAST = np.array(CUTS, np.float32), np.float32(LEAST_SHARE)
+_THRESHOLDS, _MIN_RATIO = np.array(THRESHOLDS, np.float32), np.float32(MIN_SCALE_RATIO)
 _MISMATCH = "the vector, the scales and the codes must have the same number of whole chunks"
-_MIDDLE, _A, _B = np.float32(MIDDLE), np.float32(A), np.float32(B)
+_ZERO_CODE, _A, _B = np.float32(ZERO_CODE), np.float32(A), np.float32(B)
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
-def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
+def encode_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
     """Quantize full chunks into scales and codes, and leave the rounding error in `x_N`."""
     if len(x_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)
     x_bits = x_N.view(np.int32)
-    sums, size, cuts = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32), _CUTS.copy()
+    sums, size, cuts = (
+        np.empty(CHUNK, np.float32),
+        np.empty(CODE_BYTES, np.float32),
+        _THRESHOLDS.copy(),
+    )
     sum_bits, scale_1 = sums.view(np.int32), np.empty(1, np.float32)
     scale_bits = scale_1.view(np.int32)
     for chunk in range(len(scales_C)):
@@ -36,7 +48,7 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
             count += np.int32(bits != 0)
             sum_bits[i] = bits
         scale_bits[0] = largest
-        min_scale, half = scale_1[0] * _LEAST, CHUNK // 2
+        min_scale, half = scale_1[0] * _MIN_RATIO, CHUNK // 2
         while half:
             for i in range(half):
                 sums[i] += sums[i + half]
@@ -45,8 +57,8 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
         scales_C[chunk] = scale_bits[0] >> 16
         scale_bits[0] &= ~0xFFFF
         scale = scale_1[0]
-        for i in range(len(_CUTS)):
-            cuts[i] = scale * _CUTS[i]
+        for i in range(len(_THRESHOLDS)):
+            cuts[i] = scale * _THRESHOLDS[i]
         code = codes_CB[chunk]
         for nibble in range(2):
             x = x_N[start + nibble * CODE_BYTES : start + (nibble + 1) * CODE_BYTES]
@@ -57,7 +69,7 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
             for j in range(CODE_BYTES):
                 signed = -size[j] if x[j] < 0 else size[j]
                 x[j] -= (size[j] * _B + _A) * signed * scale
-                level = np.uint8(signed + _MIDDLE)
+                level = np.uint8(signed + _ZERO_CODE)
                 if nibble == 0:
                     code[j] = level
                 else:
@@ -65,7 +77,7 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1], boolean), nogil=True)
-def add(out_N, scales_C, codes_CB, to_zero):  # type: ignore[no-untyped-def]
+def decode_add_chunks(out_N, scales_C, codes_CB, overwrite):  # type: ignore[no-untyped-def]
     """Dequantize full chunks and add them to `out_N`, or overwrite it with them."""
     if len(out_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)
@@ -77,9 +89,9 @@ def add(out_N, scales_C, codes_CB, to_zero):  # type: ignore[no-untyped-def]
         for nibble in range(2):
             start = chunk * CHUNK + nibble * CODE_BYTES
             out = out_N[start : start + CODE_BYTES]
-            if to_zero:
+            if overwrite:
                 out[:] = 0
             shift = np.uint8(4 * nibble)
             for j in range(CODE_BYTES):
-                signed = np.float32((code[j] >> shift) & np.uint8(15)) - _MIDDLE
+                signed = np.float32((code[j] >> shift) & np.uint8(15)) - _ZERO_CODE
                 out[j] += (abs(signed) * _B + _A) * signed * scale

@@ -26,18 +26,18 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class _Matrix:
+class _MatrixViews:
     """Views of one weight matrix's gradient, residual and factors in the flat buffers."""
 
     grad: Tensor
     residual: Tensor
     p: Tensor
     q: Tensor
-    q_own: Tensor
+    q_local: Tensor
     q_sum: Tensor
 
 
-class LowRank:
+class LowRankFactors:
     """The PowerSGD factors P and Q and the residuals of a list of gradient matrices. Local.
 
     Args:
@@ -59,46 +59,46 @@ class LowRank:
         generator = torch.Generator().manual_seed(0)
         self.q_N = torch.randn(n_q, generator=generator, device="cpu").to(p_N)
         self.q_sum_N = p_N.new_zeros(n_q)
-        self._q_own_N = p_N.new_zeros(n_q)
-        self._matrices: list[_Matrix] = []
+        self._q_local_N = p_N.new_zeros(n_q)
+        self._matrices: list[_MatrixViews] = []
         at, at_p, at_q = 0, 0, 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
             q_range = slice(at_q, at_q + columns * k)
             residual = self.residual_N[at : at + grad.numel()].view(rows, columns)
             p = p_N[at_p : at_p + rows * k].view(rows, k)
-            qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_own_N, self.q_sum_N))
-            self._matrices.append(_Matrix(grad, residual, p, *qs))
+            qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_local_N, self.q_sum_N))
+            self._matrices.append(_MatrixViews(grad, residual, p, *qs))
             at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
 
-    def begin(self) -> None:
+    def add_residual(self) -> None:
         """Add the residual to the gradient."""
         for matrix in self._matrices:
             matrix.grad.add_(matrix.residual)
 
-    def project(self) -> None:
+    def compute_p(self) -> None:
         """Compute this rank's P factors, A orth(Q), into `p_N`."""
-        qs = _orthonormal([matrix.q for matrix in self._matrices])
+        qs = _orthonormalize([matrix.q for matrix in self._matrices])
         for matrix, q in zip(self._matrices, qs, strict=True):
             torch.mm(matrix.grad, q, out=matrix.p)
 
-    def iterate(self) -> None:
+    def compute_q(self) -> None:
         """Compute this rank's Q factors into `q_sum_N` from the all-reduced, finite `p_N`."""
-        ps = _orthonormal([matrix.p for matrix in self._matrices])
+        ps = _orthonormalize([matrix.p for matrix in self._matrices])
         for matrix, p in zip(self._matrices, ps, strict=True):
             matrix.p.copy_(p)
-            torch.mm(matrix.grad.T, matrix.p, out=matrix.q_own)
-        self.q_sum_N.copy_(self._q_own_N)
+            torch.mm(matrix.grad.T, matrix.p, out=matrix.q_local)
+        self.q_sum_N.copy_(self._q_local_N)
 
-    def commit(self) -> None:
+    def commit_step(self) -> None:
         """Compute the gradient, the residual and the next Q from the all-reduced `q_sum_N`."""
         for matrix in self._matrices:
-            matrix.residual.copy_(matrix.grad).addmm_(matrix.p, matrix.q_own.T, alpha=-1.0)
+            matrix.residual.copy_(matrix.grad).addmm_(matrix.p, matrix.q_local.T, alpha=-1.0)
             torch.mm(matrix.p, matrix.q_sum.T, out=matrix.grad)
         self.q_N.copy_(self.q_sum_N)
 
     @contextmanager
-    def kept(self, indices: Sequence[int]) -> Iterator[None]:
+    def preserve_matrices(self, indices: Sequence[int]) -> Iterator[None]:
         """Restore the residuals and Q factors of the given matrices when the block exits."""
         chosen = [self._matrices[number] for number in indices]
         before = [(matrix.residual.clone(), matrix.q.clone()) for matrix in chosen]
@@ -108,7 +108,7 @@ class LowRank:
             matrix.q.copy_(q)
 
 
-def factor_columns(shape: torch.Size, max_rank: int, min_compression_rate: float) -> int:
+def choose_factor_rank(shape: torch.Size, max_rank: int, min_compression_rate: float) -> int:
     """Return the rank k of a parameter's factors, or 0 if it should stay dense. Local.
 
     Args:
@@ -124,7 +124,7 @@ def factor_columns(shape: torch.Size, max_rank: int, min_compression_rate: float
     return k if (rows + columns) * k * min_compression_rate < rows * columns else 0
 
 
-def _orthonormal(matrices: Sequence[Tensor]) -> list[Tensor]:
+def _orthonormalize(matrices: Sequence[Tensor]) -> list[Tensor]:
     """Orthonormalize the columns of each matrix, with one batched QR per distinct shape."""
     by_shape: dict[torch.Size, list[int]] = {}
     for position, matrix in enumerate(matrices):

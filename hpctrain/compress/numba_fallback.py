@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from hpctrain.errors import ConfigError, say
+from hpctrain.errors import ConfigError, warn_user
 
 if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
@@ -30,7 +30,7 @@ REMEDY = (
 
 
 @dataclass(frozen=True)
-class Operation:
+class KernelSpec:
     """Description of an operation that has both a numba kernel and a slower fallback."""
 
     name: str
@@ -43,7 +43,7 @@ class Operation:
 
 
 # At its limit the kernel saves 0.8 ms in each step.
-INT4 = Operation(
+INT4 = KernelSpec(
     "4-bit quantization",
     "hpctrain.compress.int4_numba",
     1 << 14,
@@ -51,7 +51,7 @@ INT4 = Operation(
     "of a training step",
 )
 # At its limit the kernel saves 0.1 ms in each step.
-TOPK = Operation(
+TOPK = KernelSpec(
     "top-k selection",
     "hpctrain.compress.topk_select_numba",
     1 << 18,
@@ -64,7 +64,7 @@ _reported: set[str] = set()
 """The operations about which this process has warned."""
 
 
-def numba_problem(module: str = "numba") -> str:
+def numba_import_error(module: str = "numba") -> str:
     """Import numba and `module`, and return why that failed, or "" if it worked. Local."""
     try:
         if importlib.import_module("numba").config.DISABLE_JIT:
@@ -79,7 +79,7 @@ def numba_problem(module: str = "numba") -> str:
 
 
 def choose_kernel(
-    operation: Operation, n: int, kernel: Kernel = "auto"
+    operation: KernelSpec, n: int, kernel: Kernel = "auto"
 ) -> Literal["numpy", "numba"]:
     """Choose the implementation for vectors of at most `n` elements, and compile it. Local.
 
@@ -88,7 +88,7 @@ def choose_kernel(
     """
     if kernel == "numpy" or (kernel == "auto" and n < operation.min_elements):
         return "numpy"
-    problem = numba_problem(operation.module)
+    problem = numba_import_error(operation.module)
     if not problem:
         return "numba"
     if kernel == "numba":
@@ -122,13 +122,13 @@ def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[Non
     for name in sorted({name for failed in by_rank for name in failed} - _reported):
         _reported.add(name)
         ranks = [rank for rank, failed in enumerate(by_rank) if name in failed]
-        where = "" if len(ranks) == comm.size else f" on {_some_hosts(comm, ranks)}"
+        where = "" if len(ranks) == comm.size else f" on {_format_hosts(comm, ranks)}"
         text = f"{name} runs without its fast kernel{where}, because {by_rank[ranks[0]][name]}"
-        say(text)
+        warn_user(text)
         log.info("%s", text)
 
 
-def _some_hosts(comm: Communicator, ranks: list[int]) -> str:
+def _format_hosts(comm: Communicator, ranks: list[int]) -> str:
     """Name the first of the hosts that run `ranks`, and count the others. Local."""
     first, *others = dict.fromkeys(comm.topology.hosts[rank] for rank in ranks)
     return f"{first} and {len(others)} more node(s)" if others else first

@@ -15,32 +15,34 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from torch import Tensor
 
-from hpctrain.compress.int4 import Bfloat16, FourBits
+from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
 
-_TO_OWNER, _TO_ALL = range(2)
+_SCATTER_TAG, _GATHER_TAG = range(2)
 """Message tags of the two phases."""
 
 
-def allreduce(comm: Communicator, codec: FourBits | Bfloat16, vector_N: Tensor) -> None:
+def quantized_allreduce(
+    comm: Communicator, codec: Int4Codec | Bfloat16Codec, vector_N: Tensor
+) -> None:
     """All-reduce a host vector in place in quantized form, without error feedback. Collective.
 
     An inf or NaN on any rank reaches all ranks.
     """
     if comm.size == 1 or not len(vector_N):
         return
-    slices = cut(vector_N, comm.size)
-    for handle in to_owner(comm, codec, slices):
+    slices = split_by_owner(vector_N, comm.size)
+    for handle in reduce_scatter(comm, codec, slices):
         handle.wait()
     messages = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
-    tell(comm, codec, slices, messages).wait()
+    all_gather(comm, codec, slices, messages).wait()
     for message, part in zip(messages, slices, strict=True):
-        codec.add(message, part, to_zero=True)
+        codec.decode_add(message, part, overwrite=True)
 
 
-def to_owner(
-    comm: Communicator, codec: FourBits | Bfloat16, slices: Sequence[Tensor]
+def reduce_scatter(
+    comm: Communicator, codec: Int4Codec | Bfloat16Codec, slices: Sequence[Tensor]
 ) -> Iterator[Handle]:
     """Send each slice to its owner in quantized form, and sum this rank's slice. Collective.
 
@@ -51,16 +53,16 @@ def to_owner(
     incoming = [np.empty_like(outgoing[rank]) for _ in slices]
     for owner, message in enumerate(outgoing):
         if owner != rank:
-            codec.write(slices[owner], message)
-    yield _swap(comm, _TO_OWNER, outgoing, incoming)
+            codec.encode(slices[owner], message)
+    yield _start_all_to_all(comm, _SCATTER_TAG, outgoing, incoming)
     for source, message in enumerate(incoming):
         if source != rank:
-            codec.add(message, slices[rank])
+            codec.decode_add(message, slices[rank])
 
 
-def tell(
+def all_gather(
     comm: Communicator,
-    codec: FourBits | Bfloat16,
+    codec: Int4Codec | Bfloat16Codec,
     slices: Sequence[Tensor],
     messages: Sequence[np.ndarray],
 ) -> Handle:
@@ -68,11 +70,11 @@ def tell(
 
     This rank's slice is left holding its rounding error.
     """
-    codec.write(slices[comm.rank], messages[comm.rank])
-    return _swap(comm, _TO_ALL, [messages[comm.rank]] * comm.size, messages)
+    codec.encode(slices[comm.rank], messages[comm.rank])
+    return _start_all_to_all(comm, _GATHER_TAG, [messages[comm.rank]] * comm.size, messages)
 
 
-def cut(vector_N: Tensor, count: int) -> list[Tensor]:
+def split_by_owner(vector_N: Tensor, count: int) -> list[Tensor]:
     """Split a vector into `count` nearly equal views, one per owning rank. Local."""
     bounds = (shard_bounds(len(vector_N), owner, count) for owner in range(count))
     return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
@@ -82,22 +84,22 @@ class HandleGroup:
     """A handle that completes when all of several non-blocking operations have completed."""
 
     def __init__(self, handles: list[Handle]) -> None:
-        self._left = handles
+        self._pending = handles
 
     def test(self) -> bool:
         """Return True if all operations have completed, without blocking."""
-        while self._left and self._left[-1].test():  # testing one request progresses all
-            self._left.pop()
-        return not self._left
+        while self._pending and self._pending[-1].test():  # testing one request progresses all
+            self._pending.pop()
+        return not self._pending
 
     def wait(self) -> None:
         """Block until all operations have completed."""
-        for handle in self._left:
+        for handle in self._pending:
             handle.wait()
-        self._left = []
+        self._pending = []
 
 
-def _swap(
+def _start_all_to_all(
     comm: Communicator, tag: int, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]
 ) -> Handle:
     """Start sending `outgoing[r]` to each rank r and receiving `incoming[r]`. Collective."""

@@ -27,7 +27,7 @@ import numpy as np
 
 Scheme = Literal["sign", "qsgd"]
 
-_BLOCK_ENTRIES = 1 << 16
+_BLOCK_ELEMENTS = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -54,35 +54,35 @@ class Quantiser:
         return -(-self.n // self.chunk)
 
     @property
-    def padded(self) -> int:
+    def padded_length(self) -> int:
         """Length of the vector rounded up to full chunks, as it is encoded and decoded."""
         return self.n_chunks * self.chunk
 
     @property
     def message_bytes(self) -> int:
         """Size of a message in bytes: 4 per chunk, and `bits` / 8 per padded element."""
-        return 4 * self.n_chunks + self.padded * self.bits // 8
+        return 4 * self.n_chunks + self.padded_length * self.bits // 8
 
     @property
-    def top(self) -> int:
+    def max_level(self) -> int:
         """The largest quantization level, s."""
         return 1 if self.bits == 1 else 2 ** (self.bits - 1) - 1
 
-    def blocks(self) -> list[range]:
+    def chunk_blocks(self) -> list[range]:
         """Split the chunk indices into blocks that fit in the CPU cache."""
-        step = max(1, _BLOCK_ENTRIES // self.chunk)
+        step = max(1, _BLOCK_ELEMENTS // self.chunk)
         starts = range(0, self.n_chunks, step)
         return [range(start, min(start + step, self.n_chunks)) for start in starts]
 
-    def entries(self, chunks: range) -> slice:
+    def element_slice(self, chunks: range) -> slice:
         """Return the slice of vector elements that a range of chunks covers."""
         return slice(chunks.start * self.chunk, chunks.stop * self.chunk)
 
-    def scales(self, message: np.ndarray) -> np.ndarray:
+    def view_scales(self, message: np.ndarray) -> np.ndarray:
         """Return a float32 view of the per-chunk scales in a message."""
         return message[: 4 * self.n_chunks].view(np.float32)
 
-    def write(self, x_N: np.ndarray, message: np.ndarray, rng: np.random.Generator) -> None:
+    def encode(self, x_N: np.ndarray, message: np.ndarray, rng: np.random.Generator) -> None:
         """Quantize a vector into `message`.
 
         Args:
@@ -90,17 +90,17 @@ class Quantiser:
             message: uint8, `message_bytes` long.
             rng: Generates the `padded_length` uniform numbers of "qsgd".
         """
-        scales = self.scales(message)
-        for chunks in self.blocks():
-            x_CK = x_N[self.entries(chunks)].reshape(-1, self.chunk)
+        scales = self.view_scales(message)
+        for chunks in self.chunk_blocks():
+            x_CK = x_N[self.element_slice(chunks)].reshape(-1, self.chunk)
             if self.scheme == "sign":
-                codes, scale_C = self._signs(x_CK, chunks)
+                codes, scale_C = self._quantize_sign(x_CK, chunks)
             else:
-                codes, scale_C = self._levels(x_CK, rng)
+                codes, scale_C = self._quantize_qsgd(x_CK, rng)
             scales[chunks.start : chunks.stop] = scale_C
-            self._pack(codes, self._codes(message, chunks))
+            self._pack_codes(codes, self._view_codes(message, chunks))
 
-    def read(self, message: np.ndarray, chunks: range, out_N: np.ndarray) -> None:
+    def decode_block(self, message: np.ndarray, chunks: range, out_N: np.ndarray) -> None:
         """Decode one block of a quantized message into `out_N`.
 
         Args:
@@ -108,8 +108,8 @@ class Quantiser:
             chunks: One of the ranges from `chunk_blocks`.
             out_N: float32 buffer for the block's elements; those beyond `n` become 0.
         """
-        packed = self._codes(message, chunks)
-        shift = -1 if self.bits == 1 else -self.top
+        packed = self._view_codes(message, chunks)
+        shift = -1 if self.bits == 1 else -self.max_level
         table = (np.arange(2**self.bits) * (2 if self.bits == 1 else 1) + shift).astype(np.float32)
         codes = np.empty((8 // self.bits, len(packed)), np.uint8)
         for place, stretch in enumerate(codes):
@@ -117,10 +117,10 @@ class Quantiser:
         np.bitwise_and(codes, 2**self.bits - 1, out=codes)
         table.take(codes.reshape(-1), out=out_N, mode="clip")
         out_CK = out_N.reshape(-1, self.chunk)
-        out_CK *= self.scales(message)[chunks.start : chunks.stop, None]
+        out_CK *= self.view_scales(message)[chunks.start : chunks.stop, None]
         out_N[max(0, self.n - chunks.start * self.chunk) :] = 0.0
 
-    def add_up(
+    def sum_messages(
         self, messages: np.ndarray, total_N: np.ndarray, local_rank: int, acc_N: np.ndarray
     ) -> bool:
         """Sum all ranks' messages in rank order, and subtract this rank's from its accumulator.
@@ -136,21 +136,21 @@ class Quantiser:
         """
         bound_C = np.zeros(self.n_chunks)
         for message in messages:
-            bound_C += self.scales(message)
-        if not (bound_C * self.top < float(np.finfo(np.float32).max)).all():
+            bound_C += self.view_scales(message)
+        if not (bound_C * self.max_level < float(np.finfo(np.float32).max)).all():
             return False
-        for chunks in self.blocks():
-            where = self.entries(chunks)
+        for chunks in self.chunk_blocks():
+            where = self.element_slice(chunks)
             read_N = np.empty(where.stop - where.start, np.float32)
             total_N[where] = 0.0
             for rank, message in enumerate(messages):
-                self.read(message, chunks, read_N)
+                self.decode_block(message, chunks, read_N)
                 total_N[where] += read_N
                 if rank == local_rank:
                     acc_N[where] -= read_N
         return True
 
-    def _signs(self, x_CK: np.ndarray, chunks: range) -> tuple[np.ndarray, np.ndarray]:
+    def _quantize_sign(self, x_CK: np.ndarray, chunks: range) -> tuple[np.ndarray, np.ndarray]:
         counts = np.full(len(x_CK), self.chunk, np.float32)
         if chunks.stop == self.n_chunks:
             counts[-1] = self.n - (self.n_chunks - 1) * self.chunk
@@ -158,31 +158,33 @@ class Quantiser:
             scale_C = np.abs(x_CK).sum(axis=1) / counts
         return (x_CK >= 0).view(np.uint8), scale_C
 
-    def _levels(self, x_CK: np.ndarray, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
+    def _quantize_qsgd(
+        self, x_CK: np.ndarray, rng: np.random.Generator
+    ) -> tuple[np.ndarray, np.ndarray]:
         magnitude_CK = np.abs(x_CK)
         norm_C = magnitude_CK.max(axis=1)
         magnitude_CK /= np.where(norm_C > 0, norm_C, np.float32(1))[:, None]
-        magnitude_CK *= np.float32(self.top)
+        magnitude_CK *= np.float32(self.max_level)
         level_CK = rng.random(x_CK.shape, np.float32)
         level_CK += magnitude_CK
         # The sum may round up to the next integer.
-        np.minimum(np.floor(level_CK, out=level_CK), np.float32(self.top), out=level_CK)
-        scale_C = norm_C / np.float32(self.top)
+        np.minimum(np.floor(level_CK, out=level_CK), np.float32(self.max_level), out=level_CK)
+        scale_C = norm_C / np.float32(self.max_level)
         if not self.unbiased:
             length_C = np.einsum("ck,ck->c", level_CK, level_CK)
             along_C = np.einsum("ck,ck->c", level_CK, magnitude_CK)
             scale_C *= along_C / np.maximum(length_C, np.float32(1))
         np.copysign(level_CK, x_CK, out=level_CK)
-        level_CK += np.float32(self.top)
+        level_CK += np.float32(self.max_level)
         return level_CK.astype(np.uint8), scale_C
 
-    def _codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
+    def _view_codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
         """Return a view of the bytes that hold one block's codes in a message."""
-        entries = self.entries(chunks)
+        entries = self.element_slice(chunks)
         packed = message[4 * self.n_chunks :]
         return packed[entries.start * self.bits // 8 : entries.stop * self.bits // 8]
 
-    def _pack(self, codes_CK: np.ndarray, packed: np.ndarray) -> None:
+    def _pack_codes(self, codes_CK: np.ndarray, packed: np.ndarray) -> None:
         stretches = codes_CK.reshape(8 // self.bits, -1)
         packed[:] = stretches[0]
         for place, stretch in enumerate(stretches[1:], start=1):

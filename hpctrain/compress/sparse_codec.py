@@ -27,13 +27,13 @@ from typing import Literal
 import numpy as np
 import torch
 
-from hpctrain.compress.topk_select import Picked
+from hpctrain.compress.topk_select import SparseEntries
 
-IndexCoding = Literal["uint32", "block16", "none"]
-ValueCoding = Literal["float32", "float16", "bfloat16", "sign", "none"]
+IndexFormat = Literal["uint32", "block16", "none"]
+ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "none"]
 
 HEADER_BYTES = 32
-_STEP, _BUCKET, _COUNT, _CHECKSUM, _FINITE, _WANTED, _SCALE, _NORM = range(8)
+_STEP, _BUCKET, _COUNT, _CHECKSUM, _FINITE, _PROPOSED_K, _SCALE, _NORM = range(8)
 _BLOCK_BITS = 16
 _VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}
 _INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
@@ -44,15 +44,17 @@ class WireError(Exception):
 
 
 @dataclass(frozen=True)
-class Coding:
+class SparseEncoding:
     """The wire formats of the indices and the values in a sparse message."""
 
-    index: IndexCoding = "block16"
-    value: ValueCoding = "float16"
+    index: IndexFormat = "block16"
+    value: ValueFormat = "float16"
 
     def slot_bytes(self, n: int, capacity: int) -> int:
         """Return the message size for up to `capacity` of `n` elements, a multiple of 8 bytes."""
-        return HEADER_BYTES + sum(_padded(part) for part in self._parts(n, capacity))
+        return HEADER_BYTES + sum(
+            _pad_to_8_bytes(part) for part in self._section_bytes(n, capacity)
+        )
 
     @property
     def index_bytes(self) -> int:
@@ -64,30 +66,30 @@ class Coding:
         """Bits per encoded value."""
         return _VALUE_BITS[self.value]
 
-    def entry_bytes(self) -> float:
+    def bytes_per_element(self) -> float:
         """Return the bytes of one (index, value) pair, without headers and padding."""
         return self.index_bytes + self.value_bits / 8
 
-    def _parts(self, n: int, capacity: int) -> tuple[int, int, int]:
+    def _section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
         """Return the sizes in bytes of a message's block counts, indices and values."""
         values = -(-capacity * _VALUE_BITS[self.value] // 8)
-        counts = 4 * _n_blocks(n) if self.index == "block16" else 0
+        counts = 4 * _count_index_blocks(n) if self.index == "block16" else 0
         return counts, _INDEX_BYTES[self.index] * capacity, values
 
 
 @dataclass(frozen=True)
-class Header:
+class MessageHeader:
     """Metadata that a sparse message carries in addition to its indices and values."""
 
     finite: bool = True
     """False if the sender, or a rank whose data it forwards, saw inf or NaN."""
     residual_sq: float = 0.0
     """Squared norm of the sender's residual."""
-    wanted: int = 0
+    proposed_k: int = 0
     """Number of elements that the sender proposes to send in the next step."""
 
 
-class Slot:
+class MessageSlot:
     """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
     Args:
@@ -97,21 +99,23 @@ class Slot:
         coding: The wire formats of indices and values.
     """
 
-    def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: Coding) -> None:
+    def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: SparseEncoding) -> None:
         self.n, self.capacity, self.coding = n, capacity, coding
-        counts, indices, values = coding._parts(n, capacity)
-        self._words = memory[:HEADER_BYTES].view(np.uint32)
-        self._floats = memory[:HEADER_BYTES].view(np.float32)
+        counts, indices, values = coding._section_bytes(n, capacity)
+        self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
+        self._header_floats = memory[:HEADER_BYTES].view(np.float32)
         body = memory[HEADER_BYTES : coding.slot_bytes(n, capacity)]
         self._body = body.view(np.uint32)
         self._counts = body[:counts].view(np.uint32)
-        start = _padded(counts)
+        start = _pad_to_8_bytes(counts)
         index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
         self._indices = body[start : start + indices].view(index_dtype)
-        start += _padded(indices)
+        start += _pad_to_8_bytes(indices)
         self._values = body[start : start + values]
 
-    def write(self, step: int, bucket: int, entries: Picked, header: Header) -> np.ndarray:
+    def encode(
+        self, step: int, bucket: int, entries: SparseEntries, header: MessageHeader
+    ) -> np.ndarray:
         """Encode up to `capacity` elements and the header; unused bytes are unchanged. Local.
 
         Returns:
@@ -129,53 +133,55 @@ class Slot:
             np.copyto(self._indices[:count], entries.indices_K, casting="unsafe")
         scale, sent = 1.0, entries.values_K
         if header.finite and self.coding.value != "none":
-            scale, sent = self._write_values(entries.values_K)
-        self._words[_STEP] = step & 0xFFFFFFFF
-        self._words[_BUCKET] = bucket
-        self._words[_COUNT] = count
-        self._words[_FINITE] = header.finite
-        self._words[_WANTED] = header.wanted
-        self._floats[_SCALE] = scale
-        self._floats[_NORM] = min(header.residual_sq, float(np.finfo(np.float32).max))
-        self._words[_CHECKSUM] = self._checksum()
+            scale, sent = self._encode_values(entries.values_K)
+        self._header_ints[_STEP] = step & 0xFFFFFFFF
+        self._header_ints[_BUCKET] = bucket
+        self._header_ints[_COUNT] = count
+        self._header_ints[_FINITE] = header.finite
+        self._header_ints[_PROPOSED_K] = header.proposed_k
+        self._header_floats[_SCALE] = scale
+        self._header_floats[_NORM] = min(header.residual_sq, float(np.finfo(np.float32).max))
+        self._header_ints[_CHECKSUM] = self._compute_checksum()
         return sent
 
-    def header(self, step: int, bucket: int) -> Header:
+    def decode_header(self, step: int, bucket: int) -> MessageHeader:
         """Validate the message's step, bucket and checksum, and return its header. Local.
 
         Raises:
             WireError: the message belongs to another step or bucket, or is corrupt.
         """
-        count = int(self._words[_COUNT])
-        received = (int(self._words[_STEP]), int(self._words[_BUCKET]))
+        count = int(self._header_ints[_COUNT])
+        received = (int(self._header_ints[_STEP]), int(self._header_ints[_BUCKET]))
         if received != (step & 0xFFFFFFFF, bucket):
             raise WireError(
                 f"a message of step {received[0]}, bucket {received[1]} arrived where step {step}, "
                 f"bucket {bucket} was expected: the ranks are out of step"
             )
-        if count > self.capacity or int(self._words[_CHECKSUM]) != self._checksum():
+        if count > self.capacity or int(self._header_ints[_CHECKSUM]) != self._compute_checksum():
             raise WireError(
                 f"the message of step {step}, bucket {bucket} is damaged (count {count} of at most "
-                f"{self.capacity}, checksum {int(self._words[_CHECKSUM])})"
+                f"{self.capacity}, checksum {int(self._header_ints[_CHECKSUM])})"
             )
-        return Header(
-            bool(self._words[_FINITE]), float(self._floats[_NORM]), int(self._words[_WANTED])
+        return MessageHeader(
+            bool(self._header_ints[_FINITE]),
+            float(self._header_floats[_NORM]),
+            int(self._header_ints[_PROPOSED_K]),
         )
 
-    def read(self, step: int, bucket: int) -> tuple[Header, np.ndarray, np.ndarray]:
+    def decode(self, step: int, bucket: int) -> tuple[MessageHeader, np.ndarray, np.ndarray]:
         """Validate the message; return its header, int64 indices and float32 values. Local.
 
         Raises:
             WireError: the message belongs to another step or bucket, or is corrupt.
         """
-        header, count = self.header(step, bucket), int(self._words[_COUNT])
+        header, count = self.decode_header(step, bucket), int(self._header_ints[_COUNT])
         indices = self._indices[: count if self.coding.index != "none" else 0].astype(np.int64)
         if self.coding.index == "block16":
             blocks = np.arange(len(self._counts), dtype=np.int64) << _BLOCK_BITS
             indices += np.repeat(blocks, self._counts)
-        return header, indices, self._read_values(count)
+        return header, indices, self._decode_values(count)
 
-    def _write_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
+    def _encode_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
         """Encode the values, and return their scale and the values as they will be decoded."""
         count, coding = len(values_K), self.coding.value
         scale = 1.0
@@ -196,11 +202,11 @@ class Slot:
         else:
             half = torch.from_numpy(values_K).to(torch.bfloat16)
             self._values[: 2 * count].view(np.int16)[:] = half.view(torch.int16).numpy()
-        self._floats[_SCALE] = scale
-        return scale, values_K if coding == "float32" else self._read_values(count)
+        self._header_floats[_SCALE] = scale
+        return scale, values_K if coding == "float32" else self._decode_values(count)
 
-    def _read_values(self, count: int) -> np.ndarray:
-        coding, scale = self.coding.value, self._floats[_SCALE]
+    def _decode_values(self, count: int) -> np.ndarray:
+        coding, scale = self.coding.value, self._header_floats[_SCALE]
         values: np.ndarray
         if coding == "none":
             values = np.empty(0, np.float32)
@@ -219,15 +225,15 @@ class Slot:
             values = (bits << np.uint32(16)).view(np.float32)
         return values
 
-    def _checksum(self) -> int:
+    def _compute_checksum(self) -> int:
         """Sum all 32-bit words of the message except the checksum field, modulo 2^32."""
-        header_sum = int(self._words.sum(dtype=np.uint64)) - int(self._words[_CHECKSUM])
+        header_sum = int(self._header_ints.sum(dtype=np.uint64)) - int(self._header_ints[_CHECKSUM])
         return (header_sum + int(self._body.sum(dtype=np.uint32))) & 0xFFFFFFFF
 
 
-def _n_blocks(n: int) -> int:
+def _count_index_blocks(n: int) -> int:
     return -(-n >> _BLOCK_BITS) if n else 0
 
 
-def _padded(nbytes: int) -> int:
+def _pad_to_8_bytes(nbytes: int) -> int:
     return -(-nbytes // 8) * 8

@@ -27,11 +27,11 @@ import numpy as np
 
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_kernel
 
-BLOCK = 1 << 17
+BLOCK_ELEMENTS = 1 << 17
 
 
 @dataclass(frozen=True)
-class Picked:
+class SparseEntries:
     """Selected elements of a vector, as ascending indices and their values."""
 
     indices_K: np.ndarray
@@ -42,15 +42,15 @@ class Picked:
     """False if the vector contains inf or NaN; the selection is then meaningless."""
 
 
-NOTHING = Picked(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
+NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
 """The empty selection."""
 
 
-def whole(start: int, stop: int) -> None:
+def _skip_prepare(start: int, stop: int) -> None:
     """Do nothing; the default `prepare` callback, for a vector that is already computed."""
 
 
-class Selector:
+class TopkSelector:
     """Selects the k elements of largest magnitude on the CPU, reusing its buffers. Local.
 
     Args:
@@ -59,22 +59,22 @@ class Selector:
         kernel: The implementation that finds the elements above the threshold.
     """
 
-    def __init__(self, n: int, block: int = BLOCK, kernel: Kernel = "auto") -> None:
+    def __init__(self, n: int, block: int = BLOCK_ELEMENTS, kernel: Kernel = "auto") -> None:
         if n >= 1 << 32:
             raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
         self._block = block
         self.kernel = choose_kernel(TOPK, n, kernel)
-        self._scan = make_scan(self.kernel, min(block, n))
+        self._scan = make_threshold_scan(self.kernel, min(block, n))
         self._calls = 0
 
-    def pick(
+    def select_topk(
         self,
         x_N: np.ndarray,
         k: int,
         *,
         sample: Callable[[slice], np.ndarray] | None = None,
-        prepare: Callable[[int, int], None] = whole,
-    ) -> Picked:
+        prepare: Callable[[int, int], None] = _skip_prepare,
+    ) -> SparseEntries:
         """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
 
         Args:
@@ -85,7 +85,7 @@ class Selector:
             prepare: Called once for each block [start, stop), in order, before it is read.
         """
         n = len(x_N)
-        stride = _stride(n, k)
+        stride = _sample_stride(n, k)
         start = self._calls * 7919 % min(stride, max(n, 1))
         self._calls += 1
         region = slice(start, None, stride)
@@ -95,14 +95,20 @@ class Selector:
             magnitudes = np.abs(x_N[region] if sample is None else sample(region))
         hits = k / stride
         hits += 3.0 * hits**0.5 + 1.0
-        indices, values = self._collect(x_N, _exceeded_by(magnitudes, hits), prepare)
-        while len(indices) < k and _exceeded_by(magnitudes, hits) > 0.0:
+        indices, values = self._collect_candidates(
+            x_N, _estimate_threshold(magnitudes, hits), prepare
+        )
+        while len(indices) < k and _estimate_threshold(magnitudes, hits) > 0.0:
             hits *= 2.0
-            indices, values = self._collect(x_N, _exceeded_by(magnitudes, hits), whole)
-        candidates = Picked(indices.astype(np.uint32), values, bool(np.isfinite(values).all()))
-        return largest(candidates, k) if candidates.finite else candidates
+            indices, values = self._collect_candidates(
+                x_N, _estimate_threshold(magnitudes, hits), _skip_prepare
+            )
+        candidates = SparseEntries(
+            indices.astype(np.uint32), values, bool(np.isfinite(values).all())
+        )
+        return trim_to_topk(candidates, k) if candidates.finite else candidates
 
-    def _collect(
+    def _collect_candidates(
         self, x_N: np.ndarray, threshold: float, prepare: Callable[[int, int], None]
     ) -> tuple[np.ndarray, np.ndarray]:
         """Return the indices and values of all elements above `threshold`, inf or NaN."""
@@ -119,7 +125,7 @@ class Selector:
         return np.concatenate(indices), np.concatenate(values)
 
 
-def _stride(n: int, k: int) -> int:
+def _sample_stride(n: int, k: int) -> int:
     """Return the stride of the sample that estimates the top-k threshold at the least cost.
 
     If h of the k largest elements are in the sample, the margin is 3 k / sqrt(h) candidates at
@@ -130,7 +136,7 @@ def _stride(n: int, k: int) -> int:
     return max(1, int(k / hits)) | 1
 
 
-def _exceeded_by(magnitudes: np.ndarray, count: float) -> float:
+def _estimate_threshold(magnitudes: np.ndarray, count: float) -> float:
     """Return a threshold that about `count` sampled magnitudes exceed; 0 if all may."""
     index = len(magnitudes) - int(count) - 1
     if index < 0:
@@ -139,7 +145,7 @@ def _exceeded_by(magnitudes: np.ndarray, count: float) -> float:
     return threshold if np.isfinite(threshold) else 0.0
 
 
-def largest(entries: Picked, k: int) -> Picked:
+def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
     """Keep the k entries of largest magnitude; ties go to the lowest indices. Local."""
     if len(entries.indices_K) <= k:
         return entries
@@ -149,10 +155,12 @@ def largest(entries: Picked, k: int) -> Picked:
     (ties,) = np.nonzero(magnitudes == cutoff)
     keep[ties[: k - np.count_nonzero(keep)]] = True
     (chosen,) = np.nonzero(keep)
-    return Picked(entries.indices_K.take(chosen), entries.values_K.take(chosen), entries.finite)
+    return SparseEntries(
+        entries.indices_K.take(chosen), entries.values_K.take(chosen), entries.finite
+    )
 
 
-class Scan(Protocol):
+class ThresholdScan(Protocol):
     """A kernel that finds the elements of a block above a threshold, with its buffers. Local."""
 
     def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
@@ -167,7 +175,7 @@ class Scan(Protocol):
         """
 
 
-class NumpyScan:
+class NumpyThresholdScan:
     """Finds the elements above a threshold with NumPy, in blocks of at most `block`. Local."""
 
     def __init__(self, block: int) -> None:
@@ -183,10 +191,10 @@ class NumpyScan:
         return np.nonzero(np.logical_not(small, out=small))[0]
 
 
-def make_scan(kernel: Literal["numpy", "numba"], block: int) -> Scan:
+def make_threshold_scan(kernel: Literal["numpy", "numba"], block: int) -> ThresholdScan:
     """Create the threshold scan for a kernel; numba's is compiled first, in about a second."""
     if kernel == "numpy":
-        return NumpyScan(block)
-    from hpctrain.compress.topk_select_numba import NumbaScan
+        return NumpyThresholdScan(block)
+    from hpctrain.compress.topk_select_numba import NumbaThresholdScan
 
-    return NumbaScan(block)
+    return NumbaThresholdScan(block)

@@ -22,12 +22,12 @@ from torch import Tensor
 
 from hpctrain import torch_compat
 
-_HITS = 256
-_SAMPLES = 1 << 16
+_SAMPLE_HITS = 256
+_MAX_SAMPLES = 1 << 16
 
 
 @dataclass(frozen=True)
-class DevicePicked:
+class DeviceEntries:
     """Selected elements of a vector, as index and value tensors on the vector's device."""
 
     indices_K: Tensor
@@ -38,14 +38,14 @@ class DevicePicked:
     """Scalar bool tensor: True if the vector contains neither inf nor NaN."""
 
 
-def _first_positions(mask_N: Tensor, capacity: int) -> Tensor:
+def _nonzero_static(mask_N: Tensor, capacity: int) -> Tensor:
     """Return the first `capacity` indices of true elements, ascending and padded with N."""
-    if mask_N.device.type == "cpu" or _HAS_KERNEL:
+    if mask_N.device.type == "cpu" or _HAS_NONZERO_STATIC:
         return torch.nonzero_static(mask_N, size=capacity, fill_value=len(mask_N)).squeeze(1)
-    return positions_by_counting(mask_N, capacity)
+    return nonzero_by_cumsum(mask_N, capacity)
 
 
-def positions_by_counting(mask_N: Tensor, capacity: int) -> Tensor:
+def nonzero_by_cumsum(mask_N: Tensor, capacity: int) -> Tensor:
     """Emulate `torch.nonzero_static` with a cumulative sum, without a host sync. Local.
 
     It returns the first `capacity` indices of true elements, padded with N, in several more passes.
@@ -57,11 +57,11 @@ def positions_by_counting(mask_N: Tensor, capacity: int) -> Tensor:
     return indices.scatter_(0, slot, torch.arange(n, device=mask_N.device))[:capacity]
 
 
-_HAS_KERNEL = torch_compat.has_cuda_kernel("aten::nonzero_static")
+_HAS_NONZERO_STATIC = torch_compat.has_cuda_kernel("aten::nonzero_static")
 """True if `torch.nonzero_static` has a CUDA kernel; torch 2.4 and 2.5 have none."""
 
 
-def pick_on_device(x_N: Tensor, k: int, step: int = 0) -> DevicePicked:
+def select_topk_on_device(x_N: Tensor, k: int, step: int = 0) -> DeviceEntries:
     """Select about the k elements of largest magnitude, without a host sync. Local.
 
     Args:
@@ -72,20 +72,20 @@ def pick_on_device(x_N: Tensor, k: int, step: int = 0) -> DevicePicked:
     n = len(x_N)
     if k == 0 or n == 0:
         no_indices = torch.empty(0, dtype=torch.int64, device=x_N.device)
-        return DevicePicked(no_indices, x_N[:0], torch.isfinite(x_N).all())
+        return DeviceEntries(no_indices, x_N[:0], torch.isfinite(x_N).all())
     magnitudes = x_N.abs()
     capacity = min(n, 2 * k + 64)
     if capacity == n:
         candidates = torch.arange(n, device=x_N.device)
         sizes = magnitudes
     else:
-        stride = max(1, k // _HITS, n // _SAMPLES) | 1
+        stride = max(1, k // _SAMPLE_HITS, n // _MAX_SAMPLES) | 1
         sample = magnitudes[step * 7919 % stride :: stride]
         hits = k / stride
         hits = min(len(sample), int(hits + 3.0 * hits**0.5 + 1.0))
         threshold = torch.topk(sample, hits, sorted=True).values[-1]
         # Negate `<=` instead of testing `>`, so that inf and NaN are selected and detected.
-        above = _first_positions(~(magnitudes <= threshold), capacity)
+        above = _nonzero_static(~(magnitudes <= threshold), capacity)
         filled = above < n
         candidates = torch.where(filled, above, 0)
         sizes = torch.where(filled, magnitudes[candidates], -1.0)
@@ -95,4 +95,4 @@ def pick_on_device(x_N: Tensor, k: int, step: int = 0) -> DevicePicked:
     indices = torch.where(valid, candidates[order], torch.arange(k, device=x_N.device))
     values = torch.where(valid, x_N[indices], 0.0)
     indices, permutation = torch.sort(indices)
-    return DevicePicked(indices, values[permutation], torch.isfinite(magnitudes.sum()))
+    return DeviceEntries(indices, values[permutation], torch.isfinite(magnitudes.sum()))

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from hpctrain.config.run_config import Run
-from hpctrain.config.toml_write import toml_value
+from hpctrain.config.toml_write import format_toml_value
 
-_OF_NO_STEP = {"name", "checkpoint", "record", "watchdog"}
+_NON_TRAINING_SECTIONS = {"name", "checkpoint", "record", "watchdog"}
 """Sections and keys on which no training step depends."""
-_PLACES = {
+_PLACEMENT_KEYS = {
     "data.root", "data.stage", "data.workers", "data.prefetch", "data.every_folder",
     "exchange.dense_backend",
     "train.device", "train.share_gpus", "train.threads",
@@ -20,7 +20,7 @@ _PLACES = {
 
 
 @dataclass(frozen=True)
-class Change:
+class ConfigChange:
     """A configuration key with its old and new value; "unset" if one side lacks the key."""
 
     key: str
@@ -31,7 +31,7 @@ class Change:
         return f"{self.key} {self.before} -> {self.after}"
 
 
-def changes(before: Run, after: Run) -> list[Change]:
+def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     """Return the training-relevant settings that differ between two configurations. Local.
 
     They come in the order of the sections. Both sides have their defaults filled in, so spelling
@@ -39,43 +39,44 @@ def changes(before: Run, after: Run) -> list[Change]:
     has are left out.
     """
     old, new = (
-        {key: toml_value(value) for key, value in settings(run).items()} for run in (before, after)
+        {key: format_toml_value(value) for key, value in flatten_config(run).items()}
+        for run in (before, after)
     )
     differences = []
     for key in dict.fromkeys([*old, *new]):
         section, _, name = key.rpartition(".")
         kind = f"{section}.kind"
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
-        ignored = key in _PLACES or not of_a_step(key)
+        ignored = key in _PLACEMENT_KEYS or not affects_training(key)
         if (
             old.get(key) == new.get(key)
             or ignored
             or (kind_changed and not (key in old and key in new))
         ):
             continue
-        differences.append(Change(key, old.get(key, "unset"), new.get(key, "unset")))
+        differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
     return differences
 
 
-def of_a_step(key: str) -> bool:
+def affects_training(key: str) -> bool:
     """Return False for keys that only concern the name, logging, checkpoints or watchdog. Local."""
-    return key.partition(".")[0] not in _OF_NO_STEP
+    return key.partition(".")[0] not in _NON_TRAINING_SECTIONS
 
 
-def settings(run: Run) -> dict[str, Any]:
+def flatten_config(run: Run) -> dict[str, Any]:
     """Return every setting by its dotted key, defaults included. Local, pure.
 
     The sections of a list are numbered from 0: `sync.0.period`.
     """
-    return dict(leaves(run.model_dump(exclude_none=True)))
+    return dict(iter_dotted_items(run.model_dump(exclude_none=True)))
 
 
-def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def iter_dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (dotted key, value) for each setting in nested sections. Local, pure."""
     for key, value in tree.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             value = {str(index): section for index, section in enumerate(value)}
         if isinstance(value, dict):
-            yield from leaves(value, f"{prefix}{key}.")
+            yield from iter_dotted_items(value, f"{prefix}{key}.")
         elif value != []:
             yield f"{prefix}{key}", value

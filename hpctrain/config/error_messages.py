@@ -13,17 +13,17 @@ from unicodedata import normalize
 from pydantic import BaseModel, ValidationError
 
 from hpctrain.config.aliases import SECTION_ALIASES
-from hpctrain.config.key_synonyms import KEYS, TOLD_TO_THE_LAUNCHER, VALUES
-from hpctrain.config.size_limits import MAX_LISTED_MISTAKES, shortened
-from hpctrain.config.toml_read import line_of, text_of
-from hpctrain.config.toml_write import toml_value
-from hpctrain.config_base import PATTERN, own_class
+from hpctrain.config.key_synonyms import KEY_SYNONYMS, LAUNCHER_KEYS, VALUE_SYNONYMS
+from hpctrain.config.size_limits import MAX_LISTED_MISTAKES, truncate_for_message
+from hpctrain.config.toml_read import find_key_line, read_config_text
+from hpctrain.config.toml_write import format_toml_value
+from hpctrain.config_base import IMPORT_PATH_RE, find_custom_class
 from hpctrain.errors import ConfigError
 
-Tree = dict[str, Any]
+ConfigTree = dict[str, Any]
 KeyPath = tuple[str | int, ...]
 
-_RULES = {
+_TYPE_ERROR_MESSAGES = {
     "bool_type": "must be true or false",
     "int_type": "must be an integer",
     "float_type": "must be a number, such as 0.5",
@@ -31,9 +31,9 @@ _RULES = {
     "list_type": "must be a list, such as [16, 32]",
 }
 """Messages by pydantic error type, for errors whose own text does not say what to write."""
-_OWN = "MODULE:NAME"
+_CUSTOM_KIND = "MODULE:NAME"
 """The placeholder tag for every user-defined `kind`."""
-_FIRST = {
+_EXAMPLE_KEYS = {
     "data": 'kind = "images"',
     "model": 'kind = "cnn"',
     "lr": "base = 0.1",
@@ -43,10 +43,10 @@ _FIRST = {
 """An example first line for some sections; the others begin with their `kind`."""
 
 
-def explain_all(
+def format_validation_errors(
     error: ValidationError,
     root: type[BaseModel],
-    tree: Tree,
+    tree: ConfigTree,
     label: str,
     origins: Mapping[KeyPath, str],
 ) -> str:
@@ -54,7 +54,7 @@ def explain_all(
     by_path: dict[KeyPath, Any] = {}
     overflow = []
     for entry in error.errors(include_url=False):
-        path = locate(root, tree, entry["loc"])[0]
+        path = resolve_error_location(root, tree, entry["loc"])[0]
         if len(by_path) == MAX_LISTED_MISTAKES and path not in by_path:
             overflow = [
                 f"{label}: has more mistakes; only the first {MAX_LISTED_MISTAKES} are listed"
@@ -69,18 +69,18 @@ def explain_all(
     suggested = {
         match[0]
         for path, entry in by_path.items()
-        if entry["type"] == "extra_forbidden" and (match := key_meant(path, root, tree))
+        if entry["type"] == "extra_forbidden" and (match := suggest_key(path, root, tree))
     }
     lines = [
-        explain(entry, root, tree, label, origins)
+        format_validation_error(entry, root, tree, label, origins)
         for path, entry in by_path.items()
         if not (entry["type"] == "missing" and path in suggested)
     ]
     return "\n".join(dict.fromkeys(lines + overflow))
 
 
-def explain(
-    error: Any, root: type[BaseModel], tree: Tree, label: str, origins: Mapping[KeyPath, str]
+def format_validation_error(
+    error: Any, root: type[BaseModel], tree: ConfigTree, label: str, origins: Mapping[KeyPath, str]
 ) -> str:
     """Format one pydantic error as a line for the author of the configuration. Local.
 
@@ -91,7 +91,7 @@ def explain(
         label: The configuration's name, used if no layer set the key.
         origins: The layer that set each key.
     """
-    path, owner = locate(root, tree, error["loc"])
+    path, owner = resolve_error_location(root, tree, error["loc"])
     set_by = [origins[path[:n]] for n in range(len(path), 0, -1) if path[:n] in origins]
     at = path
     if error["type"] in ("union_tag_invalid", "own"):
@@ -99,24 +99,30 @@ def explain(
         set_by = [origins[at]] if at in origins else set_by
     elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
         set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
-    origin = _with_line(next(iter(set_by), label), at)
-    dotted = shortened(".".join(str(part) for part in path))
+    origin = _format_origin_with_line(next(iter(set_by), label), at)
+    dotted = truncate_for_message(".".join(str(part) for part in path))
     value = error["input"]
     message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
         case "extra_forbidden":
-            return f"{origin}: unknown key {dotted}" + _other_key(path, owner, root, tree, origin)
+            return f"{origin}: unknown key {dotted}" + _format_unknown_key_hint(
+                path, owner, root, tree, origin
+            )
         case "missing" if len(path) == 1 and dotted in root.model_fields:
-            example = f", such as [{dotted}] with {_FIRST[dotted]}" if dotted in _FIRST else ""
+            example = (
+                f", such as [{dotted}] with {_EXAMPLE_KEYS[dotted]}"
+                if dotted in _EXAMPLE_KEYS
+                else ""
+            )
             return f"{origin}: table {dotted} is missing{example}"
         case "missing":
             return f"{origin}: key {dotted} is missing"
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
-            return f"{origin}: {dotted} = {_shown(value)}{nearest(value, expected.split(', '))}"
+            return f"{origin}: {dotted} = {_format_value(value)}{format_suggestion(value, expected.split(', '))}"
         case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
-            first_key = _FIRST.get(dotted, "kind = ").partition(" =")[0]
-            literal = _shown(value)
+            first_key = _EXAMPLE_KEYS.get(dotted, "kind = ").partition(" =")[0]
+            literal = _format_value(value)
             return (
                 f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; write "
                 f"{dotted}.{first_key} = {literal}"
@@ -127,22 +133,22 @@ def explain(
             )
         case "union_tag_not_found":
             key = max(at for at, part in enumerate(path) if isinstance(part, str))
-            parent = locate(root, tree, path[: key + 1])[1] or root
-            models = _models(parent.model_fields[str(path[key])].annotation)
-            kinds = [_tag(model) for model in models]
+            parent = resolve_error_location(root, tree, path[: key + 1])[1] or root
+            models = _iter_annotation_models(parent.model_fields[str(path[key])].annotation)
+            kinds = [_kind_of_model(model) for model in models]
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
             tags = str(error["ctx"]["expected_tags"]).replace("'", "").split(", ")
             tag = value["kind"]
-            return f"{origin}: {dotted}.kind = {_shown(tag)}{nearest(tag, tags)}"
+            return f"{origin}: {dotted}.kind = {_format_value(tag)}{format_suggestion(tag, tags)}"
         case "own":
             return f"{origin}: {message}"
         case "value_error" if isinstance(value, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {_shown(value)}: {_rule(error, value, message)}"
+    return f"{origin}: {dotted} = {_format_value(value)}: {_format_value_requirement(error, value, message)}"
 
 
-def _as_function(name: str) -> str:
+def _respell_as_import_path(name: str) -> str:
     """Respell a dotted name as "module:function" or "module:Class.method"; "" if it is neither."""
     spelling = re.sub(r"\.py:+|:+", ":", name.removesuffix("()"))
     if ":" not in spelling:
@@ -150,15 +156,15 @@ def _as_function(name: str) -> str:
         classes = [n for n, part in enumerate(parts) if n and part[:1].isupper()]
         split = classes[0] if classes else -1
         spelling = f"{'.'.join(parts[:split])}:{'.'.join(parts[split:])}"
-    return spelling if re.fullmatch(PATTERN, spelling) and not name.endswith(".py") else ""
+    return spelling if re.fullmatch(IMPORT_PATH_RE, spelling) and not name.endswith(".py") else ""
 
 
-def nearest(value: object, allowed: Sequence[str]) -> str:
+def format_suggestion(value: object, allowed: Sequence[str]) -> str:
     """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name. Local."""
-    value = normalize("NFKC", shortened(str(value))).strip(" .,;")
+    value = normalize("NFKC", truncate_for_message(str(value))).strip(" .,;")
     by_casefold = {name.casefold(): name for name in allowed}
-    word, spelling = value.casefold(), _as_function(value)
-    synonym, _, note = VALUES.get(word, "").partition(": ")
+    word, spelling = value.casefold(), _respell_as_import_path(value)
+    synonym, _, note = VALUE_SYNONYMS.get(word, "").partition(": ")
     if synonym and synonym in by_casefold:
         return f'; did you mean "{synonym}"?{note and " " + note} (allowed: {", ".join(allowed)})'
     if spelling and any(":" in name for name in allowed):
@@ -169,7 +175,9 @@ def nearest(value: object, allowed: Sequence[str]) -> str:
     return f"{hint} (allowed: {', '.join(allowed)})"
 
 
-def key_meant(path: KeyPath, root: type[BaseModel], tree: Tree) -> tuple[KeyPath, str] | None:
+def suggest_key(
+    path: KeyPath, root: type[BaseModel], tree: ConfigTree
+) -> tuple[KeyPath, str] | None:
     """Find the intended key for another tool's name, or for a key in the wrong section. Local.
 
     Returns:
@@ -177,17 +185,19 @@ def key_meant(path: KeyPath, root: type[BaseModel], tree: Tree) -> tuple[KeyPath
     """
     *section, key = path
     word = str(key).casefold().replace("-", "_")
-    known = KEYS.get(f"{path[0]}.{word}") or KEYS.get(word, "")
+    known = KEY_SYNONYMS.get(f"{path[0]}.{word}") or KEY_SYNONYMS.get(word, "")
     other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
     sections = [
-        name for name, kind in kinds.items() if get_origin(kind) is not list and [*_models(kind)]
+        name
+        for name, kind in kinds.items()
+        if get_origin(kind) is not list and [*_iter_annotation_models(kind)]
     ]
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 
     def exists(candidate: KeyPath) -> bool:
-        owner = locate(root, tree, candidate)[1]
+        owner = resolve_error_location(root, tree, candidate)[1]
         return candidate != path and owner is not None and candidate[-1] in owner.model_fields
 
     if match := next(filter(exists, named), None):
@@ -196,18 +206,22 @@ def key_meant(path: KeyPath, root: type[BaseModel], tree: Tree) -> tuple[KeyPath
     return (same[0], "") if len(same) == 1 else None
 
 
-def _other_key(
-    path: KeyPath, owner: type[BaseModel] | None, root: type[BaseModel], tree: Tree, origin: str
+def _format_unknown_key_hint(
+    path: KeyPath,
+    owner: type[BaseModel] | None,
+    root: type[BaseModel],
+    tree: ConfigTree,
+    origin: str,
 ) -> str:
     """Return the hint that follows "unknown key" in a message."""
     *section, name = path
-    if name in TOLD_TO_THE_LAUNCHER and root.__name__ == "Run":  # not in a site profile
+    if name in LAUNCHER_KEYS and root.__name__ == "Run":  # not in a site profile
         return ": the launcher says how many there are, as in mpirun -n 4; each rank takes one GPU"
-    if "." in shortened(str(name)).strip("."):
-        outer, _, inner = shortened(str(name)).partition(".")
+    if "." in truncate_for_message(str(name)).strip("."):
+        outer, _, inner = truncate_for_message(str(name)).partition(".")
         return f'; did you mean {{"{outer}": {{"{inner}": ...}}}}?'
-    if not (match := key_meant(path, root, tree)):
-        return nearest(name, sorted(owner.model_fields) if owner else [])
+    if not (match := suggest_key(path, root, tree)):
+        return format_suggestion(name, sorted(owner.model_fields) if owner else [])
     suggested, note = match
     hint = f'"{suggested[-1]}"'
     if list(suggested[:-1]) != section:
@@ -216,24 +230,26 @@ def _other_key(
     return f"; did you mean {hint}?" + (f" It is {note}" if note else "")
 
 
-def _with_line(origin: str, path: KeyPath) -> str:
+def _format_origin_with_line(origin: str, path: KeyPath) -> str:
     """Return the name of the layer that set a key, with the line number if it is a file."""
     aliases = [(alias, *path[1:]) for alias, name in SECTION_ALIASES.items() if name in path[:1]]
     with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
         for spelling in (path, *aliases):
-            if Path(origin).is_file() and (line := line_of(text_of(Path(origin)), spelling)):
+            if Path(origin).is_file() and (
+                line := find_key_line(read_config_text(Path(origin)), spelling)
+            ):
                 return f"{origin}, line {line}"
     return origin
 
 
-def _rule(error: Any, value: Any, message: str) -> str:
+def _format_value_requirement(error: Any, value: Any, message: str) -> str:
     """Describe what a value must be, and how to correct this one if that is clear."""
     kind = error["type"]
-    rule = _RULES.get(kind) or message.replace("Input should", "must", 1)
+    rule = _TYPE_ERROR_MESSAGES.get(kind) or message.replace("Input should", "must", 1)
     if kind == "string_pattern_mismatch":
-        if not error["ctx"]["pattern"].startswith(PATTERN):
+        if not error["ctx"]["pattern"].startswith(IMPORT_PATH_RE):
             return "has a character that is not allowed here"
-        spelling = _as_function(str(value))
+        spelling = _respell_as_import_path(str(value))
         rule = 'must name a function of yours, as "module:function"'
         return f'{rule}; write "{spelling}"' if spelling else rule
     text = str(value).strip().casefold() if isinstance(value, str) else ""
@@ -248,15 +264,15 @@ def _rule(error: Any, value: Any, message: str) -> str:
             corrected = text in ("true", "yes", "on")
         elif kind == "list_type" and not isinstance(value, str | dict):
             corrected = [value]
-    return rule if corrected is None else f"{rule}; write {toml_value(corrected)}"
+    return rule if corrected is None else f"{rule}; write {format_toml_value(corrected)}"
 
 
-def _shown(value: Any) -> str:
-    return shortened(toml_value(value))
+def _format_value(value: Any) -> str:
+    return truncate_for_message(format_toml_value(value))
 
 
-def locate(
-    root: type[BaseModel], tree: Tree, loc: Sequence[str | int]
+def resolve_error_location(
+    root: type[BaseModel], tree: ConfigTree, loc: Sequence[str | int]
 ) -> tuple[KeyPath, type[BaseModel] | None]:
     """Convert a pydantic error location to a key path and the model that owns the key."""
     owner: type[BaseModel] | None = root
@@ -272,27 +288,27 @@ def locate(
         else:
             node = node.get(part) if isinstance(node, Mapping) else None
             if position < len(loc) - 1 and owner is not None and part in owner.model_fields:
-                models = list(_models(owner.model_fields[part].annotation))
+                models = list(_iter_annotation_models(owner.model_fields[part].annotation))
         if position < len(loc) - 1 and models and not isinstance(node, list):
             kind = node.get("kind") if isinstance(node, Mapping) else None
-            tag = _OWN if ":" in str(kind) else kind
-            chosen = [m for m in models if _tag(m) == tag] or models[:1]
-            owner = own_class(kind) or (chosen[0] if chosen else None)
+            tag = _CUSTOM_KIND if ":" in str(kind) else kind
+            chosen = [m for m in models if _kind_of_model(m) == tag] or models[:1]
+            owner = find_custom_class(kind) or (chosen[0] if chosen else None)
             models = []
     return tuple(path), owner
 
 
-def _tag(model: type[BaseModel]) -> str:
+def _kind_of_model(model: type[BaseModel]) -> str:
     """Return the `kind` that selects this pydantic model in a union of sections."""
     field = model.model_fields.get("kind")
     if field is None:
         return ""
-    return _OWN if field.is_required() else str(field.default or _OWN)
+    return _CUSTOM_KIND if field.is_required() else str(field.default or _CUSTOM_KIND)
 
 
-def _models(annotation: Any) -> Iterator[type[BaseModel]]:
+def _iter_annotation_models(annotation: Any) -> Iterator[type[BaseModel]]:
     """Yield the pydantic models that a type annotation contains, at any depth."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for part in getattr(annotation, "__args__", ()):
-        yield from _models(part)
+        yield from _iter_annotation_models(part)

@@ -10,16 +10,16 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.loader import merged
-from hpctrain.config.toml_read import parse, text_of
+from hpctrain.config.loader import merge_config_layers
+from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.errors import ConfigError, UsageError
 
-FOLDER = Path(__file__).with_name("examples")
+EXAMPLES_DIR = Path(__file__).with_name("examples")
 """The directory of the example files; in the repository, a link to configs/."""
 
 
 @dataclass
-class _Section:
+class _TomlSection:
     """The source text of one TOML section; its heading and keys include their comment lines."""
 
     name: str
@@ -29,9 +29,9 @@ class _Section:
     keys: dict[str, str] = field(default_factory=dict)
 
 
-def examples() -> dict[str, Path]:
+def list_examples() -> dict[str, Path]:
     """Return the file of each example by its name, in alphabetical order. Local."""
-    return dict(sorted((path.stem, path) for path in FOLDER.glob("*.toml")))
+    return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.glob("*.toml")))
 
 
 def example_name(name_or_path: str) -> str:
@@ -39,28 +39,28 @@ def example_name(name_or_path: str) -> str:
     return Path(name_or_path).name.removesuffix(".toml")
 
 
-def summary(path: Path) -> str:
+def example_summary(path: Path) -> str:
     """Return the first clause of the comment that an example begins with. Local."""
-    comment = " ".join(line.lstrip("# ") for line in _introduction(text_of(path)))
+    comment = " ".join(line.lstrip("# ") for line in _leading_comment_lines(read_config_text(path)))
     return re.split(r"[.:;](?: |$)", re.sub(r" \(.*?\)|\.toml", "", comment))[0]
 
 
-def example_text(name: str) -> str:
+def render_example(name: str) -> str:
     """Return an example with its comments, and with its `base` files merged into it. Local.
 
     Raises:
         UsageError: there is no such example.
     """
-    path = examples().get(example_name(name))
+    path = list_examples().get(example_name(name))
     if path is None:
-        matches = get_close_matches(example_name(name), examples(), n=1)
+        matches = get_close_matches(example_name(name), list_examples(), n=1)
         suggestion = f"; did you mean {matches[0]}?" if matches else ""
         raise UsageError(
             f"there is no example {name}{suggestion} (`hpctrain config --example` lists them)"
         )
-    introduction, sections = _with_base(path)
+    introduction, sections = _read_with_bases(path)
     # The loader decides which keys of a base survive, as under a new `kind`.
-    tree, _, _ = merged(path)
+    tree, _, _ = merge_config_layers(path)
     blocks = []
     for section in sections:
         table: Any = tree
@@ -72,15 +72,15 @@ def example_text(name: str) -> str:
     return "\n\n".join(filter(None, ["\n".join(introduction), *blocks])) + "\n"
 
 
-def _with_base(path: Path) -> tuple[list[str], list[_Section]]:
+def _read_with_bases(path: Path) -> tuple[list[str], list[_TomlSection]]:
     """Return the opening comments and the sections of a file and all its bases."""
-    text = text_of(path)
-    introduction = _introduction(text)
-    file_sections = list(_sections(text.splitlines()[len(introduction) :]))
-    base = parse(text, str(path)).get("base")
+    text = read_config_text(path)
+    introduction = _leading_comment_lines(text)
+    file_sections = list(_split_sections(text.splitlines()[len(introduction) :]))
+    base = parse_toml(text, str(path)).get("base")
     if base is None:
         return introduction, file_sections
-    base_introduction, sections = _with_base(path.parent / base)
+    base_introduction, sections = _read_with_bases(path.parent / base)
     introduction += ["#", f"# The settings of {Path(base).stem} are included:", *base_introduction]
     replaced = {section.name for section in file_sections if section.repeated}
     sections = [section for section in sections if section.name not in replaced]
@@ -94,25 +94,25 @@ def _with_base(path: Path) -> tuple[list[str], list[_Section]]:
     return introduction, sections
 
 
-def _introduction(text: str) -> list[str]:
+def _leading_comment_lines(text: str) -> list[str]:
     return list(takewhile(lambda line: line.startswith("#"), text.splitlines()))
 
 
-def _sections(lines: list[str]) -> Iterator[_Section]:
+def _split_sections(lines: list[str]) -> Iterator[_TomlSection]:
     """Split valid TOML text into its sections, beginning with the top-level keys."""
-    section, pending = _Section("", ""), []
+    section, pending = _TomlSection("", ""), []
     for line in filter(str.strip, lines):
         pending.append(line)
         text = "\n".join(pending)
         try:
-            statement = parse(text, "")
+            statement = parse_toml(text, "")
         except ConfigError:
             continue  # a value of several lines
         if not statement:
             continue  # a comment
         if heading := re.match(r"(\[\[?)([\w.]+)\]", line):
             yield section
-            section = _Section(heading[2], text, repeated=heading[1] == "[[")
+            section = _TomlSection(heading[2], text, repeated=heading[1] == "[[")
         else:
             section.keys[next(iter(statement))] = text
         pending = []

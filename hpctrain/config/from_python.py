@@ -13,10 +13,10 @@ from typing import Any
 from hpctrain.config_base import Table
 from hpctrain.errors import ConfigError
 
-_PLAIN = (bool, int, float, str, date, time, Table, type(None))
+_TOML_TYPES = (bool, int, float, str, date, time, Table, type(None))
 
 
-def as_toml(value: Any, key: str = "") -> Any:
+def to_toml_types(value: Any, key: str = "") -> Any:
     """Convert functions and classes to "module:name", and tuples and arrays to lists. Local.
 
     Args:
@@ -26,14 +26,15 @@ def as_toml(value: Any, key: str = "") -> Any:
     Raises:
         ConfigError: An object cannot be written as TOML; the message says what to give instead.
     """
-    if isinstance(value, _PLAIN):
+    if isinstance(value, _TOML_TYPES):
         return value
     if isinstance(value, Mapping):
         return {
-            str(name): as_toml(item, f"{key}.{name}".strip(".")) for name, item in value.items()
+            str(name): to_toml_types(item, f"{key}.{name}".strip("."))
+            for name, item in value.items()
         }
     if isinstance(value, list | tuple):
-        return [as_toml(item, f"{key}.{i}") for i, item in enumerate(value)]
+        return [to_toml_types(item, f"{key}.{i}") for i, item in enumerate(value)]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     in_args = ".args." in key
@@ -43,20 +44,22 @@ def as_toml(value: Any, key: str = "") -> Any:
         return str(value).removeprefix("torch.")
     factory = inspect.isroutine(value) or isinstance(value, type | functools.partial)
     if factory and not in_args:
-        return _name_of(value, key)
-    label = _called(value) if factory else f"an object of the class {type(value).__name__}"
+        return _import_path_of(value, key)
+    label = (
+        _describe_callable(value) if factory else f"an object of the class {type(value).__name__}"
+    )
     if in_args:
         raise ConfigError(
-            f"{_where(key)} is {label}. A run writes its settings into config.toml, which holds "
+            f"{_format_key_location(key)} is {label}. A run writes its settings into config.toml, which holds "
             "numbers, texts and lists: give one of these, and let your function choose by it"
         )
     raise ConfigError(
-        f'{_where(key)} is {label}. Give a function that returns it, as {{"kind": make}}: each '
+        f'{_format_key_location(key)} is {label}. Give a function that returns it, as {{"kind": make}}: each '
         "rank makes its own, and a resumed run makes it again"
     )
 
 
-def _name_of(value: Any, key: str) -> str:
+def _import_path_of(value: Any, key: str) -> str:
     """Return the "module:name" under which a function or class can be imported again.
 
     Raises:
@@ -64,26 +67,26 @@ def _name_of(value: Any, key: str) -> str:
     """
     module, name = getattr(value, "__module__", None), getattr(value, "__name__", "")
     if inspect.ismethod(value) and inspect.isclass(value.__self__):  # such as from_pretrained
-        return f"{_name_of(value.__self__, key)}.{name}"
+        return f"{_import_path_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
-    if _called(value) == name:
+    if _describe_callable(value) == name:
         raise ConfigError(
-            f"{_where(key)} is an earlier {name}, which has been replaced since: make the "
+            f"{_format_key_location(key)} is an earlier {name}, which has been replaced since: make the "
             "dictionary again"
         )
     raise ConfigError(
-        f"{_where(key)} is {_called(value)}. A run saves the name of its function, to import it "
+        f"{_format_key_location(key)} is {_describe_callable(value)}. A run saves the name of its function, to import it "
         "again on resume: define it with def, outside of other functions and classes; "
         "arguments of its own go into args"
     )
 
 
-def _where(key: str) -> str:
+def _format_key_location(key: str) -> str:
     return f"the given dictionary: {key}"
 
 
-def _called(value: Any) -> str:
+def _describe_callable(value: Any) -> str:
     """Return a readable name of a function for an error message."""
     name = str(getattr(value, "__qualname__", "a functools.partial"))
     return "a lambda" if name.endswith("<lambda>") else name.replace("<locals>.", "")

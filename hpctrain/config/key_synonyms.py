@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-KEYS = {
+KEY_SYNONYMS = {
     "training": "train",
     "trainer": "train",
     "dataset": "data",
@@ -57,12 +57,12 @@ KEYS = {
     "logging_steps": "record.every_steps",
 }
 """Maps a foreign key, with or without its section, to hpctrain's key and an optional ": note"."""
-TOLD_TO_THE_LAUNCHER = {
+LAUNCHER_KEYS = {
     "gpus", "devices", "num_gpus", "n_gpus", "nodes", "num_nodes", "ranks", "world_size",
     "num_processes", "nproc_per_node",
 }  # fmt: skip
 """Foreign keys for the number of processes or GPUs, which the MPI launcher sets instead."""
-VALUES = {
+VALUE_SYNONYMS = {
     "gpu": "cuda",
     "16-mixed": "bfloat16",
     "bf16-mixed": "bfloat16",

@@ -19,60 +19,67 @@ from typing import Any
 from pydantic import ValidationError
 
 from hpctrain.config.aliases import add_aliases_to_schema, canonical_key, resolve_aliases
-from hpctrain.config.error_messages import KeyPath, Tree, explain_all, locate
-from hpctrain.config.from_python import as_toml
-from hpctrain.config.run_config import OF_A_RUN, Run
-from hpctrain.config.schema_docs import describe
+from hpctrain.config.error_messages import (
+    ConfigTree,
+    KeyPath,
+    format_validation_errors,
+    resolve_error_location,
+)
+from hpctrain.config.from_python import to_toml_types
+from hpctrain.config.run_config import IS_SAVED_CONFIG, Run
+from hpctrain.config.schema_docs import add_field_descriptions
 from hpctrain.config.size_limits import (
     MAX_BASE_FILES,
     MAX_SET_CHARACTERS,
-    require_within_limits,
-    shortened,
+    check_value_limits,
+    truncate_for_message,
 )
-from hpctrain.config.toml_read import parse, parse_override_value, text_of
-from hpctrain.config.toml_write import toml_value
-from hpctrain.errors import ConfigError, require_format
-from hpctrain.runs.file_formats import FORMATS, signed_format
+from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
+from hpctrain.config.toml_write import format_toml_value
+from hpctrain.errors import ConfigError, check_format
+from hpctrain.runs.file_formats import FORMATS, parse_version_header
 from hpctrain.runs.legacy_config import drop_old_defaults
-from hpctrain.runs.run_names import name_for
+from hpctrain.runs.run_names import make_run_name
 
-EMBEDDED = "digits.toml"
+DEFAULT_CONFIG_FILE = "digits.toml"
 """The packaged configuration that is used when no CONFIG argument is given."""
 _PATH_MAX = 4096
 
-ALTERNATIVES: dict[KeyPath, tuple[str, ...]] = {
+EXCLUSIVE_KEYS: dict[KeyPath, tuple[str, ...]] = {
     ("train",): ("epochs", "samples", "steps", "budget"),
     ("lr",): ("warmup_epochs", "warmup_samples"),
     ("data",): ("test", "test_fraction"),
 }
 """For each section, the mutually exclusive keys of which a run has only one."""
-ONE_SET_OF_KEYS: tuple[KeyPath, ...] = (("lr",),)
+SECTIONS_WITH_SHARED_KEYS: tuple[KeyPath, ...] = (("lr",),)
 """Sections whose kinds all have the same keys, which are kept if a later layer changes the kind."""
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedConfig:
     """A validated run configuration, its merged TOML tree, and the origin of each value."""
 
     run: Run
-    tree: Tree
+    tree: ConfigTree
     origins: dict[KeyPath, str]
     source: str
     overrides: Sequence[str] = ()
 
-    def rows(self) -> Iterator[tuple[str, str, str]]:
+    def iter_values_with_origins(self) -> Iterator[tuple[str, str, str]]:
         """Yield (dotted key, TOML value, origin) for every resolved setting, in section order."""
-        for path, value in _leaves(self.run.model_dump(mode="python", exclude_none=True)):
-            yield ".".join(map(str, path)), toml_value(value), self._origin(path)
+        for path, value in _iter_leaf_values(self.run.model_dump(mode="python", exclude_none=True)):
+            yield ".".join(map(str, path)), format_toml_value(value), self._origin_of_key(path)
 
-    def _origin(self, path: KeyPath) -> str:
+    def _origin_of_key(self, path: KeyPath) -> str:
         for end in range(len(path), 0, -1):
             if path[:end] in self.origins:
                 return self.origins[path[:end]]
         return "default"
 
 
-def load(source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()) -> Loaded:
+def load_config(
+    source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()
+) -> LoadedConfig:
     """Read, merge and validate a configuration. Local; touches neither MPI nor data.
 
     Args:
@@ -82,20 +89,20 @@ def load(source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()) -
     Raises:
         ConfigError: The message names file, section, key, allowed values and the nearest name.
     """
-    tree, origins, label = merged(source, overrides)
+    tree, origins, label = merge_config_layers(source, overrides)
     raw_overrides: dict[KeyPath, str] = {
         canonical_key(key): text.strip()
         for key, _, text in (override.partition("=") for override in overrides)
     }
     path = Path(source or "")
     is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
-    run = validate(tree, label, origins, raw_overrides, of_a_run=is_saved)
-    return Loaded(run, tree, origins, label, overrides)
+    run = validate_config(tree, label, origins, raw_overrides, is_saved=is_saved)
+    return LoadedConfig(run, tree, origins, label, overrides)
 
 
-def merged(
+def merge_config_layers(
     source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()
-) -> tuple[Tree, dict[KeyPath, str], str]:
+) -> tuple[ConfigTree, dict[KeyPath, str], str]:
     """Merge a file, its bases and the overrides, without validating the result. Local.
 
     Returns:
@@ -105,23 +112,25 @@ def merged(
         ConfigError: A file cannot be read, or an override is malformed.
     """
     if source is None:
-        text = importlib.resources.files("hpctrain").joinpath(EMBEDDED).read_text("utf-8")
-        label = f"embedded {EMBEDDED}"
-        layers = [(label, parse(text, EMBEDDED))]
+        text = (
+            importlib.resources.files("hpctrain").joinpath(DEFAULT_CONFIG_FILE).read_text("utf-8")
+        )
+        label = f"embedded {DEFAULT_CONFIG_FILE}"
+        layers = [(label, parse_toml(text, DEFAULT_CONFIG_FILE))]
     else:
-        label, layers = str(source), _read_layers(Path(source), [])
+        label, layers = str(source), _read_file_and_bases(Path(source), [])
     if overrides:
         layers.append(("--set", parse_overrides(overrides)))
-    tree: Tree = {}
+    tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}
     for layer_name, layer in layers:
-        _merge(tree, resolve_aliases(layer, layer_name), (), layer_name, origins)
+        _merge_layer(tree, resolve_aliases(layer, layer_name), (), layer_name, origins)
     if "name" not in tree:
-        tree["name"] = name_for(Path(EMBEDDED if source is None else source).stem)
+        tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
 
 
-def from_mapping(mapping: Mapping[str, Any]) -> Loaded:
+def load_config_from_dict(mapping: Mapping[str, Any]) -> LoadedConfig:
     """Validate a configuration dictionary, as `hpctrain.train({...})` takes it. Local.
 
     It may contain functions and classes.
@@ -130,18 +139,18 @@ def from_mapping(mapping: Mapping[str, Any]) -> Loaded:
         ConfigError: The message names section, key, allowed values and the nearest name.
     """
     label = "the given dictionary"
-    require_within_limits(mapping, label)
-    tree = resolve_aliases(as_toml(mapping), label)
-    return Loaded(validate(tree, label, {}), tree, {}, label)
+    check_value_limits(mapping, label)
+    tree = resolve_aliases(to_toml_types(mapping), label)
+    return LoadedConfig(validate_config(tree, label, {}), tree, {}, label)
 
 
-def validate(
-    tree: Tree,
+def validate_config(
+    tree: ConfigTree,
     label: str,
     origins: dict[KeyPath, str],
     raw_overrides: Mapping[KeyPath, str] = MappingProxyType({}),
     *,
-    of_a_run: bool = False,
+    is_saved: bool = False,
 ) -> Run:
     """Validate a merged configuration tree, and return it as a `Run`. Local.
 
@@ -156,9 +165,11 @@ def validate(
         ConfigError: One line per error, with file, section, key, allowed values and nearest name.
     """
     try:
-        return Run.model_validate(tree, context={OF_A_RUN: of_a_run})
+        return Run.model_validate(tree, context={IS_SAVED_CONFIG: is_saved})
     except ValidationError as error:
-        errors = [(e["type"], locate(Run, tree, e["loc"])[0]) for e in error.errors()]
+        errors = [
+            (e["type"], resolve_error_location(Run, tree, e["loc"])[0]) for e in error.errors()
+        ]
         string_paths = [
             path for kind, path in errors if kind == "string_type" and path in raw_overrides
         ]
@@ -168,20 +179,20 @@ def validate(
                 section = section[key]
             section[path[-1]] = raw_overrides[path]
         if string_paths:
-            return validate(tree, label, origins, of_a_run=of_a_run)
-        raise ConfigError(explain_all(error, Run, tree, label, origins)) from None
+            return validate_config(tree, label, origins, is_saved=is_saved)
+        raise ConfigError(format_validation_errors(error, Run, tree, label, origins)) from None
 
 
-def parse_overrides(overrides: Sequence[str]) -> Tree:
+def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
     """Parse `section.key=value` strings from `--set` into one configuration tree. Local.
 
     Raises:
         ConfigError: A string is malformed or exceeds a limit, or a key is given below a plain
             value.
     """
-    tree: Tree = {}
+    tree: ConfigTree = {}
     for text in overrides:
-        label = f"--set {shortened(text)}"
+        label = f"--set {truncate_for_message(text)}"
         if len(text) > MAX_SET_CHARACTERS:
             raise ConfigError(
                 f"{label}: is longer than {MAX_SET_CHARACTERS:,} characters, the limit; put the "
@@ -192,7 +203,7 @@ def parse_overrides(overrides: Sequence[str]) -> Tree:
         if not equals or not all(parts):
             raise ConfigError(f'{label}: write table.key=value, as in "--set lr.base=0.1"')
         value = parse_override_value(raw.strip(), label)
-        require_within_limits(value, label, len(parts))
+        check_value_limits(value, label, len(parts))
         node = tree
         for part in parts[:-1]:
             node = node.setdefault(part, {})
@@ -202,10 +213,10 @@ def parse_overrides(overrides: Sequence[str]) -> Tree:
     return tree
 
 
-def file_schema() -> dict[str, Any]:
+def config_json_schema() -> dict[str, Any]:
     """Return the JSON schema of a configuration file, including `base` and the aliases. Local."""
     schema = Run.model_json_schema()
-    describe(schema, Run)
+    add_field_descriptions(schema, Run)
     base = {"type": "string", "description": "Another file whose values this one starts from."}
     schema["properties"] = {"base": base, **schema["properties"]}
     schema.pop("required", None)
@@ -213,7 +224,7 @@ def file_schema() -> dict[str, Any]:
     return schema
 
 
-def _read_layers(path: Path, includers: list[Path]) -> list[tuple[str, Tree]]:
+def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, ConfigTree]]:
     """Return (name, tree) for a file and its chain of `base` files, the deepest base first."""
     if len(includers) > MAX_BASE_FILES:
         raise ConfigError(
@@ -237,36 +248,38 @@ def _read_layers(path: Path, includers: list[Path]) -> list[tuple[str, Tree]]:
         chain = " -> ".join(str(p.name) for p in [*includers, resolved])
         raise ConfigError(f"{path}: base files form a circle: {chain}")
     try:
-        text = text_of(path)
+        text = read_config_text(path)
     except FileNotFoundError:
         context = f" (base of {includers[-1].name})" if includers else ""
-        matches = difflib.get_close_matches(path.name, _neighbours(path), n=1)
+        matches = difflib.get_close_matches(path.name, _sibling_toml_files(path), n=1)
         hint = f"; did you mean {path.parent / matches[0]}?" if matches else ""
         raise ConfigError(f"{path}: no such file{context}{hint}") from None
-    require_format(signed_format(text), FORMATS["config.toml"], path)
-    tree = parse(text, str(path))
+    check_format(parse_version_header(text), FORMATS["config.toml"], path)
+    tree = parse_toml(text, str(path))
     drop_old_defaults(path, text, tree)
     base = tree.pop("base", None)
     if base is None:
         return [(str(path), tree)]
     if not isinstance(base, str) or "\0" in base or len(base) > _PATH_MAX:
         raise ConfigError(f'{path}: base must be one file name, as in base = "common.toml"')
-    base_layers = _read_layers(path.parent / os.path.expanduser(base), [*includers, resolved])
+    base_layers = _read_file_and_bases(
+        path.parent / os.path.expanduser(base), [*includers, resolved]
+    )
     return [*base_layers, (str(path), tree)]
 
 
-def _neighbours(path: Path) -> list[str]:
+def _sibling_toml_files(path: Path) -> list[str]:
     try:
         return [p.name for p in path.parent.iterdir() if p.suffix == ".toml"]
     except OSError:
         return []
 
 
-def _merge(
-    tree: Tree, layer: Tree, prefix: KeyPath, name: str, origins: dict[KeyPath, str]
+def _merge_layer(
+    tree: ConfigTree, layer: ConfigTree, prefix: KeyPath, name: str, origins: dict[KeyPath, str]
 ) -> None:
     """Merge one layer into the tree in place, and record it as the origin of its keys."""
-    alternatives = ALTERNATIVES.get(prefix, ())
+    alternatives = EXCLUSIVE_KEYS.get(prefix, ())
     if any(key in layer for key in alternatives):
         for key in alternatives:
             tree.pop(key, None)
@@ -276,22 +289,22 @@ def _merge(
         old = tree.get(key)
         if isinstance(value, dict) and isinstance(old, dict):
             other_kind = "kind" in value and "kind" in old and value["kind"] != old["kind"]
-            if other_kind and path not in ONE_SET_OF_KEYS:
+            if other_kind and path not in SECTIONS_WITH_SHARED_KEYS:
                 old.clear()
                 for stale in [key for key in origins if key[: len(path)] == path]:
                     del origins[stale]
-            _merge(old, value, path, name, origins)
+            _merge_layer(old, value, path, name, origins)
         elif isinstance(value, dict):
             tree[key] = {}
-            _merge(tree[key], value, path, name, origins)
+            _merge_layer(tree[key], value, path, name, origins)
         else:
             tree[key] = value
             origins[path] = name
 
 
-def _leaves(tree: Any, prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+def _iter_leaf_values(tree: Any, prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     if isinstance(tree, dict) and (tree or not prefix):
         for key, value in tree.items():
-            yield from _leaves(value, (*prefix, key))
+            yield from _iter_leaf_values(value, (*prefix, key))
     else:
         yield prefix, tree

@@ -7,32 +7,32 @@ from pathlib import Path
 from typing import Any
 from unicodedata import is_normalized
 
-from hpctrain.config.diff import Change, changes
-from hpctrain.config.loader import Loaded, load, validate
+from hpctrain.config.diff import ConfigChange, diff_configs
+from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
-from hpctrain.config.toml_read import parse, text_of
+from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.runs.file_formats import signed
-from hpctrain.runs.status import Status, read_status
+from hpctrain.runs.file_formats import add_version_header
+from hpctrain.runs.status import RunStatus, read_status
 
-_SHAPE_THE_MODEL = {
+_RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
-_LENGTH = {"train.epochs", "train.samples", "train.steps", "train.budget"}
-_FOUND = tuple(
+_TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
+_INFERRED_DATA_KEYS = tuple(
     f"data.{key}" for key in ("mean", "std", "target_mean", "target_std", "classes", "words")
 )
 """Keys that a run infers from its data and saves, unless the configuration gives them."""
 
 
-def config_of(run: Path) -> Path | None:
+def find_run_config(run: Path) -> Path | None:
     """Return the path of a run directory's config.toml, or None if it has none. Local."""
     config = run / "config.toml"
     return config if config.is_file() else None
 
 
-def trained_with(run: Path, config_toml: str) -> Run | None:
+def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
     """Return the configuration that a checkpoint was trained with; None if unknown. Local.
 
     Args:
@@ -41,15 +41,15 @@ def trained_with(run: Path, config_toml: str) -> Run | None:
     """
     try:
         if config_toml:
-            return validate(
-                parse(config_toml, "the checkpoint"), "the checkpoint", {}, of_a_run=True
+            return validate_config(
+                parse_toml(config_toml, "the checkpoint"), "the checkpoint", {}, is_saved=True
             )
-        return load(run / "config.toml").run
+        return load_config(run / "config.toml").run
     except (FileNotFoundError, ConfigError):
         return None
 
 
-def as_begun(run: Run, folder: Path) -> Run:
+def with_original_classes(run: Run, folder: Path) -> Run:
     """Return the configuration with the classes and categories that the run started with. Local.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
@@ -59,7 +59,7 @@ def as_begun(run: Run, folder: Path) -> Run:
     if run.data.kind not in ("images", "table"):
         return run
     try:
-        saved = parse(text_of(folder / "config.toml"), str(folder)).get("data")
+        saved = parse_toml(read_config_text(folder / "config.toml"), str(folder)).get("data")
     except (FileNotFoundError, ConfigError):
         return run
     if not isinstance(saved, dict):
@@ -81,7 +81,7 @@ def _has_decomposed_text(value: object) -> bool:
     return isinstance(value, str) and not is_normalized("NFC", value)
 
 
-def require_same_settings(run: Path, requested: Loaded) -> bool:
+def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     """Return True if the run in this directory is complete with these settings. Local.
 
     A run whose training length is increased is not complete: it resumes, whatever its settings.
@@ -93,17 +93,19 @@ def require_same_settings(run: Path, requested: Loaded) -> bool:
     if status is None or status.state != "complete":
         return False
     try:
-        trained = load(run / "config.toml")
+        trained = load_config(run / "config.toml")
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
-    changed = changes(trained.run, requested.run)
-    if _LENGTH.intersection(c.key for c in changed) and not _reached(status, requested.run.train):
+    changed = diff_configs(trained.run, requested.run)
+    if _TRAINING_LENGTH_KEYS.intersection(c.key for c in changed) and not _has_reached_length(
+        status, requested.run.train
+    ):
         return False
-    refuse_other_settings(run, changed)
+    check_completed_run_settings(run, changed)
     return True
 
 
-def refuse_other_settings(run: Path, changed: Sequence[Change]) -> None:
+def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> None:
     """Raise if a complete run was trained with settings other than the requested ones. Local.
 
     A run of another release is not compared, since its defaults may have differed.
@@ -114,10 +116,10 @@ def refuse_other_settings(run: Path, changed: Sequence[Change]) -> None:
     conflicts = [
         f"{change.key} = {change.before}, not {change.after}"
         for change in changed
-        if change.key.partition(".")[0] in _SHAPE_THE_MODEL
-        and not (change.key.startswith(_FOUND) and change.after == "unset")
+        if change.key.partition(".")[0] in _RESULT_AFFECTING_SECTIONS
+        and not (change.key.startswith(_INFERRED_DATA_KEYS) and change.after == "unset")
     ]
-    if conflicts and text_of(run / "config.toml").startswith(signed("")):
+    if conflicts and read_config_text(run / "config.toml").startswith(add_version_header("")):
         raise UsageError(
             f"{run}: this run is complete, and was trained with {'; '.join(conflicts)}. Give "
             "another folder (--out) or name for a new run; with a greater length (train.epochs) "
@@ -125,7 +127,7 @@ def refuse_other_settings(run: Path, changed: Sequence[Change]) -> None:
         )
 
 
-def _reached(status: Status, length: Train) -> bool:
+def _has_reached_length(status: RunStatus, length: Train) -> bool:
     """Return True if a run has made as many steps, samples or epochs as are requested."""
     if length.steps is not None:
         return status.step >= length.steps

@@ -16,25 +16,25 @@ from hpctrain.models import ModelConfig
 from hpctrain.optimiser import OptimiserConfig, Sgd
 from hpctrain.regularise import RegulariserConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
-from hpctrain.runs.run_names import name_for
+from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
-from hpctrain.transport.hierarchy import require_valid_groups
+from hpctrain.transport.hierarchy import check_groups_config
 
-OF_A_RUN = "of a run"
+IS_SAVED_CONFIG = "of a run"
 """Validation context key; True for a started run's settings, which skip the newer checks."""
-_EVALUATED = ("loss", "accuracy", "rmse")
+_BUILTIN_EVAL_METRICS = ("loss", "accuracy", "rmse")
 
 
-def _name(name: str) -> str:
+def _validate_run_name(name: str) -> str:
     if not name.strip() or "/" in name:
         raise ValueError("names a folder below runs/; --out names one elsewhere")
-    return name_for(name)
+    return make_run_name(name)
 
 
 class Run(Table):
     """The configuration of one training run, with one field per TOML section."""
 
-    name: Annotated[str, AfterValidator(_name)] = "run"
+    name: Annotated[str, AfterValidator(_validate_run_name)] = "run"
     """Names the run folder; by default the file's stem. A blank becomes "-". A name beyond ASCII or
     64 characters keeps its Latin letters and gains a hash: "Müller" becomes "Muller-HASH", a
     Cyrillic or Chinese name "run-HASH". `--out` takes any name as it is."""
@@ -58,12 +58,12 @@ class Run(Table):
     watchdog: WatchdogConfig = WatchdogConfig()
 
     @property
-    def leaves_mean(self) -> bool:
+    def has_full_mean_gradient(self) -> bool:
         """True if every rank holds the exact mean gradient after a step's gradient exchange."""
         return self.exchange.exact and not self.optimiser.sharded
 
     @property
-    def needs_noise(self) -> bool:
+    def needs_gradient_noise(self) -> bool:
         """True if the batch size policy or the learning rate uses measured gradient noise.
 
         Local.
@@ -71,13 +71,13 @@ class Run(Table):
         return bool(self.batch.needs & {"noise", "epoch"}) or self.lr.kind == "adascale"
 
     @property
-    def own_pace(self) -> bool:
+    def is_asynchronous(self) -> bool:
         """True if [[sync]] rules let replicas make different numbers of steps. Local."""
         return any(rule.own_pace for rule in self.sync)
 
     @model_validator(mode="before")
     @classmethod
-    def _falls_with_its_budget(cls, tree: Any) -> Any:
+    def _default_schedule_for_budget(cls, tree: Any) -> Any:
         """Default lr.schedule to "wsd" (warmup, stable, decay) if train.budget is set."""
         match tree:
             case {"train": {"budget": _}, "lr": dict(lr)}:
@@ -85,11 +85,11 @@ class Run(Table):
         return tree
 
     @model_validator(mode="after")
-    def _combinations(self, info: ValidationInfo) -> Run:
+    def _check_section_compatibility(self, info: ValidationInfo) -> Run:
         """Raise a `ValueError` if settings from different sections contradict each other."""
         self.exchange.require_fit(self.train, self.optimiser)
-        self.lr.require_fit(self.train)
-        self.model.require_fit_to(self.data)
+        self.lr.check_budget_schedule(self.train)
+        self.model.check_data_config(self.data)
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
             raise ValueError(
@@ -108,8 +108,8 @@ class Run(Table):
                 'each other for ever. Set unit = "total_steps" for the synchronous rules, or drop '
                 "asynchronous and unit from all"
             )
-        if not (info.context or {}).get(OF_A_RUN):
-            self._require_right_rules()
+        if not (info.context or {}).get(IS_SAVED_CONFIG):
+            self._check_sync_rules()
         if self.optimiser.sharded and (self.exchange.kind != "dense" or self.sync):
             raise ValueError(
                 "optimiser.sharded = true shards the optimizer over ranks that train one model by "
@@ -130,44 +130,44 @@ class Run(Table):
         self.batch.require_fit(
             self.train,
             self.lr,
-            exact=self.leaves_mean and self.exchange.scope == "world",
-            own_pace=self.own_pace,
+            exact=self.has_full_mean_gradient and self.exchange.scope == "world",
+            own_pace=self.is_asynchronous,
         )
-        if not (info.context or {}).get(OF_A_RUN):
-            self._require_startable()
+        if not (info.context or {}).get(IS_SAVED_CONFIG):
+            self._check_startup_requirements()
         return self
 
-    def scopes(self) -> set[str]:
+    def communication_scopes(self) -> set[str]:
         """Return the rank scopes, such as "node", of the gradient exchange and sync rules.
 
         Local.
         """
         return {self.exchange.scope, *(rule.scope for rule in self.sync)}
 
-    def _require_startable(self) -> None:
+    def _check_startup_requirements(self) -> None:
         """Reject settings that would otherwise fail at start-up, after the wait in the queue."""
         for rule in self.sync:
             rule.require_dtype(self.train.dtype)
-        if self.own_pace and (self.needs_noise or self.batch.measure == "on"):
-            key = 'lr.kind = "adascale"' if self.needs_noise else 'batch.measure = "on"'
+        if self.is_asynchronous and (self.needs_gradient_noise or self.batch.measure == "on"):
+            key = 'lr.kind = "adascale"' if self.needs_gradient_noise else 'batch.measure = "on"'
             raise ValueError(
                 f"{key} compares the gradients that all ranks take at the same step, and a "
                 "[[sync]] rule lets them run asynchronously: drop the key, or set the rule's "
                 "unit to steps and asynchronous to false"
             )
         best = self.evaluate.keep_best
-        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_EVALUATED):
+        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_BUILTIN_EVAL_METRICS):
             raise ValueError(
-                f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVALUATED)}; '
+                f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_BUILTIN_EVAL_METRICS)}; '
                 "other numbers need a function in evaluate.metrics"
             )
-        if "group" in self.scopes():
+        if "group" in self.communication_scopes():
             try:
-                require_valid_groups(self.topology.groups)
+                check_groups_config(self.topology.groups)
             except UsageError as error:
                 raise ValueError(f"topology.groups: {error}") from None
 
-    def _require_right_rules(self) -> None:
+    def _check_sync_rules(self) -> None:
         """Reject combinations of [[sync]] rules that would silently compute something else."""
         if inner := next((rule for rule in self.sync[:-1] if rule.counts_from_start), None):
             raise ValueError(
@@ -187,7 +187,7 @@ class Run(Table):
                 'sync.weights = "inverse_gradient_norm" needs the gradient of a whole replica, and '
                 'exchange.gives = "update" keeps none: set exchange.gives = "gradient"'
             )
-        if "mix" in modes and not self.optimiser.remembers_vectors:
+        if "mix" in modes and not self.optimiser.has_flat_state:
             raise ValueError(
                 'sync.momentum = "mix" cannot mix the state of an optimizer class, or of an '
                 '[[optimiser.group]]; set "keep" or "reset"'

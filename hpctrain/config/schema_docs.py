@@ -14,27 +14,27 @@ from typing import Any
 from hpctrain.config_base import Table
 
 
-def describe(schema: dict[str, Any], table: type[Table]) -> None:
+def add_field_descriptions(schema: dict[str, Any], table: type[Table]) -> None:
     """Add each field's docstring to a JSON schema as its description, in place. Local.
 
     Args:
         schema: The result of `table.model_json_schema()`.
         table: The outermost model; nested models are under `$defs`, by their class names.
     """
-    by_name = {cls.__name__: cls for cls in _tables(Table)}
+    by_name = {cls.__name__: cls for cls in _iter_subclasses(Table)}
     for name, part in {**schema.get("$defs", {}), table.__name__: schema}.items():
-        for key, text in _docstrings(by_name[name]).items():
+        for key, text in _read_field_docstrings(by_name[name]).items():
             if (entry := part["properties"].get(key)) is not None:
                 part["properties"][key] = dict(sorted({**entry, "description": text}.items()))
 
 
-def _tables(table: type[Table]) -> Iterator[type[Table]]:
+def _iter_subclasses(table: type[Table]) -> Iterator[type[Table]]:
     yield table
     for subclass in table.__subclasses__():
-        yield from _tables(subclass)
+        yield from _iter_subclasses(subclass)
 
 
-def _docstrings(table: type[Table]) -> dict[str, str]:
+def _read_field_docstrings(table: type[Table]) -> dict[str, str]:
     """Return the docstring of each field of a configuration class, inherited ones included."""
     by_field: dict[str, str] = {}
     for base in reversed(table.__mro__):

@@ -23,7 +23,7 @@ _KEY_PART = r"""(?:[\w-]+|"[^"\\\n]*(?:\\.[^"\\\n]*)*"|'[^'\n]*')"""
 _DEEP_KEY = rf"[\n\[{{,](?:[ \t]*{_KEY_PART}[ \t]*\.){{{MAX_DEPTH}}}"
 
 
-def require_short_keys(text: str, label: str) -> None:
+def check_key_depth(text: str, label: str) -> None:
     """Reject TOML text with an overlong dotted key, which takes quadratic time to parse. Local.
 
     Raises:
@@ -34,7 +34,7 @@ def require_short_keys(text: str, label: str) -> None:
         raise ConfigError(f"{label}, line {line}: {TOO_DEEP}")
 
 
-def require_within_limits(value: object, label: str, depth: int = 0) -> None:
+def check_value_limits(value: object, label: str, depth: int = 0) -> None:
     """Reject parsed values that are nested too deeply or contain too long an integer. Local.
 
     Raises:
@@ -46,9 +46,9 @@ def require_within_limits(value: object, label: str, depth: int = 0) -> None:
         raise ConfigError(f"{label}: {TOO_MANY_DIGITS}")
     if isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            require_within_limits(item, label, depth + 1)
+            check_value_limits(item, label, depth + 1)
 
 
-def shortened(text: str) -> str:
+def truncate_for_message(text: str) -> str:
     """Truncate a user's text to a length that fits into an error message. Local."""
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."

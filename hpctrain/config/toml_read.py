@@ -13,20 +13,20 @@ from hpctrain.config.size_limits import (
     MAX_TOML_BYTES,
     TOO_DEEP,
     TOO_MANY_DIGITS,
-    require_short_keys,
-    require_within_limits,
-    shortened,
+    check_key_depth,
+    check_value_limits,
+    truncate_for_message,
 )
 from hpctrain.errors import ConfigError
-from hpctrain.runs.bounded_read import RefusedFile, read_small
+from hpctrain.runs.bounded_read import RejectedFileError, read_bounded
 
 if sys.version_info >= (3, 11):
     import tomllib
 else:
     import tomli as tomllib
 
-_NO_BREAK = "\u00a0"
-_SLIPS = [
+_NO_BREAK_SPACE = "\u00a0"
+_SYNTAX_FIXES = [
     ("quotes are straight", "[“”„‟«»]", '"'),
     ("quotes are straight", "[‘’‚‛]", "'"),  # noqa: RUF001 - these are what it is about
     ("the bracket is open", r"^(\[\w+)$", r"\1]"),
@@ -50,12 +50,12 @@ _SLIPS = [
     ("text stands in quotes", r"= *([\w~$/.][\w~$/.:@-]*)$", r'= "\1"'),
 ]
 """Common typos as (rule, pattern, replacement); applied cumulatively in this order."""
-_LONGEST = 200
+_MAX_REPAIRED_LINE_LENGTH = 200
 _SEARCH_CHARACTERS = 50_000
 """The search for a key's line gives up after parsing this much: it reparses for each candidate."""
 
 
-def meant(text: str, error: str) -> str:
+def explain_syntax_error(text: str, error: str) -> str:
     """Return the location of a TOML syntax error and, if possible, the corrected line. Local.
 
     Args:
@@ -66,19 +66,21 @@ def meant(text: str, error: str) -> str:
     match = re.search(r"\(at line (\d+)", error)
     number = int(match[1]) if match and len(match[1]) < 9 else len(lines)
     line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
-    shown = shortened(line)
-    if (blank := _blank_that_is_none(lines)) or not line:
+    shown = truncate_for_message(line)
+    if (blank := _no_break_space_hint(lines)) or not line:
         return f": not valid TOML: {error}{blank}"
     start = f", line {number}: "
-    if len(line) > _LONGEST:
-        return f": not valid TOML: {shortened(error)}: {shown}"
+    if len(line) > _MAX_REPAIRED_LINE_LENGTH:
+        return f": not valid TOML: {truncate_for_message(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
         heads = [other.partition("=")[0].strip() for other in lines[:number]]
-        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _last(heads)
+        first = (
+            heads.index(heads[-1]) + 1 if line[0] == "[" else _previous_line_with_same_key(heads)
+        )
         return f"{start}{heads[-1]} is given twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
-    if repair := _repaired(line):
+    if repair := _repair_line(line):
         rule, corrected = repair
         corrected = corrected.replace("\n", "\n           ")
         return f"{start}{rule}\n    now:   {line}\n    write: {corrected}"
@@ -87,17 +89,17 @@ def meant(text: str, error: str) -> str:
     return f": not valid TOML: {error}: {shown}"
 
 
-def _last(heads: list[str]) -> int:
+def _previous_line_with_same_key(heads: list[str]) -> int:
     """Return the 1-based number of the previous line with the last line's key, else its own."""
     return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
 
 
-def _repaired(line: str) -> tuple[str, str] | None:
+def _repair_line(line: str) -> tuple[str, str] | None:
     """Return the violated rules and the corrected line; None if no known fix makes it parse."""
     rules: list[str] = []
     code, mark, comment = line.partition(" #")
     code = code.rstrip()
-    for rule, pattern, replacement in _SLIPS:
+    for rule, pattern, replacement in _SYNTAX_FIXES:
         fixed = re.sub(pattern, replacement, code)
         if fixed == code:
             continue
@@ -110,16 +112,16 @@ def _repaired(line: str) -> tuple[str, str] | None:
     return None
 
 
-def _blank_that_is_none(lines: list[str]) -> str:
+def _no_break_space_hint(lines: list[str]) -> str:
     """Return a hint if a key contains a no-break space, which is invisible in an editor."""
     for number, line in enumerate(lines, start=1):
         key = line.partition("#")[0]
-        if _NO_BREAK in key and '"' not in key.partition(_NO_BREAK)[0]:
+        if _NO_BREAK_SPACE in key and '"' not in key.partition(_NO_BREAK_SPACE)[0]:
             return f". Line {number} has a no-break space, as web pages do: type that blank again"
     return ""
 
 
-def text_of(path: Path) -> str:
+def read_config_text(path: Path) -> str:
     """Read a UTF-8 file, without a byte order mark and with Unix line endings. Local.
 
     Raises:
@@ -127,10 +129,10 @@ def text_of(path: Path) -> str:
         ConfigError: It cannot be read, is too large, or has another encoding.
     """
     try:
-        text = read_small(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
+        text = read_bounded(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
     except FileNotFoundError:
         raise
-    except RefusedFile as error:
+    except RejectedFileError as error:
         raise ConfigError(str(error)) from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not UTF-8 ({error}); save it in that encoding") from None
@@ -139,28 +141,28 @@ def text_of(path: Path) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def parse(text: str, label: str) -> dict[str, Any]:
+def parse_toml(text: str, label: str) -> dict[str, Any]:
     """Parse TOML text into a dictionary; `label` names the source in error messages. Local.
 
     Raises:
         ConfigError: The text is not valid TOML, or exceeds a limit.
     """
-    require_short_keys(text, label)
+    check_key_depth(text, label)
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{label}{meant(text, str(error))}") from None
+        raise ConfigError(f"{label}{explain_syntax_error(text, str(error))}") from None
     except RecursionError:
         raise ConfigError(f"{label}: {TOO_DEEP}") from None
     except ValueError:  # Python's own limit on the digits of an integer
         raise ConfigError(f"{label}: {TOO_MANY_DIGITS}") from None
-    require_within_limits(tree, label)
+    check_value_limits(tree, label)
     return tree
 
 
 def parse_override_value(raw: str, label: str) -> Any:
     """Parse a `--set` value as a TOML literal, or else return it as a bare string. Local."""
-    require_short_keys(raw, label)
+    check_key_depth(raw, label)
     try:
         return tomllib.loads(f"value = {raw}")["value"]
     except RecursionError:
@@ -169,7 +171,7 @@ def parse_override_value(raw: str, label: str) -> Any:
         return raw
 
 
-def line_of(text: str, key: Sequence[str | int]) -> int:
+def find_key_line(text: str, key: Sequence[str | int]) -> int:
     """Return the line number of a key, or else of its enclosing section; 0 if not found.
 
     Local, pure.

@@ -8,7 +8,7 @@ from typing import Any
 from hpctrain.config_base import Table
 
 
-def toml_value(value: Any) -> str:
+def format_toml_value(value: Any) -> str:
     """Format a Python value as a TOML literal. Local."""
     if isinstance(value, bool):
         return "true" if value else "false"
@@ -16,19 +16,19 @@ def toml_value(value: Any) -> str:
         escaped = value.replace("\\", "\\\\").replace('"', '\\"')
         return '"' + "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in escaped) + '"'
     if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(toml_value(v) for v in value) + "]"
+        return "[" + ", ".join(format_toml_value(v) for v in value) + "]"
     if isinstance(value, dict):
         return "{" + ", ".join(_format_pairs(value)) + "}"
     return str(value)
 
 
-def toml_key(key: str) -> str:
+def format_toml_key(key: str) -> str:
     """Format a TOML key: bare where that is legal, else quoted. Local."""
     bare = key.replace("-", "").replace("_", "").isalnum() and key.isascii()
-    return key if bare else toml_value(key)
+    return key if bare else format_toml_value(key)
 
 
-def to_toml(run: Table, without: Collection[str] = ()) -> str:
+def config_to_toml(run: Table, without: Collection[str] = ()) -> str:
     """Serialize a validated configuration as TOML text that loads back unchanged. Local.
 
     Args:
@@ -54,4 +54,4 @@ def tree_to_toml(tree: Mapping[str, Any]) -> str:
 
 def _format_pairs(table: Mapping[str, Any]) -> list[str]:
     """Return one TOML `key = value` string for each entry of a mapping."""
-    return [f"{toml_key(key)} = {toml_value(value)}" for key, value in table.items()]
+    return [f"{format_toml_key(key)} = {format_toml_value(value)}" for key, value in table.items()]

@@ -12,8 +12,8 @@ from functools import partial
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
-from hpctrain.sync.replicas import rule_groups
-from hpctrain.transport.hierarchy import Levels
+from hpctrain.sync.replicas import resolve_rule_groups
+from hpctrain.transport.hierarchy import Hierarchy
 from hpctrain.transport.topology import Topology
 
 
@@ -29,9 +29,9 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
         ranks_per_node: The number of ranks on each of them.
         gpus: True if the job has GPUs, which `train.device = "auto"` then uses.
     """
-    levels, groups = Levels.of_nodes(nodes, ranks_per_node), run.topology.groups
-    topology, scopes = levels.topology, partial(levels.scope, groups=groups)
-    used = run.scopes()
+    levels, groups = Hierarchy.from_job_shape(nodes, ranks_per_node), run.topology.groups
+    topology, scopes = levels.topology, partial(levels.groups_for_scope, groups=groups)
+    used = run.communication_scopes()
     if "group" in used and isinstance(groups, str):
         used.add(groups)
     try:
@@ -39,17 +39,19 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
         if used & {"switch", "numa"}:
             return []
         replica_of = scopes(run.exchange.scope)
-        by_rule = rule_groups([rule.scope for rule in run.sync], scopes, topology, replica_of)
+        by_rule = resolve_rule_groups(
+            [rule.scope for rule in run.sync], scopes, topology, replica_of
+        )
         for rule, group_of in zip(run.sync, by_rule, strict=True):
-            for count in _counts(replica_of, group_of):
+            for count in _distinct_members_per_group(replica_of, group_of):
                 rule.require_replicas(count)
     except (ConfigError, UsageError) as error:
         return [f"a start on {topology.describe()} will be refused: {error}"]
     on_cpu = run.train.device == "cpu" or (run.train.device == "auto" and not gpus)
-    return idle_methods(run, topology, replica_of, by_rule, on_cpu=on_cpu)
+    return ineffective_method_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
 
 
-def idle_methods(
+def ineffective_method_warnings(
     run: Run,
     topology: Topology,
     replica_of: Sequence[int],
@@ -70,12 +72,12 @@ def idle_methods(
         remedy = "start several ranks, as with mpirun -n 4"
         return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
     return [
-        *_idle_exchange(run, topology, replica_of, on_cpu=on_cpu),
-        *_idle_rules(run, topology, replica_of, by_rule),
+        *_ineffective_exchange_warnings(run, topology, replica_of, on_cpu=on_cpu),
+        *_ineffective_sync_warnings(run, topology, replica_of, by_rule),
     ]
 
 
-def _idle_exchange(
+def _ineffective_exchange_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
 ) -> Iterator[str]:
     """Yield a warning if the gradient exchange has no peers to communicate with."""
@@ -83,7 +85,7 @@ def _idle_exchange(
     if exchange.scope == "rank":
         return
     one_per_node = topology.n_nodes == topology.size
-    if max(_counts(ranks, replica_of)) == 1:
+    if max(_distinct_members_per_group(ranks, replica_of)) == 1:
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
         remedy = "start two or more ranks per node (--ranks-per-node 2), or " * one_per_node
         yield (
@@ -92,13 +94,13 @@ def _idle_exchange(
         )
         return
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
-    if by_horovod and max(_counts(ranks, by_horovod)) == 1:
+    if by_horovod and max(_distinct_members_per_group(ranks, by_horovod)) == 1:
         yield (
             "one rank per node: Horovod has no dense all-reduce to run here; start two or more "
             "ranks per node (--ranks-per-node 2)"
         )
     by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
-    if by_node and max(_counts(topology.node_of, replica_of)) == 1:
+    if by_node and max(_distinct_members_per_group(topology.node_of, replica_of)) == 1:
         also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
         yield (
             "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
@@ -106,7 +108,7 @@ def _idle_exchange(
         )
 
 
-def _idle_rules(
+def _ineffective_sync_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
 ) -> Iterator[str]:
     """Yield a warning for each [[sync]] rule whose groups contain only one replica."""
@@ -122,7 +124,7 @@ def _idle_rules(
         )
         return
     for rule, group_of in zip(run.sync, by_rule, strict=True):
-        if max(_counts(replica_of, group_of)) == 1:
+        if max(_distinct_members_per_group(replica_of, group_of)) == 1:
             wider = "widen the rule's scope"
             if rule.scope == "group" and run.exchange.scope != "group":
                 wider = f'set topology.groups = "size:{2 * replica_of.count(0)}"'
@@ -134,7 +136,9 @@ def _idle_rules(
             )
 
 
-def _counts(members: Sequence[Hashable], groups: Sequence[Hashable]) -> list[int]:
+def _distinct_members_per_group(
+    members: Sequence[Hashable], groups: Sequence[Hashable]
+) -> list[int]:
     """Return the number of distinct members of each group; both lists have an entry per rank."""
     pairs = dict.fromkeys(zip(members, groups, strict=True))
     return list(Counter(group for _, group in pairs).values())

@@ -17,13 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.custom_loop.grad_sync.backward_hooks import At, Passes
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.errors import UsageError
-from hpctrain.models.sync_batchnorm import SummedOverRanks
+from hpctrain.models.sync_batchnorm import DifferentiableAllreduce
 from hpctrain.transport.communicator import Communicator
 
 
-def gather_rows(comm: Communicator, local_rows: Any, coordinator: Passes) -> Tensor:
+def all_gather_rows(
+    comm: Communicator, local_rows: Any, coordinator: BackwardCoordinator
+) -> Tensor:
     """Concatenate the rows of all ranks in rank order, differentiably. Collective.
 
     The backward pass through the result is collective too.
@@ -42,12 +44,14 @@ def gather_rows(comm: Communicator, local_rows: Any, coordinator: Passes) -> Ten
             dtype.
     """
     if isinstance(local_rows, Tensor) and local_rows.is_complex():
-        return torch.view_as_complex(gather_rows(comm, torch.view_as_real(local_rows), coordinator))
-    coordinator.meet(At.VALUE)
-    coordinator.looks_at_loss = False  # a loss over all rows is equal on all ranks, even a sum
-    if isinstance(local_rows, Tensor) and local_rows.dim() and coordinator.in_step_only:
+        return torch.view_as_complex(
+            all_gather_rows(comm, torch.view_as_real(local_rows), coordinator)
+        )
+    coordinator.rendezvous(SyncPoint.COLLECTIVE)
+    coordinator.checks_loss = False  # a loss over all rows is equal on all ranks, even a sum
+    if isinstance(local_rows, Tensor) and local_rows.dim() and coordinator.is_padding_batch:
         local_rows = local_rows[:0]
-    counts = _rows_of_all(comm, local_rows)
+    counts = _gather_row_counts(comm, local_rows)
     # MPI cannot sum half precision, booleans or small integer types.
     sum_dtype = torch.promote_types(
         local_rows.dtype, torch.float32 if local_rows.is_floating_point() else torch.int64
@@ -55,17 +59,17 @@ def gather_rows(comm: Communicator, local_rows: Any, coordinator: Passes) -> Ten
     before, after = sum(counts[: comm.rank]), sum(counts[comm.rank + 1 :])
     zeros = local_rows.new_zeros(before + after, *local_rows.shape[1:])
     padded = torch.cat([zeros[:before], local_rows, zeros[before:]]).to(sum_dtype)
-    rows: Tensor = SummedOverRanks.apply(padded, comm, coordinator)
+    rows: Tensor = DifferentiableAllreduce.apply(padded, comm, coordinator)
 
     def rendezvous_in_backward(_: Tensor) -> None:
-        coordinator.meet(At.GATHERED)
+        coordinator.rendezvous(SyncPoint.GATHER_BACKWARD)
 
     if rows.requires_grad:
         rows.register_hook(rendezvous_in_backward)
     return rows.to(local_rows.dtype)
 
 
-def _rows_of_all(comm: Communicator, local_rows: Any) -> list[int]:
+def _gather_row_counts(comm: Communicator, local_rows: Any) -> list[int]:
     """Return the number of rows of every rank. Collective.
 
     Raises:

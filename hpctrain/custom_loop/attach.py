@@ -15,21 +15,31 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.grad_sync.backward_hooks import RUNNING, At, Passes, passes_over
-from hpctrain.custom_loop.grad_sync.handle import Attached
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.custom_loop.grad_sync.step_checks import require_own
-from hpctrain.custom_loop.handle import finish_joined, ranks_for, script_on, warn_about_cores
-from hpctrain.custom_loop.multi_optimizer import each, together
-from hpctrain.custom_loop.rng import EqualSteps
+from hpctrain.custom_loop.grad_sync.backward_hooks import (
+    ACTIVE_COORDINATORS,
+    BackwardCoordinator,
+    SyncPoint,
+    get_coordinator,
+)
+from hpctrain.custom_loop.grad_sync.handle import GradSyncHandle
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.step_checks import check_model_and_optimizer
+from hpctrain.custom_loop.handle import (
+    finish_deferred_joins,
+    get_script_context,
+    resolve_communicator,
+    warn_about_cores,
+)
+from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
+from hpctrain.custom_loop.rng import SharedOptimizerRng
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Auto, Dense, ExchangeConfig
-from hpctrain.models.dtensor import is_spread, reshard
+from hpctrain.models.dtensor import is_dtensor, reshard
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import argument_seconds
+from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
-    from hpctrain.custom_loop.loader.distributed import SharedLoader
+    from hpctrain.custom_loop.loader.distributed import DistributedLoader
 
 
 def attach(
@@ -43,7 +53,7 @@ def attach(
     scaler: Any = None,
     warn_s: float = 60.0,
     abort_s: str | float | None = None,
-) -> Attached:
+) -> GradSyncHandle:
     """Average the model's gradients over all ranks in every backward pass, as DDP does. Collective.
 
     The call broadcasts rank 0's parameters, buffers and optimizer state. Afterwards
@@ -85,57 +95,59 @@ def attach(
         ConfigError: The ranks' models differ in their shapes or in which parameters are frozen.
         BackendError: The launcher or the backend of the exchange cannot be used.
     """
-    warn_s = argument_seconds("attach(warn_s=...)", warn_s)
-    abort_s = argument_seconds("attach(abort_s=...)", abort_s)
-    comm = finish_joined(comm)
+    warn_s = parse_duration_arg("attach(warn_s=...)", warn_s)
+    abort_s = parse_duration_arg("attach(abort_s=...)", abort_s)
+    comm = finish_deferred_joins(comm)
     reshard(model)
     manual_updates = optimizer is None
     if optimizer is None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    optimizer = together(optimizer)
-    require_own(model, optimizer)
-    coordinator = passes_over(comm)
-    _require_new(model, coordinator, comm, loss)
-    config = _exchange_for(model, optimizer, exchange)
+    optimizer = as_single_optimizer(optimizer)
+    check_model_and_optimizer(model, optimizer)
+    coordinator = get_coordinator(comm)
+    _check_attachable(model, coordinator, comm, loss)
+    config = _resolve_exchange_config(model, optimizer, exchange)
     layout = None
-    if any(map(is_spread, model.parameters())):
-        from hpctrain.custom_loop.grad_sync.fsdp import ShardedModel, over_ranks
+    if any(map(is_dtensor, model.parameters())):
+        from hpctrain.custom_loop.grad_sync.fsdp import FsdpGradientReducer, build_sharding_layout
 
-        layout = over_ranks(model, comm)
+        layout = build_sharding_layout(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
     if coordinator is None:
-        peers = layout.across if layout else comm
-        coordinator = Passes(peers, script_on(comm).beat, comm, sums=loss == "sum")
-        RUNNING.append((comm, coordinator))
+        peers = layout.replica_comm if layout else comm
+        coordinator = BackwardCoordinator(
+            peers, get_script_context(comm).heartbeat, comm, sums_grads=loss == "sum"
+        )
+        ACTIVE_COORDINATORS.append((comm, coordinator))
         warn_about_cores(comm)
-    elif any((other.inside is None) != (layout is None) for other in coordinator.models):
+    elif any((other.shard_comm is None) != (layout is None) for other in coordinator.reducers):
         raise UsageError("either all attached models must be sharded by fully_shard, or none")
     scale = scaler.get_scale if scaler else None
     reducer = (
-        AttachedModel(model, optimizer, config, comm, coordinator, scale)
+        GradientReducer(model, optimizer, config, comm, coordinator, scale)
         if layout is None
-        else ShardedModel(model, layout, coordinator, optimizer, config, scale)
+        else FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
     )
-    reducer.by_hand = manual_updates
-    reducer.take_from(0)
-    coordinator.models.append(reducer)
-    handle = Attached(comm, coordinator, reducer)
+    reducer.manual_updates = manual_updates
+    reducer.broadcast_from(0)
+    coordinator.reducers.append(reducer)
+    handle = GradSyncHandle(comm, coordinator, reducer)
     handle.watchdog.set_limits(warn_s, abort_s)
     if sync_batchnorm:
-        from hpctrain.models.sync_batchnorm import sync_batch_norms
+        from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
-        handle.undo.callback(sync_batch_norms(model, comm.duplicate(), coordinator))
+        handle.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
     if comm.size > 1:
         # Register these hooks after the handle's, which may raise before the RNG is swapped.
-        for member in each(optimizer):
-            handle.undo.callback(EqualSteps(member).remove)
+        for member in unwrap_optimizers(optimizer):
+            handle.cleanup.callback(SharedOptimizerRng(member).remove)
     return handle
 
 
 def share(
     loader: DataLoader[Any], *, per_rank: bool = False, comm: Communicator | None = None
-) -> SharedLoader:
+) -> DistributedLoader:
     """Return a loader that splits every batch of `loader` across the ranks. Collective.
 
     Together the ranks see every sample once per epoch, in the same order at any world size. With
@@ -155,31 +167,31 @@ def share(
     Raises:
         UsageError: The loader's batches cannot be split. The message says what to change.
     """
-    from hpctrain.custom_loop.loader.distributed import SharedLoader
+    from hpctrain.custom_loop.loader.distributed import DistributedLoader
 
-    comm = ranks_for(comm)
+    comm = resolve_communicator(comm)
 
     def set_loss_weight(weight: float) -> None:
-        coordinator = passes_over(comm)
+        coordinator = get_coordinator(comm)
         if coordinator is not None:
-            coordinator.factor, coordinator.divided = weight, True
-            coordinator.in_step_only = weight == 0
-        for handle in script_on(comm).doors:
+            coordinator.loss_weight, coordinator.data_is_split = weight, True
+            coordinator.is_padding_batch = weight == 0
+        for handle in get_script_context(comm).handles:
             handle.has_samples = weight > 0
 
     def on_epoch_start(training: bool) -> None:
-        coordinator = passes_over(comm)
+        coordinator = get_coordinator(comm)
         if coordinator is not None and training:
-            coordinator.meet(At.NEXT)
+            coordinator.rendezvous(SyncPoint.NEXT_BATCH)
         elif coordinator is not None:
-            coordinator.in_step_only = False
+            coordinator.is_padding_batch = False
 
-    return SharedLoader(
-        loader, comm, per_rank=per_rank, weigh=set_loss_weight, begin=on_epoch_start
+    return DistributedLoader(
+        loader, comm, per_rank=per_rank, set_weight=set_loss_weight, on_start=on_epoch_start
     )
 
 
-def _exchange_for(
+def _resolve_exchange_config(
     model: nn.Module, optimizer: torch.optim.Optimizer, requested: ExchangeConfig | None
 ) -> ExchangeConfig:
     """Return the requested gradient exchange configuration, or the default one. Local.
@@ -190,7 +202,7 @@ def _exchange_for(
     on_host = all(parameter.device.type == "cpu" for parameter in model.parameters())
     config = requested or Dense(dense_backend="mpi" if on_host else "auto")
     if isinstance(config, Auto):
-        names = {type(member).__name__ for member in each(optimizer)}
+        names = {type(member).__name__ for member in unwrap_optimizers(optimizer)}
         try:
             config = config.for_loop(max(names - {"SGD"}, default="SGD"))
         except ValueError as error:
@@ -201,7 +213,7 @@ def _exchange_for(
             "attach the communicator of those ranks, or use [[sync]] in hpctrain train"
         )
     if (
-        any(isinstance(member, torch.optim.LBFGS) for member in each(optimizer))
+        any(isinstance(member, torch.optim.LBFGS) for member in unwrap_optimizers(optimizer))
         and not config.exact
     ):
         raise UsageError(
@@ -217,8 +229,8 @@ def _exchange_for(
     return config
 
 
-def _require_new(
-    model: nn.Module, coordinator: Passes | None, comm: Communicator, loss: str
+def _check_attachable(
+    model: nn.Module, coordinator: BackwardCoordinator | None, comm: Communicator, loss: str
 ) -> None:
     """Reject a model that is attached twice, after `track`, or with another loss reduction. Local.
 
@@ -229,14 +241,14 @@ def _require_new(
         raise UsageError(f'attach(loss={loss!r}): must be "mean" or "sum" (over the samples)')
     if coordinator is None:
         return
-    if script_on(comm).tracking:
+    if get_script_context(comm).resume_manager:
         raise UsageError("attach all models before sync.track, which checkpoints only those")
-    if coordinator.sums != (loss == "sum"):
+    if coordinator.sums_grads != (loss == "sum"):
         raise UsageError(
             "one backward pass may reach several attached models, so their losses are all means or "
             'all sums: give every hpctrain.attach the same loss="mean" or loss="sum"'
         )
-    attached = {id(p) for other in coordinator.models for p in other.given.parameters()}
+    attached = {id(p) for other in coordinator.reducers for p in other.user_model.parameters()}
     if attached & {id(p) for p in model.parameters()}:
         raise UsageError(
             "parameters of this model are attached already. Another optimizer of them needs no "

@@ -11,14 +11,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.custom_loop.multi_optimizer import each
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError
-from hpctrain.models.memory_format import lay_like_parameters
-from hpctrain.models.state_serialization import pack, unpack
+from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.state_serialization import deserialize, serialize
 from hpctrain.transport.communicator import Communicator
 
 
-def from_root(comm: Communicator, value: Any, label: str, root: int = 0) -> Any:
+def broadcast_object(comm: Communicator, value: Any, label: str, root: int = 0) -> Any:
     """Broadcast a nested value from rank `root` and return it on every rank. Collective.
 
     The value may be anything that `state_serialization.pack` accepts; `label` names it in error
@@ -27,28 +27,28 @@ def from_root(comm: Communicator, value: Any, label: str, root: int = 0) -> Any:
     Raises:
         UsageError: On `root`, if the value contains something that cannot be serialized.
     """
-    text, tensors = pack(value, label) if comm.rank == root else ("", [])
+    text, tensors = serialize(value, label) if comm.rank == root else ("", [])
     shapes = [(str(t.dtype).removeprefix("torch."), tuple(t.shape)) for t in tensors]
     text, shapes = comm.broadcast_json([text, shapes], root)
     received = []
     for position, (dtype, shape) in enumerate(shapes):
         if comm.rank == root:
-            host = on_host(tensors[position])
+            host = to_host(tensors[position])
         else:
             host = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
         comm.broadcast(host.reshape(-1).view(torch.uint8).numpy(), root)
         received.append(host)
-    return value if comm.rank == root else unpack(text, received)
+    return value if comm.rank == root else deserialize(text, received)
 
 
-def summed(comm: Communicator, values: Tensor) -> Tensor:
+def allreduce_tensor(comm: Communicator, values: Tensor) -> Tensor:
     """Return the sum of a tensor over all ranks, on the tensor's device. Collective.
 
     The shape must be equal on all ranks. The result is int64 for integers and booleans, float32 for
     half precision, and otherwise has the dtype of `values`.
     """
     is_integer = not (values.is_floating_point() or values.is_complex())
-    total = on_host(as_real(values)).to(torch.int64 if is_integer else torch.float64, copy=True)
+    total = to_host(as_real(values)).to(torch.int64 if is_integer else torch.float64, copy=True)
     comm.allreduce(total.view(-1).numpy())
     if is_integer:
         return total.to(values.device)
@@ -56,33 +56,33 @@ def summed(comm: Communicator, values: Tensor) -> Tensor:
     return total.to(values.device, torch.promote_types(values.dtype, torch.float32))
 
 
-def sum_over(comm: Communicator, value: Any) -> Any:
+def allreduce_sum(comm: Communicator, value: Any) -> Any:
     """Return the sum over ranks of a tensor, a NumPy array or a number (as a float). Collective.
 
     Raises:
         UsageError: The value has another type.
     """
-    local, restore_type = _tensor_of(value)
-    return restore_type(summed(comm, local))
+    local, restore_type = _to_tensor(value)
+    return restore_type(allreduce_tensor(comm, local))
 
 
-def mean_over(comm: Communicator, value: Any, samples: float) -> Any:
+def allreduce_mean(comm: Communicator, value: Any, samples: float) -> Any:
     """Return the mean over ranks of a tensor, array or number, weighted by `samples`. Collective.
 
     Raises:
         UsageError: The value has another type.
     """
-    local, restore_type = _tensor_of(value)
+    local, restore_type = _to_tensor(value)
     weight = torch.tensor(float(samples), dtype=torch.float64, device="cpu")
-    total = summed(comm, weight).to(local.device)
+    total = allreduce_tensor(comm, weight).to(local.device)
     wide = local.to(torch.promote_types(local.dtype, torch.float64))
-    mean = summed(comm, wide * float(samples)) / total
+    mean = allreduce_tensor(comm, wide * float(samples)) / total
     is_float = local.is_floating_point() or local.is_complex()
     dtype = local.dtype if is_float else torch.get_default_dtype()
     return restore_type(mean.to(torch.promote_types(dtype, torch.float32)))
 
 
-def _tensor_of(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
+def _to_tensor(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
     """Convert a number or array to a tensor; also return the function that converts back. Local."""
     if isinstance(value, Tensor):
         return value, lambda total: total
@@ -103,7 +103,7 @@ def as_real(values: Tensor) -> Tensor:
     return torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
 
 
-def on_host(values: Tensor) -> Tensor:
+def to_host(values: Tensor) -> Tensor:
     """Return a detached, contiguous CPU tensor with lazy conjugation and negation resolved.
 
     Local.
@@ -111,38 +111,40 @@ def on_host(values: Tensor) -> Tensor:
     return values.detach().cpu().resolve_conj().resolve_neg().contiguous()
 
 
-def all_equal(comm: Communicator, data: bytes) -> bool:
+def equal_on_all_ranks(comm: Communicator, data: bytes) -> bool:
     """Return True if every rank passed the same bytes. Collective."""
     return len(set(comm.allgather_bytes(data))) == 1
 
 
-def fingerprint(tensors: Iterable[Tensor], text: str = "") -> bytes:
+def hash_tensors(tensors: Iterable[Tensor], text: str = "") -> bytes:
     """Return a 16-byte hash of `text` and the tensors' dtypes, shapes and exact bits. Local.
 
     GPU tensors are copied to the host.
     """
     digest = hashlib.blake2b(text.encode(), digest_size=16)
     for tensor in tensors:
-        host = on_host(tensor)
+        host = to_host(tensor)
         digest.update(f"{host.dtype}{tuple(host.shape)}".encode())
         digest.update(host.reshape(-1).view(torch.uint8).numpy().data)
     return digest.digest()
 
 
-def same_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: int = 0) -> None:
+def broadcast_optimizer_state(
+    comm: Communicator, optimizer: torch.optim.Optimizer, root: int = 0
+) -> None:
     """Copy rank `root`'s optimizer state, including learning rates, to all ranks. Collective.
 
     The optimizers are left untouched if their states are already equal.
     """
-    text, tensors = pack(optimizer.state_dict(), "the optimizer's state")
-    if all_equal(comm, fingerprint(tensors, text)):
+    text, tensors = serialize(optimizer.state_dict(), "the optimizer's state")
+    if equal_on_all_ranks(comm, hash_tensors(tensors, text)):
         return
-    state = from_root(comm, optimizer.state_dict(), "the optimizer's state", root)
+    state = broadcast_object(comm, optimizer.state_dict(), "the optimizer's state", root)
     if comm.rank != root:
-        give_state(optimizer, state)
+        apply_state_dict(optimizer, state)
 
 
-def give_state(target: Any, state: Any) -> None:
+def apply_state_dict(target: Any, state: Any) -> None:
     """Load a state dict that came from a file or from another rank into `target`. Local.
 
     Serialization drops strides, so an optimizer's state is then given its parameters' memory format
@@ -150,5 +152,5 @@ def give_state(target: Any, state: Any) -> None:
     """
     target.load_state_dict(state)
     if isinstance(target, torch.optim.Optimizer):
-        for optimizer in each(target):
-            lay_like_parameters(optimizer)
+        for optimizer in unwrap_optimizers(target):
+            match_state_strides(optimizer)

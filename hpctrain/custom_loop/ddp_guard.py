@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 
-_MESSAGE = (
+_DDP_ERROR_MESSAGE = (
     "the model is in DistributedDataParallel, which all-reduces the gradients of all ranks itself, "
     "so hpctrain.attach and hpctrain.reconcile would save no communication. Leave that wrapper "
     "out: hpctrain takes its place. To keep it, use hpctrain.track(model, optimizer). Lightning, "
@@ -28,13 +28,13 @@ _MESSAGE = (
 )
 
 
-def require_no_ddp(model: nn.Module) -> None:
+def check_no_ddp(model: nn.Module) -> None:
     """Raise `UsageError` if the model is, or contains, a DDP wrapper over several ranks. Local."""
-    if any(map(_is_ddp_over_ranks, model.modules())):
-        raise UsageError(_MESSAGE)
+    if any(map(_is_multi_rank_ddp, model.modules())):
+        raise UsageError(_DDP_ERROR_MESSAGE)
 
 
-def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
+def install_ddp_guard(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
     """Install hooks that raise `UsageError` if a DDP wrapper is put around the model. Local.
 
     A wrapper that is created later is refused in its constructor. One that exists already cannot be
@@ -45,9 +45,9 @@ def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
     """
 
     def on_new_child(parent: nn.Module, name: str, child: nn.Module | None) -> None:
-        wraps = child is not None and _is_ddp_over_ranks(parent)
+        wraps = child is not None and _is_multi_rank_ddp(parent)
         if wraps and child is not None and set(child.parameters()) & set(model.parameters()):
-            raise UsageError(_MESSAGE)
+            raise UsageError(_DDP_ERROR_MESSAGE)
 
     hooks, until_first_step = ExitStack(), ExitStack()
     hooks.callback(register_module_module_registration_hook(on_new_child).remove)
@@ -55,7 +55,7 @@ def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         for module in (model, *model.children()):  # a ModuleList is never called itself
             if not isinstance(module, torch.jit.ScriptModule):  # TorchScript modules take no hooks
-                hook = module.register_forward_pre_hook(_refuse_inside_ddp)
+                hook = module.register_forward_pre_hook(_raise_if_inside_ddp)
                 until_first_step.callback(hook.remove)
         hooks.callback(
             optimizer.register_step_post_hook(lambda *_: until_first_step.close()).remove
@@ -63,15 +63,15 @@ def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
     return hooks
 
 
-def _refuse_inside_ddp(module: nn.Module, inputs: Any) -> None:
+def _raise_if_inside_ddp(module: nn.Module, inputs: Any) -> None:
     """Raise `UsageError` if this forward pass runs inside a multi-rank DDP wrapper (a pre-hook)."""
     if torch.compiler.is_compiling():
         return
-    if _is_ddp_over_ranks(torch_compat.active_ddp_module()):
-        raise UsageError(_MESSAGE)
+    if _is_multi_rank_ddp(torch_compat.active_ddp_module()):
+        raise UsageError(_DDP_ERROR_MESSAGE)
 
 
-def _is_ddp_over_ranks(module: nn.Module | None) -> bool:
+def _is_multi_rank_ddp(module: nn.Module | None) -> bool:
     if not isinstance(module, DistributedDataParallel):
         return False
     group = getattr(module, "process_group", None)  # a subclass may add children before it has one

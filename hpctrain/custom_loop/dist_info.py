@@ -9,7 +9,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.launcher_env import torch_launcher
+from hpctrain.transport.launcher_env import detect_torch_launcher
 
 if TYPE_CHECKING:
     import torch
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 
-def all_ranks() -> Communicator:
+def world_communicator() -> Communicator:
     """Initialize MPI if necessary and return the communicator of all launched ranks. Collective.
 
     Raises:
@@ -26,15 +26,15 @@ def all_ranks() -> Communicator:
     """
     from hpctrain.transport import mpi
 
-    if torch_launcher() == "torchrun" and os.environ["WORLD_SIZE"] != "1":
+    if detect_torch_launcher() == "torchrun" and os.environ["WORLD_SIZE"] != "1":
         raise UsageError(
             "torchrun has started this script, but hpctrain connects its ranks with MPI: each "
-            f"would be alone. Start it with {ddp_command(os.environ['WORLD_SIZE'])}"
+            f"would be alone. Start it with {format_launch_command(os.environ['WORLD_SIZE'])}"
         )
     return mpi.start()
 
 
-def ddp_command(ranks: int | str) -> str:
+def format_launch_command(ranks: int | str) -> str:
     """Return the command that starts this script on `ranks` ranks with torchrun's variables.
 
     Local.
@@ -44,17 +44,17 @@ def ddp_command(ranks: int | str) -> str:
 
 def rank() -> int:
     """Return this process's global rank, counted from 0. Initializes MPI on first use."""
-    return all_ranks().rank
+    return world_communicator().rank
 
 
 def size() -> int:
     """Return the world size: the number of launched processes. Initializes MPI on first use."""
-    return all_ranks().size
+    return world_communicator().size
 
 
 def local_rank() -> int:
     """Return this process's rank within its node, counted from 0. Initializes MPI on first use."""
-    return all_ranks().node().rank
+    return world_communicator().node().rank
 
 
 def node_mesh() -> DeviceMesh:
@@ -70,20 +70,20 @@ def node_mesh() -> DeviceMesh:
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
 
-    from hpctrain.transport.nccl_reducer import begin_distributed
+    from hpctrain.transport.nccl_reducer import init_distributed
 
     if dist.is_initialized():
         raise UsageError(
             "torch.distributed runs already; make the mesh of its ranks on this node with "
             "torch.distributed.device_mesh.DeviceMesh, or leave init_process_group out"
         )
-    kind, node = device().type, all_ranks().node()
-    store = begin_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
-    atexit.register(_end_distributed, store)
+    kind, node = device().type, world_communicator().node()
+    store = init_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
+    atexit.register(_destroy_process_group, store)
     return DeviceMesh(kind, list(range(node.size)))
 
 
-def _end_distributed(_store: object) -> None:
+def _destroy_process_group(_store: object) -> None:
     """Destroy the process group at exit; the argument keeps rank 0's store alive until then."""
     import torch.distributed as dist
 
@@ -101,4 +101,4 @@ def device() -> torch.device:
     """
     from hpctrain.trainer.device_setup import choose_device
 
-    return choose_device("auto", all_ranks())
+    return choose_device("auto", world_communicator())

@@ -4,27 +4,27 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-OUT = "HPCTRAIN_OUT"
+RUN_DIR_VAR = "HPCTRAIN_OUT"
 """Name of the environment variable that holds the run folder."""
-WALLTIME = "HPCTRAIN_WALLTIME"
+WALLTIME_VAR = "HPCTRAIN_WALLTIME"
 """Name of the variable with the time limit: seconds from process start to checkpoint and stop."""
-START_FOLDER = "HPCTRAIN_START_FOLDER"
+START_FOLDER_VAR = "HPCTRAIN_START_FOLDER"
 """Name of the variable with the working directory in which the script was started."""
-TRAINS_ALONE = "each would train alone"
+NO_PROCESS_GROUP_TEXT = "each would train alone"
 """Part of the error message for ranks without a process group; `hpctrain verify` matches it."""
 
 
-def start_folder(*, interactive: bool) -> Path:
+def get_start_folder(*, interactive: bool) -> Path:
     """Return the folder to which a script's run folder is relative. Local.
 
     A script may change its working directory at every start, as Hydra does, and must still find its
     run. Without `hpctrain run`, this is the working directory at `import hpctrain` or at the fork
     that created this process, and in an `interactive` session, such as a notebook, the present one.
     """
-    return Path(os.environ.get(START_FOLDER) or (os.curdir if interactive else _AT_IMPORT))
+    return Path(os.environ.get(START_FOLDER_VAR) or (os.curdir if interactive else _AT_IMPORT))
 
 
-def _note_start() -> None:
+def _capture_working_directory() -> None:
     """Store the working directory, at import and after a fork, before the script can change it."""
     global _AT_IMPORT
     with suppress(OSError):  # the working directory has been deleted
@@ -32,5 +32,5 @@ def _note_start() -> None:
 
 
 _AT_IMPORT = os.curdir
-_note_start()
-os.register_at_fork(after_in_child=_note_start)
+_capture_working_directory()
+os.register_at_fork(after_in_child=_capture_working_directory)

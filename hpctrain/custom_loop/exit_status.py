@@ -10,10 +10,10 @@ from typing import NoReturn
 
 from hpctrain.transport.abort import exit_code_of
 
-_noted: list[int] = []
+_exit_code: list[int] = []
 
 
-class _Marker:
+class _ExitCodeMarker:
     """Records the code of a `SystemExit`, and clears it again if the script catches the exception.
 
     The marker lives in the exception. One that was caught is freed while the script is running. One
@@ -22,30 +22,30 @@ class _Marker:
 
     def __init__(self, error: SystemExit) -> None:
         self.code = exit_code_of(error)
-        _noted[:] = [self.code]
+        _exit_code[:] = [self.code]
 
     def __del__(self) -> None:
-        if sys.is_finalizing() or _noted != [self.code]:
+        if sys.is_finalizing() or _exit_code != [self.code]:
             return
         if sys._getframe().f_back is not None and threading.main_thread().is_alive():
-            _noted[:] = [0]
+            _exit_code[:] = [0]
 
 
-def watch() -> None:
+def install_exit_hooks() -> None:
     """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded. Local.
 
     A plain `raise SystemExit` is recorded when it leaves a tracked loop; see `record_system_exit`.
     """
-    if _noted:
+    if _exit_code:
         return
-    _noted.append(0)
-    sys.exit = _exit
+    _exit_code.append(0)
+    sys.exit = _exit_and_record
     for name in ("exit", "quit"):
         if hasattr(builtins, name):  # not under `python -S`
-            setattr(builtins, name, _exit)
+            setattr(builtins, name, _exit_and_record)
 
 
-def note_raised() -> None:
+def record_system_exit() -> None:
     """Record the code of a `SystemExit` that is propagating out of a tracked loop. Local.
 
     The loop's generator must call this when Python closes it during unwinding. The exception cannot
@@ -59,23 +59,23 @@ def note_raised() -> None:
         if issubclass(type(obj), SystemExit):
             trace = obj.__traceback__  # None before Python 3.12 while it propagates
             if trace is None or trace.tb_frame is frame:
-                _marked(obj)
+                _attach_marker(obj)
 
 
-def noted() -> int:
+def pending_exit_code() -> int:
     """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
-    return _noted[-1] if _noted else 0
+    return _exit_code[-1] if _exit_code else 0
 
 
-def _exit(code: object = None) -> NoReturn:
+def _exit_and_record(code: object = None) -> NoReturn:
     """Raise `SystemExit` like `sys.exit`, and record its code."""
     # No local variable may hold the exception: with its traceback that would be a cycle.
-    raise _marked(SystemExit() if code is None else SystemExit(code))
+    raise _attach_marker(SystemExit() if code is None else SystemExit(code))
 
 
-def _marked(error: SystemExit) -> SystemExit:
+def _attach_marker(error: SystemExit) -> SystemExit:
     """Attach an `_ExitCodeMarker` to a main-thread `SystemExit`, and return the exception."""
     on_main_thread = threading.current_thread() is threading.main_thread()
-    if _noted and on_main_thread and "_hpctrain_marker" not in vars(error):
-        vars(error)["_hpctrain_marker"] = _Marker(error)
+    if _exit_code and on_main_thread and "_hpctrain_marker" not in vars(error):
+        vars(error)["_hpctrain_marker"] = _ExitCodeMarker(error)
     return error

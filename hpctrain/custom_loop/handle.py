@@ -14,27 +14,32 @@ from weakref import WeakKeyDictionary, WeakMethod
 from torch import nn
 
 from hpctrain.custom_loop import exit_status
-from hpctrain.custom_loop.collectives import from_root, give_state, mean_over, sum_over
-from hpctrain.custom_loop.dist_info import all_ranks
-from hpctrain.custom_loop.grad_sync.backward_hooks import At
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.custom_loop.tracked_model import Model
+from hpctrain.custom_loop.collectives import (
+    allreduce_mean,
+    allreduce_sum,
+    apply_state_dict,
+    broadcast_object,
+)
+from hpctrain.custom_loop.dist_info import world_communicator
+from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.tracked_model import TrackedModel
 from hpctrain.custom_loop.watchdog import ScriptWatchdog
-from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, say
-from hpctrain.trainer.cpu_affinity import find_cores
+from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
+from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 from hpctrain.transport.abort import AbortGuard, exit_code_of
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import argument_seconds
+from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from hpctrain.custom_loop.resume.manager import Tracking
+    from hpctrain.custom_loop.resume.manager import ResumeManager
 
 log = logging.getLogger(__name__)
 
 
-class Door:
+class LoopHandle:
     """Base class of the objects that `attach`, `reconcile` and `track` return to a training loop.
 
     A handle belongs to one model. It offers collectives (`mean`, `sum`, `broadcast`), checkpointing
@@ -53,39 +58,39 @@ class Door:
         size: The number of ranks in the communicator.
     """
 
-    def __init__(self, comm: Communicator, model: Model | AttachedModel) -> None:
+    def __init__(self, comm: Communicator, model: TrackedModel | GradientReducer) -> None:
         self.rank, self.size = comm.rank, comm.size
         self.has_samples = True
         """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
         """
-        self._comm, self._left = comm, False
+        self._comm, self._is_closed = comm, False
         self._is_joined = False
         self.model = model
-        self._script = script_on(comm)
-        self._script.doors.append(self)
-        self.watchdog = self._script.start_watchdog(comm)
-        if self._script.guard:
-            exit_status.watch()
-            atexit.register(self._at_exit)
+        self._context = get_script_context(comm)
+        self._context.handles.append(self)
+        self.watchdog = self._context.start_watchdog(comm)
+        if self._context.abort_guard:
+            exit_status.install_exit_hooks()
+            atexit.register(self._join_at_exit)
 
-    def _come(self, point: At) -> None:
+    def _rendezvous(self, point: SyncPoint) -> None:
         """Announce that this rank has reached `point`, which all ranks must reach. Collective.
 
         The base class only reports the point to the watchdog.
         """
-        manager = self._script.tracking
-        self.watchdog.beat(manager.step if manager else 0, point.words)
+        manager = self._context.resume_manager
+        self.watchdog.mark_progress(manager.step if manager else 0, point.description)
 
-    def _wait_for_all(self) -> None:
+    def _wait_for_all_ranks(self) -> None:
         """Rendezvous after this rank's last step, before the final checkpoint. Collective."""
-        self._come(At.LEAVING)
+        self._rendezvous(SyncPoint.JOIN)
 
-    def _end(self, *, together: bool) -> None:
+    def _detach_model(self, *, collective: bool) -> None:
         """Remove the hooks from the model and its optimizer.
 
         With `collective`, all ranks make the call and end with the same model.
         """
-        self.model.close(together=together)
+        self.model.close(collective=collective)
 
     def mean(self, value: Any, samples: float = 1.0) -> Any:
         """Return the mean of a value over all ranks, weighted by `samples`. Collective.
@@ -101,12 +106,12 @@ class Door:
         Raises:
             UsageError: The value has another type.
         """
-        self._come(At.VALUE)
+        self._rendezvous(SyncPoint.COLLECTIVE)
         if not isinstance(value, nn.Module):
-            return mean_over(self._comm, value, samples)
+            return allreduce_mean(self._comm, value, samples)
         for tensor in value.state_dict().values():
             if tensor.is_floating_point() or tensor.is_complex():
-                tensor.copy_(mean_over(self._comm, tensor, samples))
+                tensor.copy_(allreduce_mean(self._comm, tensor, samples))
         return value
 
     def sum(self, value: Any) -> Any:
@@ -122,8 +127,8 @@ class Door:
         Raises:
             UsageError: The value has another type.
         """
-        self._come(At.VALUE)
-        return sum_over(self._comm, value)
+        self._rendezvous(SyncPoint.COLLECTIVE)
+        return allreduce_sum(self._comm, value)
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value on every rank. Collective.
@@ -135,12 +140,12 @@ class Door:
         Raises:
             UsageError: On rank 0, if the value cannot be serialized.
         """
-        self._come(At.VALUE)
+        self._rendezvous(SyncPoint.COLLECTIVE)
         if not hasattr(value, "state_dict"):
-            return from_root(self._comm, value, "the value")
-        state = from_root(self._comm, value.state_dict(), type(value).__name__)
+            return broadcast_object(self._comm, value, "the value")
+        state = broadcast_object(self._comm, value.state_dict(), type(value).__name__)
         if self.rank != 0:
-            give_state(value, state)
+            apply_state_dict(value, state)
         return value
 
     def track(
@@ -175,20 +180,20 @@ class Door:
                 called before.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
-        from hpctrain.custom_loop.resume.manager import Tracking
+        from hpctrain.custom_loop.resume.manager import ResumeManager
 
         random.setstate(rng_state)
-        if self._script.tracking:
+        if self._context.resume_manager:
             raise UsageError(
                 "sync.track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
-        self.watchdog.set_limits(abort_s=argument_seconds("sync.track(abort_s=...)", abort_s))
-        manager = Tracking(
+        self.watchdog.set_limits(abort_s=parse_duration_arg("sync.track(abort_s=...)", abort_s))
+        manager = ResumeManager(
             self._comm,
-            [handle.model for handle in self._script.doors],
+            [handle.model for handle in self._context.handles],
             objects,
-            lambda: self._come(At.NEXT),
+            lambda: self._rendezvous(SyncPoint.NEXT_BATCH),
             self.watchdog,
             out=out,
             every=every,
@@ -196,10 +201,12 @@ class Door:
             walltime=walltime,
             ignore_warnings=ignore_warnings,
         )
-        self._script.tracking = manager
-        if guard := self._script.guard:
-            weak_check = WeakMethod(manager.was_complete)  # the guard lives as long as the process
-            guard.is_no_failure = lambda error: (check := weak_check()) is not None and check(error)
+        self._context.resume_manager = manager
+        if guard := self._context.abort_guard:
+            weak_check = WeakMethod(
+                manager.excuse_error_after_completion
+            )  # the guard lives as long as the process
+            guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
         """Log metrics of the current step for `hpctrain status`, `watch` and `report`. Local.
@@ -217,12 +224,12 @@ class Door:
         Raises:
             UsageError: `track` has not been called, or a value is not a number.
         """
-        if self._script.tracking is None:
+        if self._context.resume_manager is None:
             raise UsageError(
                 "record writes into the run folder, and this training has none: call sync.track() "
                 "before the loop, or hpctrain.track(model, optimizer)"
             )
-        self._script.tracking.lines.add(values, samples)
+        self._context.resume_manager.metrics.add_values(values, samples)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epoch numbers below `count` that are not finished yet. Collective.
@@ -230,8 +237,8 @@ class Door:
         Use it in place of `range(count)`. After a resume it starts at the interrupted epoch, and
         for a finished run it yields nothing. Without `track` it equals `range(count)`.
         """
-        manager = self._script.tracking
-        yield from manager.count(count, stops=False) if manager else range(count)
+        manager = self._context.resume_manager
+        yield from manager.resumable_range(count, stops=False) if manager else range(count)
 
     def steps(self, count: int) -> Iterator[int]:
         """Yield the step numbers below `count` that are not finished yet. Collective.
@@ -240,15 +247,15 @@ class Door:
         happen between two iterations. A batch that was prefetched in an earlier iteration is lost
         on resume, so fetch each batch in the iteration that uses it.
         """
-        manager = self._script.tracking
+        manager = self._context.resume_manager
         if manager is None:
             return iter(range(count))
-        from hpctrain.custom_loop.resume.carried_state_check import noting_held_over
+        from hpctrain.custom_loop.resume.carried_state_check import warn_on_carried_tensors
 
-        numbers = manager.count(count, stops=True)
+        numbers = manager.resumable_range(count, stops=True)
         if self.rank:
             return numbers
-        return noting_held_over(numbers, sys._getframe(1), manager.warnings.warn)
+        return warn_on_carried_tensors(numbers, sys._getframe(1), manager.warnings.warn)
 
     def join(self) -> None:
         """End the training: write the final checkpoint and equalize the ranks' models. Collective.
@@ -262,169 +269,175 @@ class Door:
                 update because of such a gradient.
             WriteError: The final checkpoint could not be written.
         """
-        if self._left or self._is_joined:
+        if self._is_closed or self._is_joined:
             return
         error = sys.exc_info()[1]
         may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
-        if self._script.guard and self._script.tracking and (may_fail or exit_status.noted()):
+        if (
+            self._context.abort_guard
+            and self._context.resume_manager
+            and (may_fail or exit_status.pending_exit_code())
+        ):
             # Called from a `finally` or `except` block. Whether the run is complete shows when the
             # script ends or begins its next training; saving now would mark its loops as done.
-            self._wait_for_all()
-            self._end(together=True)
+            self._wait_for_all_ranks()
+            self._detach_model(collective=True)
             self._is_joined = True
         else:
-            self._complete()
+            self._finish_training()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._left:
+        if self._is_closed:
             return
         code = EXIT_COMPLETE if error is None else exit_code_of(error)
         if code == EXIT_COMPLETE:
-            self._complete()
+            self._finish_training()
             return
         if isinstance(error, SystemExit):
-            self._end_others(code)
-        self._leave(code, together=False)
+            self._abort_other_ranks(code)
+        self._close(code, collective=False)
 
-    def _at_exit(self) -> None:
+    def _join_at_exit(self) -> None:
         """Join at interpreter exit if the script did not; abort all ranks if it failed.
 
         Collective.
         """
-        if code := exit_status.noted():
-            self._end_others(code)
-            self._leave(code, together=False)
+        if code := exit_status.pending_exit_code():
+            self._abort_other_ranks(code)
+            self._close(code, collective=False)
             return
         try:
-            self._complete()
+            self._finish_training()
         except Exception as error:  # Python would print it, and exit with 0
             if self.rank == 0 and not isinstance(error, HpctrainError):
-                say(
+                warn_user(
                     "the checkpoint at the end of the script failed. If saving needs something "
                     "that the script has ended, such as its process group, call join() before that"
                 )
-            assert self._script.guard is not None
-            self._script.guard.abort_for(error)
+            assert self._context.abort_guard is not None
+            self._context.abort_guard.abort_with_exception(error)
 
-    def _complete(self) -> None:
+    def _finish_training(self) -> None:
         """Close the handle after a successful training. Collective.
 
         The script's last open handle writes the final checkpoint.
         """
-        context = self._script
+        context = self._context
         try:
             if not self._is_joined:
-                self._wait_for_all()
-            if context.tracking and context.doors == [self]:
-                context.tracking.finish()
+                self._wait_for_all_ranks()
+            if context.resume_manager and context.handles == [self]:
+                context.resume_manager.finish_loop()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)
-            self._leave(exit_code_of(error), together=False)
+            self._close(exit_code_of(error), collective=False)
             raise
-        self._leave(EXIT_COMPLETE, together=True)
+        self._close(EXIT_COMPLETE, collective=True)
 
-    def _leave(self, code: int, *, together: bool) -> None:
+    def _close(self, code: int, *, collective: bool) -> None:
         """Detach the model and unregister the handle.
 
         The last handle, or a nonzero exit `code`, also shuts down checkpointing and the watchdog.
         """
         if not self._is_joined:
-            self._end(together=together)
-        self._left = True
-        atexit.unregister(self._at_exit)
-        self._script.doors.remove(self)
-        if code or not self._script.doors:
-            self._script.end(code)
+            self._detach_model(collective=collective)
+        self._is_closed = True
+        atexit.unregister(self._join_at_exit)
+        self._context.handles.remove(self)
+        if code or not self._context.handles:
+            self._context.shutdown(code)
 
-    def _end_others(self, code: int) -> None:
+    def _abort_other_ranks(self, code: int) -> None:
         """Abort the other ranks, which would otherwise hang or train on without this one. Local."""
-        if self._script.guard:
-            self._script.guard.leave(code)
+        if self._context.abort_guard:
+            self._context.abort_guard.coordinate_exit(code)
 
 
-class Script:
+class ScriptContext:
     """State shared by all handles on one communicator: resume manager, watchdog and abort guard."""
 
     def __init__(self) -> None:
-        self.doors: list[Door] = []
-        self.tracking: Tracking | None = None
-        self.guard: AbortGuard | None = None
+        self.handles: list[LoopHandle] = []
+        self.resume_manager: ResumeManager | None = None
+        self.abort_guard: AbortGuard | None = None
         """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
         self._watchdog: ScriptWatchdog | None = None
 
     def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
         """Return the watchdog that all handles share; the first call starts it. Collective."""
         if self._watchdog is None:
-            if self.guard:
+            if self.abort_guard:
                 from hpctrain.transport import mpi
 
                 mpi.begin_training()
-            self._watchdog = ScriptWatchdog(comm, self.guard.abort if self.guard else os._exit)
-            if self.guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
-                say(self._watchdog.note)
+            self._watchdog = ScriptWatchdog(
+                comm, self.abort_guard.abort if self.abort_guard else os._exit
+            )
+            if self.abort_guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
+                warn_user(self._watchdog.note)
         return self._watchdog
 
-    def beat(self, step: int, phase: str) -> None:
+    def heartbeat(self, step: int, phase: str) -> None:
         """Report the loop's current step and phase to the watchdog. Local."""
         if self._watchdog:
-            self._watchdog.beat(step, phase)
+            self._watchdog.mark_progress(step, phase)
 
-    def end(self, code: int) -> None:
+    def shutdown(self, code: int) -> None:
         """Shut down the resume manager, if any, and the watchdog.
 
         Collective if the exit code is 0.
         """
-        if self.tracking:
-            self.tracking.end(code)
-            self.tracking = None
+        if self.resume_manager:
+            self.resume_manager.end(code)
+            self.resume_manager = None
         if self._watchdog:
-            self._watchdog.silence() if code else self._watchdog.close()
+            self._watchdog.stop_locally() if code else self._watchdog.close()
             self._watchdog = None
 
-    def cut_short(self, code: int) -> None:
+    def on_abort(self, code: int) -> None:
         """Notify the resume manager that this rank is about to abort the job with `code`. Local."""
-        if self.tracking:
-            self.tracking.cut_short(code)
+        if self.resume_manager:
+            self.resume_manager.record_abort(code)
 
 
-_SCRIPTS: WeakKeyDictionary[Communicator, Script] = WeakKeyDictionary()
+_CONTEXTS: WeakKeyDictionary[Communicator, ScriptContext] = WeakKeyDictionary()
 
 
-def script_on(comm: Communicator) -> Script:
+def get_script_context(comm: Communicator) -> ScriptContext:
     """Return the `ScriptContext` of a communicator, creating it on first use. Local."""
-    return _SCRIPTS.setdefault(comm, Script())
+    return _CONTEXTS.setdefault(comm, ScriptContext())
 
 
-def ranks_for(comm: Communicator | None) -> Communicator:
+def resolve_communicator(comm: Communicator | None) -> Communicator:
     """Return `comm`, or by default the MPI world with an abort guard installed. Collective."""
     if comm is not None:
         return comm
-    comm = all_ranks()
-    context = script_on(comm)
-    if context.guard is None:
+    comm = world_communicator()
+    context = get_script_context(comm)
+    if context.abort_guard is None:
         from hpctrain.transport import mpi
 
-        context.guard = mpi.guard()
-        context.guard.before_abort.append(context.cut_short)
+        context.abort_guard = mpi.get_abort_guard()
+        context.abort_guard.before_abort.append(context.on_abort)
     return comm
 
 
 def warn_about_cores(comm: Communicator) -> None:
     """Warn on rank 0 if the ranks' CPU affinity does not suit their thread counts. Collective."""
-    if (warning := find_cores(comm).remark) and comm.rank == 0:
-        say(warning)
+    if (warning := find_cpu_affinity(comm).warning) and comm.rank == 0:
+        warn_user(warning)
 
 
-def finish_joined(comm: Communicator | None) -> Communicator:
+def finish_deferred_joins(comm: Communicator | None) -> Communicator:
     """Return the communicator for a new training, after finishing deferred joins. Collective.
 
     A `join` is deferred if it is called while an exception is being handled. The script is now
     starting another training, so it has caught that exception.
     """
-    comm = ranks_for(comm)
-    for handle in [handle for handle in script_on(comm).doors if handle._is_joined]:
-        handle._complete()
+    comm = resolve_communicator(comm)
+    for handle in [handle for handle in get_script_context(comm).handles if handle._is_joined]:
+        handle._finish_training()
     return comm

@@ -9,10 +9,10 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import UsageError
-from hpctrain.models.memory_format import lay_like_parameters
+from hpctrain.models.memory_format import match_state_strides
 
 
-class Together(torch.optim.Optimizer):
+class MultiOptimizer(torch.optim.Optimizer):
     """Adapter that presents a list of optimizers as a single one. All methods are local.
 
     The loop either steps the optimizers itself, in order, or calls this object's `step`.
@@ -20,16 +20,16 @@ class Together(torch.optim.Optimizer):
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         # Skip Optimizer.__init__: this class has no state, and its `step` must not run step hooks.
-        self.members = tuple(optimizers)
+        self.optimizers = tuple(optimizers)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override] # a plain attribute in torch
         """The parameter groups of all optimizers, concatenated."""
-        return [group for member in self.members for group in member.param_groups]
+        return [group for member in self.optimizers for group in member.param_groups]
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step all optimizers in order, on the gradients of the closure, which the first calls."""
-        first, *others = self.members
+        first, *others = self.optimizers
         loss = first.step(closure) if closure else first.step()
         for member in others:
             member.step()
@@ -37,15 +37,15 @@ class Together(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizers' state dicts, keyed by their index in the list."""
-        return {str(index): member.state_dict() for index, member in enumerate(self.members)}
+        return {str(index): member.state_dict() for index, member in enumerate(self.optimizers)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore every optimizer from the result of `state_dict`."""
-        for index, member in enumerate(self.members):
+        for index, member in enumerate(self.optimizers):
             member.load_state_dict(state_dict[str(index)])
 
 
-def together(
+def as_single_optimizer(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
 ) -> torch.optim.Optimizer:
     """Wrap a list of optimizers in a `MultiOptimizer`; return a single optimizer as it is. Local.
@@ -57,12 +57,12 @@ def together(
         return optimizer  # type: ignore[return-value] # other types are rejected later
     if not optimizer:
         raise UsageError("the list of optimizers is empty; pass None for manual updates")
-    return Together(optimizer) if len(optimizer) > 1 else optimizer[0]
+    return MultiOptimizer(optimizer) if len(optimizer) > 1 else optimizer[0]
 
 
-def each(optimizer: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, ...]:
+def unwrap_optimizers(optimizer: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, ...]:
     """Return the members of a `MultiOptimizer`, or a single optimizer as a tuple of one. Local."""
-    return optimizer.members if isinstance(optimizer, Together) else (optimizer,)
+    return optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else (optimizer,)
 
 
 def optimizer_params(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
@@ -70,7 +70,7 @@ def optimizer_params(optimizer: torch.optim.Optimizer) -> list[torch.nn.Paramete
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def follow_layout(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
+def sync_state_memory_format(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
     """Give the optimizer state its parameters' memory format, now and after every load. Local.
 
     Parameters that are views of a flat vector may have other strides than when the script saved its
@@ -79,8 +79,9 @@ def follow_layout(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
     Returns:
         The `load_state_dict` hooks that were registered.
     """
-    for member in each(optimizer):
-        lay_like_parameters(member)
+    for member in unwrap_optimizers(optimizer):
+        match_state_strides(member)
     return [
-        member.register_load_state_dict_post_hook(lay_like_parameters) for member in each(optimizer)
+        member.register_load_state_dict_post_hook(match_state_strides)
+        for member in unwrap_optimizers(optimizer)
     ]

@@ -24,32 +24,40 @@ from torch.optim.optimizer import (
 )
 
 from hpctrain.compress.numba_fallback import report_fallbacks
-from hpctrain.custom_loop.collectives import same_optimizer, summed
-from hpctrain.custom_loop.ddp_guard import refuse_ddp_wrappers
-from hpctrain.custom_loop.grad_sync.backward_hooks import At
-from hpctrain.custom_loop.grad_sync.fsdp import LocalParts, over_ranks
-from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNorm
-from hpctrain.custom_loop.grad_sync.step_checks import inside_scaler, require_own
-from hpctrain.custom_loop.handle import Door, finish_joined, warn_about_cores
-from hpctrain.custom_loop.multi_optimizer import each, follow_layout, optimizer_params, together
-from hpctrain.custom_loop.rng import seed_apart
-from hpctrain.custom_loop.tracked_model import Model
-from hpctrain.custom_loop.watchdog import ROUND
+from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
+from hpctrain.custom_loop.ddp_guard import install_ddp_guard
+from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShards, build_sharding_layout
+from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
+from hpctrain.custom_loop.grad_sync.step_checks import (
+    called_from_grad_scaler,
+    check_model_and_optimizer,
+)
+from hpctrain.custom_loop.handle import LoopHandle, finish_deferred_joins, warn_about_cores
+from hpctrain.custom_loop.multi_optimizer import (
+    as_single_optimizer,
+    optimizer_params,
+    sync_state_memory_format,
+    unwrap_optimizers,
+)
+from hpctrain.custom_loop.rng import seed_per_rank
+from hpctrain.custom_loop.tracked_model import TrackedModel
+from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import by_slot, of_slot, reshard
+from hpctrain.models.dtensor import prefix_with_shard, reshard, select_shard_state
 from hpctrain.models.flat import FlatModel
-from hpctrain.optimiser.base import AppliedUpdate
+from hpctrain.optimiser.base import NoOpOptimiser
 from hpctrain.state import State
 from hpctrain.sync import Leader, SyncConfig
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replicas import Replicas
+from hpctrain.sync.replicas import ReplicaLayout
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.sync_schedule import Elapsed
-from hpctrain.trainer.build_distributed import make_rules
+from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.trainer.build_distributed import build_sync_rules
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.hierarchy import Levels
-from hpctrain.units import argument_seconds
+from hpctrain.transport.hierarchy import Hierarchy
+from hpctrain.units import parse_duration_arg
 
 
 def reconcile(
@@ -58,7 +66,7 @@ def reconcile(
     *rules: SyncConfig,
     comm: Communicator | None = None,
     abort_s: str | float | None = None,
-) -> Reconciled:
+) -> ReplicaSyncHandle:
     """Train replicas independently and synchronize them periodically, as in local SGD. Collective.
 
     The call broadcasts rank 0's parameters and buffers. The rules run inside `optimizer.step()`, so
@@ -83,8 +91,8 @@ def reconcile(
         UsageError: A rule uses an option that only `hpctrain train` supports, or the optimizer does
             not belong to the model.
     """
-    limit_s = argument_seconds("reconcile(abort_s=...)", abort_s)
-    comm, optimizer = finish_joined(comm), together(optimizer)
+    limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
+    comm, optimizer = finish_deferred_joins(comm), as_single_optimizer(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "
@@ -92,26 +100,26 @@ def reconcile(
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
     reshard(model)
-    require_own(model, optimizer)
+    check_model_and_optimizer(model, optimizer)
     for rule in rules:
-        _require_fit(rule)
+        _check_rule_supported(rule)
     for rule in rules[:-1]:
         if rule.counts_from_start:
             raise UsageError(
                 f"reconcile(..., {type(rule).__name__}(...), ...): this rule would mistake the "
                 "updates of the rules after it for local training progress: put it last"
             )
-    handle = Reconciled(model, optimizer, rules, comm)
+    handle = ReplicaSyncHandle(model, optimizer, rules, comm)
     handle.watchdog.set_limits(abort_s=limit_s)
     warn_about_cores(comm)
     return handle
 
 
-_TAKEN_OVER = 100
+_MAX_FOREIGN_STEPS = 100
 """Consecutive steps of other optimizers after which the registered one counts as replaced."""
 
 
-class Reconciled(Door, Model):
+class ReplicaSyncHandle(LoopHandle, TrackedModel):
     """Handle returned by `reconcile`; runs the synchronization rules in `optimizer.step()`.
 
     A replica is one rank, or one node if the model is sharded within nodes. The handle is also the
@@ -125,65 +133,70 @@ class Reconciled(Door, Model):
         rules: tuple[SyncConfig, ...],
         comm: Communicator,
     ) -> None:
-        layout = over_ranks(model, comm)
-        self._inside, peers = layout.inside, layout.across
-        self._parts = LocalParts(model)
-        self._meets = {p for p in model.parameters() if p.requires_grad}
-        self._flat = FlatModel(self._parts.module)
+        layout = build_sharding_layout(model, comm)
+        self._shard_comm, peers = layout.shard_comm, layout.replica_comm
+        self._shards = LocalShards(model)
+        self._synced_params = {p for p in model.parameters() if p.requires_grad}
+        self._flat = FlatModel(self._shards.module)
         for parameter in self._flat.parameters:
             parameter.grad = None
         self._flat.broadcast(peers)
-        self._parts.write_back()
-        if not self._parts.held:
-            same_optimizer(comm, optimizer)
-        replicas, group = Replicas.make(peers, range(peers.size)), optimizer.param_groups[0]
+        self._shards.copy_to_model()
+        if not self._shards.sharded_params:
+            broadcast_optimizer_state(comm, optimizer)
+        replicas, group = (
+            ReplicaLayout.from_assignment(peers, range(peers.size)),
+            optimizer.param_groups[0],
+        )
         lr = float(group.get("initial_lr", group["lr"]))  # initial_lr: before any warm-up
         with report_fallbacks(comm):
-            self._rules = make_rules(
+            self._rules = build_sync_rules(
                 rules,
-                Levels.of(peers, os.environ).groups,
+                Hierarchy.discover(peers, os.environ).group_ranks,
                 replicas,
                 peers,
                 self._flat,
-                AppliedUpdate(),  # the script's optimizer state is never synchronized
+                NoOpOptimiser(),  # the script's optimizer state is never synchronized
                 partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr),
-                held=self._parts,
+                shard_source=self._shards,
             )
-        self._norm: GradientNorm | None = None
+        self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):
-            self._norm = GradientNorm(p for p in model.parameters() if p.requires_grad)
+            self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
         self.algorithm = ", ".join(self._rules.names)
-        self._vector = TravellingVector(self._flat, {}, replicas.inside, held=self._parts)
-        self._all = ReplicaGroup(peers, replicas.of_rank, (0,) * peers.size, self._vector.size)
-        self._elects = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
+        self._payload = SyncPayload(self._flat, {}, replicas.replica_comm, sharded=self._shards)
+        self._all_replicas = ReplicaGroup(
+            peers, replicas.replica_of_rank, (0,) * peers.size, self._payload.size
+        )
+        self._elects_by_loss = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
         of_rank = tuple(comm.allgather_json(peers.rank))
-        self.replicas = Replicas(of_rank, self._inside, comm.rank)
-        self._end_draws = seed_apart(comm)
-        self._step, self._began_s = 0, time.monotonic()
+        self.replicas = ReplicaLayout(of_rank, self._shard_comm, comm.rank)
+        self._restore_rng = seed_per_rank(comm)
+        self._step, self._start_s = 0, time.monotonic()
         self._loss: tuple[float, float] | None = None
-        self._optimizers = each(optimizer)
-        self._updating = False
+        self._optimizers = unwrap_optimizers(optimizer)
+        self._mid_update = False
         """True between the first optimizer's step and the last one's."""
         self._hooks = [
-            self._optimizers[0].register_step_pre_hook(self._before),
-            self._optimizers[-1].register_step_post_hook(self._after),
-            register_optimizer_step_pre_hook(self._before_any),
-            register_optimizer_step_post_hook(self._after_any),
-            *follow_layout(optimizer),
+            self._optimizers[0].register_step_pre_hook(self._step_pre_hook),
+            self._optimizers[-1].register_step_post_hook(self._step_post_hook),
+            register_optimizer_step_pre_hook(self._drop_grads_without_samples),
+            register_optimizer_step_post_hook(self._detect_replaced_optimizer),
+            *sync_state_memory_format(optimizer),
         ]
-        self._steps_of_others = 0
+        self._foreign_steps = 0
         """Steps of other optimizers over this model since the registered optimizer's last step."""
-        Model.__init__(self, model, optimizer)
-        Door.__init__(self, comm, self)
+        TrackedModel.__init__(self, model, optimizer)
+        LoopHandle.__init__(self, comm, self)
         self.watchdog.has_replicas = True
-        self.may_recover = self._rules.mends
-        self._ddp_refusal = refuse_ddp_wrappers(model, self._optimizers[-1])
+        self.may_recover = self._rules.recovers_non_finite
+        self._ddp_guard = install_ddp_guard(model, self._optimizers[-1])
 
-    def tally(self) -> dict[str, Any]:
+    def step_metrics(self) -> dict[str, Any]:
         """Return the synchronization rules' statistics for the step's metrics row. Local."""
-        return {"sync": self._rules.tally()}
+        return {"sync": self._rules.collect_metrics()}
 
-    def states(self, name: str) -> dict[str, State]:
+    def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the checkpoint components of the model and the rules. Collective.
 
         Synchronization rounds that are still in flight are completed first.
@@ -191,19 +204,19 @@ class Reconciled(Door, Model):
         self._rules.finish_pending()
         rules = self._rules.state()
         rules.counters["own_loop.step"] = self._step
-        if self._parts.held:
-            rules = by_slot(rules, self._inside.rank)
-        parts = super().states(name)
+        if self._shards.sharded_params:
+            rules = prefix_with_shard(rules, self._shard_comm.rank)
+        parts = super().checkpoint_states(name)
         parts[f"model.{name}"].counters |= self._flat.layout
         return parts | {f"sync.{name}": rules}
 
-    def load_states(self, name: str, parts: dict[str, State]) -> None:
+    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
         """Restore the model, the rules and the step count from a checkpoint. Collective."""
         self._flat.take_layout(parts[f"model.{name}"].counters)
-        super().load_states(name, parts)
+        super().load_checkpoint_states(name, parts)
         rules = parts[f"sync.{name}"]
-        if self._parts.held:
-            rules = of_slot(rules, self._inside.rank)
+        if self._shards.sharded_params:
+            rules = select_shard_state(rules, self._shard_comm.rank)
         self._step = int(rules.counters.get("own_loop.step") or 0)
         self._rules.load_state(rules)
 
@@ -219,7 +232,7 @@ class Reconciled(Door, Model):
         """
         if loss is not None:
             loss.backward()
-        if self._elects or not samples:
+        if self._elects_by_loss or not samples:
             self.observe(0.0 if loss is None else loss, samples)
 
     def observe(self, loss: Tensor | float, samples: int = 1) -> None:
@@ -234,7 +247,7 @@ class Reconciled(Door, Model):
         """
         mean = float(loss.detach() if isinstance(loss, Tensor) else loss)
         sums = torch.tensor([mean * samples, samples], dtype=torch.float64, device="cpu")
-        self._loss = tuple(summed(self._inside, sums).tolist())
+        self._loss = tuple(allreduce_tensor(self._shard_comm, sums).tolist())
 
     @contextmanager
     def average(self) -> Iterator[None]:
@@ -243,95 +256,97 @@ class Reconciled(Door, Model):
         Use `with sync.average():` around validation or an export. The replica's own values are
         restored at the end of the block.
         """
-        self.watchdog.beat(self._step, "sync.average()")
-        local_N = self._vector.pack().clone()
-        self._take_average()
+        self.watchdog.mark_progress(self._step, "sync.average()")
+        local_N = self._payload.pack().clone()
+        self._average_replicas()
         try:
             yield
         finally:
-            self._vector.pack().copy_(local_N)
-            self._vector.unpack(met=False)
+            self._payload.pack().copy_(local_N)
+            self._payload.unpack(end_of_round=False)
 
-    def _come(self, point: At) -> None:
-        self.watchdog.beat(self._step, point.words)
+    def _rendezvous(self, point: SyncPoint) -> None:
+        self.watchdog.mark_progress(self._step, point.description)
 
-    def _end(self, *, together: bool) -> None:
+    def _detach_model(self, *, collective: bool) -> None:
         """Remove the hooks; with `collective`, leave the average of all replicas in the model."""
-        super()._end(together=together)
+        super()._detach_model(collective=collective)
         for hook in self._hooks:
             hook.remove()
         if self._norm is not None:
             self._norm.close()
-        self._ddp_refusal.close()
-        if together:
+        self._ddp_guard.close()
+        if collective:
             self._rules.finish_pending()
-            self._take_average()
-        self._end_draws(together)
+            self._average_replicas()
+        self._restore_rng(collective)
 
-    def _take_average(self) -> None:
+    def _average_replicas(self) -> None:
         """Overwrite the model with the mean over all replicas. Collective."""
-        self._all.mean(self._vector.pack().numpy())
-        self._vector.unpack(met=False)
+        self._all_replicas.mean(self._payload.pack().numpy())
+        self._payload.unpack(end_of_round=False)
 
-    def _before(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Validate the step and run the rules' pre-update phase, before the first optimizer."""
-        if inside_scaler():
+        if called_from_grad_scaler():
             raise UsageError(
                 "a GradScaler skips different steps on each rank, so the others would hang in a "
                 "synchronization round; train in bfloat16, which needs no scaler"
             )
-        self._require_turn(self._updating)
-        self._updating = len(self._optimizers) > 1
+        self._check_step_order(self._mid_update)
+        self._mid_update = len(self._optimizers) > 1
         updated = optimizer_params(self.optimizer)
-        if any(p.grad is not None and p not in self._meets for p in updated):
+        if any(p.grad is not None and p not in self._synced_params for p in updated):
             raise UsageError(
                 "the optimizer updates parameters that were frozen or not there yet when "
                 "hpctrain.reconcile was called, and the replicas would never synchronize them. "
                 "Create them before that call, and freeze them after it"
             )
-        if self._elects and self._loss is None:
+        if self._elects_by_loss and self._loss is None:
             raise UsageError(
                 "a leader is elected by the training loss, which only the loop knows: call "
                 "sync.observe(loss) before every optimizer.step()"
             )
-        if self._idle:
+        if self._skips_update:
             self._loss = 0.0, 0.0
         self._step += 1
-        self.watchdog.beat(self._step, ROUND)
+        self.watchdog.mark_progress(self._step, SYNC_ROUND_PHASE)
         loss_sum, samples = self._loss or (0.0, 1.0)
-        seconds = time.monotonic() - self._began_s
+        seconds = time.monotonic() - self._start_s
         lr = float(self.optimizer.param_groups[0]["lr"])
-        self._at = StepInfo(
-            Elapsed(self._step, 0.0, self._step, seconds), lr, loss_sum, int(samples)
+        self._step_info = StepInfo(
+            ElapsedProgress(self._step, 0.0, self._step, seconds), lr, loss_sum, int(samples)
         )
         with torch.no_grad():
-            self._rules.before_update(self._at)
+            self._rules.before_update(self._step_info)
 
-    def _after(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Run the rules' post-update phase, and any round that is due, after the last optimizer."""
-        self._require_turn(len(self._optimizers) > 1 and not self._updating)
-        self._updating = False
+        self._check_step_order(len(self._optimizers) > 1 and not self._mid_update)
+        self._mid_update = False
         with torch.no_grad():
-            self._rules.after_update(self._at)
-        self.watchdog.beat(self._step, "the loop")
+            self._rules.after_update(self._step_info)
+        self.watchdog.mark_progress(self._step, "the loop")
         if self._norm is not None:
             self._norm.reset()
         self._loss = None
-        self._steps_of_others = 0
+        self._foreign_steps = 0
 
     @property
-    def _idle(self) -> bool:
+    def _skips_update(self) -> bool:
         """True if this replica has no samples in this step and so must not update. Local."""
         no_samples = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
-        return no_samples and not self._parts.held
+        return no_samples and not self._shards.sharded_params
 
-    def _before_any(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
+    def _drop_grads_without_samples(
+        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
+    ) -> Any:
         """Clear the gradients before any optimizer's step if this replica has no samples.
 
         Torch's optimizers skip parameters without a gradient, so the step changes nothing.
         """
         updated = optimizer_params(optimizer)
-        if not self._idle or not self._meets.intersection(updated):
+        if not self._skips_update or not self._synced_params.intersection(updated):
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
 
@@ -343,22 +358,24 @@ class Reconciled(Door, Model):
 
         return ((args[0],), {"closure": drop_gradients}) if closure else drop_gradients()
 
-    def _after_any(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+    def _detect_replaced_optimizer(
+        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
+    ) -> None:
         """Count steps of other optimizers, and raise if one has replaced the registered one.
 
         Only the registered optimizer triggers synchronization rounds.
         """
         if optimizer in self._optimizers:
             return
-        self._steps_of_others += any(p in self._meets for p in optimizer_params(optimizer))
-        if self._steps_of_others == _TAKEN_OVER:
+        self._foreign_steps += any(p in self._synced_params for p in optimizer_params(optimizer))
+        if self._foreign_steps == _MAX_FOREIGN_STEPS:
             raise UsageError(
-                f"another optimizer has made {_TAKEN_OVER} steps since the last step of the one "
+                f"another optimizer has made {_MAX_FOREIGN_STEPS} steps since the last step of the one "
                 "given to hpctrain.reconcile, whose steps alone synchronize the replicas. Call "
                 "sync.join(), and hpctrain.reconcile with the new optimizer"
             )
 
-    def _require_turn(self, out_of_order: bool) -> None:
+    def _check_step_order(self, out_of_order: bool) -> None:
         """Raise `UsageError` if the loop steps several optimizers out of order."""
         if out_of_order:
             raise UsageError(
@@ -369,11 +386,11 @@ class Reconciled(Door, Model):
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its ranks."""
         assert self._norm is not None
-        squares = torch.tensor(self._norm.squared(), dtype=torch.float64, device="cpu")
-        return math.sqrt(summed(self._inside, squares))
+        squares = torch.tensor(self._norm.squared_norm(), dtype=torch.float64, device="cpu")
+        return math.sqrt(allreduce_tensor(self._shard_comm, squares))
 
 
-def _require_fit(rule: SyncConfig) -> None:
+def _check_rule_supported(rule: SyncConfig) -> None:
     """Reject rule options that need information which a custom training loop does not give. Local.
 
     Raises:

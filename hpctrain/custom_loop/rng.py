@@ -24,15 +24,15 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.custom_loop.collectives import all_equal, fingerprint, from_root
-from hpctrain.data.shared_rng import GLOBAL, HERE, EqualGenerators, install
+from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, SharedRng, patch_rng_functions
 from hpctrain.errors import UsageError
 from hpctrain.state import Placed, State
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.communicator import Communicator
 
 
-def seed_apart(comm: Communicator) -> Callable[[bool], None]:
+def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
     """Reseed ranks whose RNG state duplicates a lower rank's, and start the shared RNG. Collective.
 
     Ranks that the script has seeded differently keep their seeds.
@@ -41,37 +41,37 @@ def seed_apart(comm: Communicator) -> Callable[[bool], None]:
         A function that turns the shared RNG off. With True it is collective, and all ranks continue
         from rank 0's RNG state.
     """
-    if comm.size == 1 or HERE.equal is not None:  # or already done for another model
+    if comm.size == 1 or ACTIVE_RNG.shared is not None:  # or already done for another model
         return lambda collective: None
-    install()
-    local_state = GLOBAL.state()
+    patch_rng_functions()
+    local_state = GLOBAL_RNGS.state()
     # Python's and NumPy's RNGs may be unseeded and differ, so the shared RNG starts from rank 0's.
-    shared_state = from_root(comm, local_state, "the random state")
+    shared_state = broadcast_object(comm, local_state, "the random state")
     for name, set_seed in (
         ("torch", torch.manual_seed),
-        ("python", GLOBAL.python.seed),
-        ("numpy", lambda seed: GLOBAL.numpy.seed(seed % 2**32)),
+        ("python", GLOBAL_RNGS.python.seed),
+        ("numpy", lambda seed: GLOBAL_RNGS.numpy.seed(seed % 2**32)),
     ):
-        hashes = comm.allgather_bytes(fingerprint([local_state[name]]))
+        hashes = comm.allgather_bytes(hash_tensors([local_state[name]]))
         if hashes[comm.rank] in hashes[: comm.rank]:
             # Derive the seed from this library's state only: the others may be unseeded.
             bits = int.from_bytes(hashes[comm.rank], "little")
             set_seed(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
-    HERE.equal = EqualGenerators(shared_state)
+    ACTIVE_RNG.shared = SharedRng(shared_state)
 
     def restore_rng(collective: bool) -> None:
-        HERE.equal = None
+        ACTIVE_RNG.shared = None
         if collective:
-            rng = RandomState(0, comm.rank)
+            rng = RngState(0, comm.rank)
             tensors = {name: placed.tensor for name, placed in rng.state().tensors.items()}
-            received = from_root(comm, tensors, "the random state")
+            received = broadcast_object(comm, tensors, "the random state")
             rng.load_state(State({name: Placed(t) for name, t in received.items()}))
 
     return restore_rng
 
 
 @torch.no_grad()
-def take_new(comm: Communicator, parameters: list[nn.Parameter]) -> None:
+def broadcast_new_parameters(comm: Communicator, parameters: list[nn.Parameter]) -> None:
     """Broadcast rank 0's values of parameters that were created during training. Collective.
 
     Nothing changes if they are already equal on all ranks. Otherwise their gradients are dropped,
@@ -81,19 +81,19 @@ def take_new(comm: Communicator, parameters: list[nn.Parameter]) -> None:
         UsageError: The number, shapes or dtypes of the parameters differ between ranks.
     """
     shapes = [(str(p.dtype), tuple(p.shape)) for p in parameters]
-    if not all_equal(comm, str(shapes).encode()):
+    if not equal_on_all_ranks(comm, str(shapes).encode()):
         raise UsageError(
             f"the ranks have added different layers to the model (this one {len(parameters)} "
             "parameter(s) at once); all must add the same at the same step"
         )
-    if all_equal(comm, fingerprint(parameters)):
+    if equal_on_all_ranks(comm, hash_tensors(parameters)):
         return
     for parameter in parameters:
-        parameter.copy_(from_root(comm, parameter.detach(), "a new parameter"))
+        parameter.copy_(broadcast_object(comm, parameter.detach(), "a new parameter"))
         parameter.grad = None
 
 
-class EqualSteps:
+class SharedOptimizerRng:
     """Hooks that run `optimizer.step()` with the shared RNG, and its closure with the local RNG.
 
     A stochastic optimizer then makes the same update on all ranks.
@@ -103,71 +103,71 @@ class EqualSteps:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._own = ExitStack()
+        self._local_rng = ExitStack()
         """Restores this rank's RNG state when closed; non-empty while the shared RNG is active."""
-        self._step: FrameType | None = None
+        self._step_frame: FrameType | None = None
         """The frame of the outermost running `step`, which may call that of its base class."""
         self._hooks = [
-            optimizer.register_step_pre_hook(self._before),
-            optimizer.register_step_post_hook(self._after),
+            optimizer.register_step_pre_hook(self._step_pre_hook),
+            optimizer.register_step_post_hook(self._step_post_hook),
         ]
 
     def remove(self) -> None:
         """Remove the hooks and restore this rank's RNG state."""
         for hook in self._hooks:
             hook.remove()
-        self._own.close()
+        self._local_rng.close()
 
-    def _before(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Switch to the shared RNG, and wrap the closure so that it uses the local RNG."""
         outer: FrameType | None = sys._getframe(1)
-        while outer is not None and outer is not self._step:
+        while outer is not None and outer is not self._step_frame:
             outer = outer.f_back
         if outer is not None:  # a subclass's step is calling super().step()
             return None
-        self._own.close()  # restores the local RNG if the previous step raised
-        self._step = sys._getframe(1)
-        self._equal_draws()
+        self._local_rng.close()  # restores the local RNG if the previous step raised
+        self._step_frame = sys._getframe(1)
+        self._use_shared_rng()
         if (closure := kwargs.get("closure")) is None:
             return None
 
         def closure_with_local_rng() -> Any:
-            self._own_draws()
+            self._use_local_rng()
             try:
                 return closure()
             finally:
-                self._equal_draws()
+                self._use_shared_rng()
 
         return args, kwargs | {"closure": closure_with_local_rng}
 
-    def _after(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if sys._getframe(1) is self._step:
-            self._own_draws()
-            self._step = None
+    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+        if sys._getframe(1) is self._step_frame:
+            self._use_local_rng()
+            self._step_frame = None
 
-    def _equal_draws(self) -> None:
+    def _use_shared_rng(self) -> None:
         """Save torch's global RNG state and replace it with the shared one."""
-        if (shared := HERE.equal) is None:
+        if (shared := ACTIVE_RNG.shared) is None:
             return
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-        self._own.enter_context(torch.random.fork_rng(gpus))
+        self._local_rng.enter_context(torch.random.fork_rng(gpus))
         if gpus:
-            torch.cuda.set_rng_state(shared.on(torch.device("cuda")).get_state())
+            torch.cuda.set_rng_state(shared.generator_for(torch.device("cuda")).get_state())
         torch.default_generator.set_state(shared.torch.get_state())
 
-    def _own_draws(self) -> None:
+    def _use_local_rng(self) -> None:
         """Store the advanced shared CPU RNG state, and restore this rank's RNG state."""
-        if HERE.equal is not None:
-            HERE.equal.torch.set_state(torch.default_generator.get_state())
-        self._own.close()
+        if ACTIVE_RNG.shared is not None:
+            ACTIVE_RNG.shared.torch.set_state(torch.default_generator.get_state())
+        self._local_rng.close()
 
 
-class LoopRandomState(RandomState):
+class LoopRngState(RngState):
     """Checkpointed RNG state of a tracked loop: this rank's generators and the shared RNG."""
 
     def __init__(self, seed: int, comm: Communicator) -> None:
         super().__init__(seed, comm.rank)
-        self._alone = comm.size == 1
+        self._single_rank = comm.size == 1
 
     def state(self) -> State:
         """Return the local and the shared RNG state; the latter resumes at any world size.
@@ -175,25 +175,28 @@ class LoopRandomState(RandomState):
         Local.
         """
         state = super().state()
-        if shared := GLOBAL if self._alone else HERE.equal:
+        if shared := GLOBAL_RNGS if self._single_rank else ACTIVE_RNG.shared:
             state.tensors |= {f"equal.{name}": Placed(t) for name, t in shared.state().items()}
         return state
 
-    def continue_from(self, state: State, samples: int) -> None:
+    def restore(self, state: State, samples: int) -> None:
         """Restore the RNG state of a checkpoint that was taken after `samples` samples. Local.
 
         If the world size has changed, this rank's generators are reseeded from `samples` instead.
         """
         shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
         same_size = "torch" in state.tensors
-        shared_rng, HERE.equal = HERE.equal, None  # or seeding below would reseed it too
+        shared_rng, ACTIVE_RNG.shared = (
+            ACTIVE_RNG.shared,
+            None,
+        )  # or seeding below would reseed it too
         if same_size:
             self.load_state(state)
         else:
             self.seed_rank(samples)
         if shared and shared_rng is not None:
-            shared_rng.load(shared)
+            shared_rng.load_state(shared)
         elif shared and not same_size:
-            GLOBAL.load(shared)
+            GLOBAL_RNGS.load_state(shared)
         if shared or not same_size:  # else it was saved without per-rank seeding: keep that off
-            HERE.equal = shared_rng
+            ACTIVE_RNG.shared = shared_rng

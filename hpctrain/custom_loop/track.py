@@ -17,11 +17,20 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.dist_info import ddp_command
-from hpctrain.custom_loop.env_vars import TRAINS_ALONE
-from hpctrain.custom_loop.handle import Door, finish_joined, script_on, warn_about_cores
-from hpctrain.custom_loop.multi_optimizer import each, optimizer_params, together
-from hpctrain.custom_loop.tracked_model import Model, ddp_of, unwrapped
+from hpctrain.custom_loop.dist_info import format_launch_command
+from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
+from hpctrain.custom_loop.handle import (
+    LoopHandle,
+    finish_deferred_joins,
+    get_script_context,
+    warn_about_cores,
+)
+from hpctrain.custom_loop.multi_optimizer import (
+    as_single_optimizer,
+    optimizer_params,
+    unwrap_optimizers,
+)
+from hpctrain.custom_loop.tracked_model import TrackedModel, find_ddp_wrapper, unwrap_model
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import reshard
 from hpctrain.transport.communicator import Communicator
@@ -39,7 +48,7 @@ def track(
     ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
     **objects: Any,
-) -> Door:
+) -> LoopHandle:
     """Add periodic checkpoints, a clean stop before the time limit, and resume to a loop.
 
     Collective.
@@ -76,19 +85,21 @@ def track(
         UsageError: An object cannot be saved, another job holds the run folder, or several ranks
             were started without a process group.
     """
-    combined = together(optimizer)
+    combined = as_single_optimizer(optimizer)
     # Accelerate's optimizer wrapper holds the gradient accumulation state and the loss scaler.
-    gradient_state = getattr(each(combined)[0], "gradient_state", None)
-    scaler = getattr(each(combined)[0], "scaler", None) if gradient_state else None
+    gradient_state = getattr(unwrap_optimizers(combined)[0], "gradient_state", None)
+    scaler = getattr(unwrap_optimizers(combined)[0], "scaler", None) if gradient_state else None
     if scaler is not None and not any(value is scaler for value in objects.values()):
         objects["accelerate.scaler"] = scaler
-    for index, member in enumerate(each(combined)):
-        *wrappers, inner = (layer for layer in _layers(member) if not _is_accelerates(layer))
+    for index, member in enumerate(unwrap_optimizers(combined)):
+        *wrappers, inner = (
+            layer for layer in _optimizer_wrapper_chain(member) if not _is_accelerate_wrapper(layer)
+        )
         if wrappers and hasattr(wrappers[0], "load_state_dict"):
-            from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapper
+            from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapperState
 
-            objects[f"optimizer.wrapper.{index}"] = OptimizerWrapper(wrappers[0], inner)
-    handle = tracked(
+            objects[f"optimizer.wrapper.{index}"] = OptimizerWrapperState(wrappers[0], inner)
+    handle = get_or_create_handle(
         model, combined, comm, lambda: not getattr(gradient_state, "sync_gradients", True)
     )
     handle.track(
@@ -103,12 +114,12 @@ def track(
     return handle
 
 
-def tracked(
+def get_or_create_handle(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     comm: Communicator | None,
     is_accumulating: Callable[[], bool],
-) -> Door:
+) -> LoopHandle:
     """Return the model's handle, creating one that leaves gradients to the script. Collective.
 
     Args:
@@ -120,30 +131,34 @@ def tracked(
     Raises:
         UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
-    ranks = finish_joined(comm)
-    inner = unwrapped(model)
+    ranks = finish_deferred_joins(comm)
+    inner = unwrap_model(model)
     reshard(inner)
-    handles = script_on(ranks).doors
-    existing = next((handle for handle in handles if unwrapped(handle.model.given) is inner), None)
+    handles = get_script_context(ranks).handles
+    existing = next(
+        (handle for handle in handles if unwrap_model(handle.model.user_model) is inner), None
+    )
     if existing is not None:
         return existing
     if comm is None:
-        _require_together(ranks)
-    plain = together([_layers(member)[-1] for member in each(optimizer)])
-    _require_trained(inner, plain)
-    handle = Door(ranks, Model(inner, plain, is_accumulating, ddp_of(model)))
+        _check_process_group(ranks)
+    plain = as_single_optimizer(
+        [_optimizer_wrapper_chain(member)[-1] for member in unwrap_optimizers(optimizer)]
+    )
+    _check_optimizer_updates_model(inner, plain)
+    handle = LoopHandle(ranks, TrackedModel(inner, plain, is_accumulating, find_ddp_wrapper(model)))
     warn_about_cores(ranks)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-        handle.watchdog.expect_ddp()
+        handle.watchdog.adopt_process_group_timeout()
     return handle
 
 
-def _is_accelerates(optimizer: Any) -> bool:
+def _is_accelerate_wrapper(optimizer: Any) -> bool:
     """Return True for Accelerate's optimizer wrapper, whose only state is the loss scaler."""
     return type(optimizer).__module__.startswith("accelerate.")
 
 
-def _layers(optimizer: Any) -> list[Any]:
+def _optimizer_wrapper_chain(optimizer: Any) -> list[Any]:
     """Return an optimizer's wrappers, outermost first, and then the torch optimizer inside. Local.
 
     Raises:
@@ -158,10 +173,10 @@ def _layers(optimizer: Any) -> list[Any]:
             f"the optimizer is a {type(optimizer).__name__}. Give track a torch.optim.Optimizer, "
             "a wrapper that has one as an attribute, or a list of these"
         )
-    return [optimizer, *_layers(inner)]
+    return [optimizer, *_optimizer_wrapper_chain(inner)]
 
 
-def _require_together(comm: Communicator) -> None:
+def _check_process_group(comm: Communicator) -> None:
     """Check that torch.distributed or Horovod connects all launched ranks. Local.
 
     Raises:
@@ -171,13 +186,13 @@ def _require_together(comm: Communicator) -> None:
     if comm.size not in (1, ranks) and "horovod.torch" not in sys.modules:
         raise UsageError(
             f"{comm.size} ranks have started, and torch.distributed joins {ranks}: "
-            f"{TRAINS_ALONE}. Start the script with {ddp_command(comm.size)}, and let it call "
+            f"{NO_PROCESS_GROUP_TEXT}. Start the script with {format_launch_command(comm.size)}, and let it call "
             "torch.distributed.init_process_group() before hpctrain.track, or use hpctrain.attach. "
             "Accelerate does so on CPUs where ACCELERATE_USE_CPU=true is set"
         )
 
 
-def _require_trained(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def _check_optimizer_updates_model(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Check that the optimizer holds at least one of the model's parameters. Local.
 
     Raises:

@@ -13,18 +13,18 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
-from hpctrain.models.dtensor import local_part
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.models.dtensor import local_shard
 from hpctrain.state import State
 
 if TYPE_CHECKING:
-    from hpctrain.sync.replicas import Replicas
+    from hpctrain.sync.replicas import ReplicaLayout
 
-_SAMPLE = 16
+_NUM_SAMPLED_PARAMS = 16
 """Approximate number of parameters to inspect; a backward pass reaches most parameters."""
 
 
-class UnusedGradients:
+class PendingGradients:
     """Detects gradients accumulated since the last `optimizer.step()`. All methods are local.
 
     Args:
@@ -34,82 +34,86 @@ class UnusedGradients:
 
     def __init__(self, optimizer: torch.optim.Optimizer, module: nn.Module) -> None:
         self._optimizer = optimizer
-        self._some = sample_of(optimizer)
-        self._has_passed = self._has_stepped = False
-        self._seen: Tensor | None = None
+        self._sampled = sample_parameters(optimizer)
+        self._ran_forward = self._has_stepped = False
+        self._marked: Tensor | None = None
         """The parameter whose pending gradient was marked by the last read of `exist`."""
         self._are_discarded = False
         """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
-        self._hooks = [optimizer.register_step_post_hook(self._after_step)]
-        for root in _fsdp2_roots(module):
-            self._hooks.append(root.register_forward_pre_hook(self._before_forward))
+        self._hooks = [optimizer.register_step_post_hook(self._step_post_hook)]
+        for root in _find_fsdp2_roots(module):
+            self._hooks.append(root.register_forward_pre_hook(self._forward_pre_hook))
 
     @property
     def exist(self) -> bool:
         """True if a gradient is waiting for an optimizer step. May synchronize with the GPU."""
         has_stepped, self._has_stepped = self._has_stepped, False
-        self._note_discarded()
+        self._detect_discarded_grads()
         if has_stepped and self._are_discarded:
             return False
-        if not any(p.grad is not None for p in self._some):
-            self._some = sample_of(self._optimizer)
-        self._seen = next((p for p in self._some if p.grad is not None and _is_new(p.grad)), None)
-        if self._seen is not None:
-            self._seen.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
-        return self._seen is not None or self._has_passed
+        if not any(p.grad is not None for p in self._sampled):
+            self._sampled = sample_parameters(self._optimizer)
+        self._marked = next(
+            (p for p in self._sampled if p.grad is not None and _is_pending_gradient(p.grad)), None
+        )
+        if self._marked is not None:
+            self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
+        return self._marked is not None or self._ran_forward
 
     def close(self) -> None:
         """Remove the optimizer and forward hooks."""
         for hook in self._hooks:
             hook.remove()
 
-    def _before_forward(self, module: nn.Module, args: Any) -> None:
+    def _forward_pre_hook(self, module: nn.Module, args: Any) -> None:
         if torch.is_grad_enabled():
-            self._has_passed = True
+            self._ran_forward = True
 
-    def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        self._note_discarded()
-        self._has_passed, self._has_stepped = False, self._seen is not None
-        self._seen = None
-        if not any(p.grad is not None for p in self._some):
-            self._some = sample_of(optimizer)
-        for parameter in self._some:
+    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+        self._detect_discarded_grads()
+        self._ran_forward, self._has_stepped = False, self._marked is not None
+        self._marked = None
+        if not any(p.grad is not None for p in self._sampled):
+            self._sampled = sample_parameters(optimizer)
+        for parameter in self._sampled:
             if (gradient := parameter.grad) is not None:
                 gradient._hpctrain_used = torch_compat.tensor_version(gradient)  # type: ignore[attr-defined] # ours
 
-    def _note_discarded(self) -> None:
+    def _detect_discarded_grads(self) -> None:
         """Notice if the loop has dropped the marked gradient without an optimizer step."""
-        if self._seen is not None and not hasattr(self._seen.grad, "_hpctrain_seen"):
+        if self._marked is not None and not hasattr(self._marked.grad, "_hpctrain_seen"):
             self._are_discarded = True
 
 
-def sample_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+def sample_parameters(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
 
     Parameters that have a gradient are preferred.
     """
     params = [p for p in optimizer_params(optimizer) if p.requires_grad]
     params = [p for p in params if p.grad is not None] or params
-    return params[:: max(1, len(params) // _SAMPLE)]
+    return params[:: max(1, len(params) // _NUM_SAMPLED_PARAMS)]
 
 
-def _is_new(gradient: Tensor) -> bool:
+def _is_pending_gradient(gradient: Tensor) -> bool:
     """Return True if the gradient is nonzero and was modified since the last optimizer step."""
     if getattr(gradient, "_hpctrain_used", None) == torch_compat.tensor_version(gradient):
         return False
-    local = local_part(gradient)
+    local = local_shard(gradient)
     return bool((local.coalesce().values() if local.is_sparse else local).any())
 
 
-def _fsdp2_roots(module: nn.Module) -> list[nn.Module]:
+def _find_fsdp2_roots(module: nn.Module) -> list[nn.Module]:
     """Return the outermost modules to which `fully_shard` was applied."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if isinstance(module, getattr(fsdp, "FSDPModule", ())):
         return [module]
-    return [root for child in module.children() for root in _fsdp2_roots(child)] if fsdp else []
+    return (
+        [root for child in module.children() for root in _find_fsdp2_roots(child)] if fsdp else []
+    )
 
 
-class Model:
+class TrackedModel:
     """A model and its optimizer for checkpointing, where the script synchronizes the gradients.
 
     `GradientReducer` offers the same interface for a model that was passed to `attach`.
@@ -123,23 +127,29 @@ class Model:
 
     algorithm = "the script's own"
     """Description of how the ranks synchronize gradients or parameters, for env.json."""
-    replicas: Replicas | None = None
+    replicas: ReplicaLayout | None = None
     """The groups of ranks that hold equal parameters; None if all ranks do."""
     may_recover = False
     """True if a leader restores this replica when it contains inf or NaN."""
 
     def __init__(
         self,
-        given: nn.Module,
+        user_model: nn.Module,
         optimizer: torch.optim.Optimizer,
         is_accumulating: Callable[[], bool] = lambda: False,
         ddp: nn.Module | None = None,
     ) -> None:
-        self.given, self.optimizer, self._is_open = given, optimizer, is_accumulating
+        self.user_model, self.optimizer, self._is_accumulating = (
+            user_model,
+            optimizer,
+            is_accumulating,
+        )
         self.ddp = ddp
-        self._unused = [UnusedGradients(member, given) for member in each(optimizer)]
+        self._pending_grads = [
+            PendingGradients(member, user_model) for member in unwrap_optimizers(optimizer)
+        ]
 
-    def tally(self) -> dict[str, Any]:
+    def step_metrics(self) -> dict[str, Any]:
         """Return this model's fields of the step's row in metrics.jsonl. Local.
 
         The script does its own communication, so the byte counts are unknown.
@@ -147,24 +157,24 @@ class Model:
         return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
 
     @property
-    def open(self) -> bool:
+    def is_accumulating(self) -> bool:
         """True while gradients are being accumulated, so that no checkpoint may be taken. Local."""
-        return self._is_open()
+        return self._is_accumulating()
 
     @property
-    def fresh(self) -> bool:
+    def has_pending_grads(self) -> bool:
         """True if there are gradients that no optimizer step has applied yet. Local."""
         return any(
-            [pending.exist for pending in self._unused]
+            [pending.exist for pending in self._pending_grads]
         )  # a list, as each read has side effects
 
-    def states(self, name: str) -> dict[str, State]:
+    def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the model's checkpoint components, without the optimizer state. Collective."""
-        from hpctrain.models.module_state import module_state  # `attach` alone does not need it
+        from hpctrain.models.module_state import get_module_state  # `attach` alone does not need it
 
-        return {f"model.{name}": module_state(self.given)}
+        return {f"model.{name}": get_module_state(self.user_model)}
 
-    def load_states(self, name: str, parts: dict[str, State]) -> None:
+    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
         """Restore the model from the components that `checkpoint_states` returned. Collective.
 
         Raises:
@@ -172,15 +182,15 @@ class Model:
         """
         from hpctrain.models.module_state import load_module_state
 
-        load_module_state(self.given, parts[f"model.{name}"])
+        load_module_state(self.user_model, parts[f"model.{name}"])
 
-    def close(self, *, together: bool) -> None:
+    def close(self, *, collective: bool) -> None:
         """Remove the hooks from the model and the optimizer; `collective` is ignored here."""
-        for pending in self._unused:
+        for pending in self._pending_grads:
             pending.close()
 
 
-def _layers(model: Any) -> list[Any]:
+def _model_wrapper_chain(model: Any) -> list[Any]:
     """Return a model's DDP and `torch.compile` wrappers, outermost first, then the model. Local."""
     layers = [model]
     while isinstance(model, nn.Module):
@@ -192,12 +202,12 @@ def _layers(model: Any) -> list[Any]:
     return layers
 
 
-def unwrapped(model: Any) -> Any:
+def unwrap_model(model: Any) -> Any:
     """Return the model inside torch's wrappers, in whatever order they were applied. Local."""
-    return _layers(model)[-1]
+    return _model_wrapper_chain(model)[-1]
 
 
-def ddp_of(model: nn.Module) -> nn.Module | None:
+def find_ddp_wrapper(model: nn.Module) -> nn.Module | None:
     """Return the `DistributedDataParallel` among a model's wrappers, if there is one. Local."""
     kind = nn.parallel.DistributedDataParallel
-    return next((layer for layer in _layers(model) if isinstance(layer, kind)), None)
+    return next((layer for layer in _model_wrapper_chain(model) if isinstance(layer, kind)), None)

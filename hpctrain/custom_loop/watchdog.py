@@ -12,14 +12,14 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from hpctrain import torch_compat
-from hpctrain.errors import EXIT_PROCESS_LOST, EXIT_USAGE, say
+from hpctrain.errors import EXIT_PROCESS_LOST, EXIT_USAGE, warn_user
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import RankPosition, Stall
+from hpctrain.transport.stall_diagnosis import RankStatus, Stall
 from hpctrain.transport.watchdog import Watchdog
 
-NEXT_BATCH = "the next batch or step of the loop"
+NEXT_BATCH_PHASE = "the next batch or step of the loop"
 """The phase in which a rank waits for the others before each batch."""
-ROUND = "a synchronization round in optimizer.step()"
+SYNC_ROUND_PHASE = "a synchronization round in optimizer.step()"
 """The phase in which a replica waits for the other replicas."""
 
 _WARN_S, _HEARTBEAT_S = 60.0, 2.5
@@ -44,7 +44,7 @@ class ScriptWatchdog(Watchdog):
         self._report_from_s = _WARN_S
         self._reported_s = 0.0
         self._uneven_reported = False
-        super().__init__(comm, (), _WARN_S, None, say, abort, heartbeat_s=_HEARTBEAT_S)
+        super().__init__(comm, (), _WARN_S, None, warn_user, abort, heartbeat_s=_HEARTBEAT_S)
 
     def set_limits(self, warn_s: float | None = None, abort_s: float | None = None) -> None:
         """Set the warning and abort timeouts; None keeps the current value. Local.
@@ -63,42 +63,44 @@ class ScriptWatchdog(Watchdog):
         if self._abort_s and self._comm.size == 1 and self._thread is None:
             self._start_thread()
 
-    def expect_ddp(self) -> None:
+    def adopt_process_group_timeout(self) -> None:
         """Record that torch.distributed reduces the gradients, and enforce its timeout. Local.
 
         With hpctrain, ranks wait for a late one in MPI, where the timeout of the script's process
         group does not apply. So the watchdog applies it, if the script has set one.
         """
         self._uses_ddp = True
-        self._group_timeout_s = _chosen_group_timeout_s()
+        self._group_timeout_s = _user_group_timeout_s()
         self.set_limits()
 
-    def _judge(self, stall: Stall | None) -> None:
+    def _handle_stall(self, stall: Stall | None) -> None:
         """Warn about a stall, or abort all ranks if it exceeds a timeout."""
-        positions = [position for position, _ in self._places if position is not None]
+        positions = [position for position, _ in self._statuses if position is not None]
         if self.has_replicas and len(positions) == self._comm.size:  # on rank 0 only
             self.check_step_counts(positions)
         if stall is None:
             # An evaluation that recurs in every epoch is reported once, and a real hang later.
             self._report_from_s = max(self._report_from_s, 2 * self._reported_s)
             self._last_key = None
-        elif limit := self._exceeded_limit(stall):
-            self._end(EXIT_PROCESS_LOST, f"{stall.message}\n  ending all ranks after {limit}")
-        elif stall.longest_s >= self._report_from_s:
-            self._reported_s = stall.longest_s
+        elif limit := self._describe_expired_timeout(stall):
+            self._report_and_abort(
+                EXIT_PROCESS_LOST, f"{stall.message}\n  ending all ranks after {limit}"
+            )
+        elif stall.duration_s >= self._report_from_s:
+            self._reported_s = stall.duration_s
             self._report_once(stall)
 
-    def _exceeded_limit(self, stall: Stall) -> str | None:
+    def _describe_expired_timeout(self, stall: Stall) -> str | None:
         """Describe the timeout that the stall has exceeded, or return None if there is none."""
-        if self._abort_s and stall.longest_s >= self._abort_s:
+        if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
         timeout_s = self._group_timeout_s
-        waiting = [p for p, _ in self._places if p and p.waits and p.phase == NEXT_BATCH]
+        waiting = [p for p, _ in self._statuses if p and p.waits and p.phase == NEXT_BATCH_PHASE]
         if timeout_s and any(position.idle_s >= timeout_s for position in waiting):
             return f"{timeout_s:g} s (the timeout of the script's process group)"
         return None
 
-    def check_step_counts(self, ranks: list[RankPosition]) -> None:
+    def check_step_counts(self, ranks: list[RankStatus]) -> None:
         """Warn, and later abort, if replicas deadlock after unequal numbers of steps. Local.
 
         Replicas do not communicate between two rounds, so a replica that has finished too early is
@@ -106,7 +108,11 @@ class ScriptWatchdog(Watchdog):
         """
         waited_s = min(position.idle_s for position in ranks)
         max_step = max(position.step for position in ranks)
-        behind = [rank for rank, p in enumerate(ranks) if p.step < max_step and p.phase != ROUND]
+        behind = [
+            rank
+            for rank, p in enumerate(ranks)
+            if p.step < max_step and p.phase != SYNC_ROUND_PHASE
+        ]
         if not behind or waited_s < _UNEVEN_WARN_S or not all(position.waits for position in ranks):
             self._uneven_reported = False
             return
@@ -118,13 +124,13 @@ class ScriptWatchdog(Watchdog):
             "step"
         )
         if waited_s >= _UNEVEN_ABORT_S:
-            self._end(EXIT_USAGE, f"{text}; ending all ranks")
+            self._report_and_abort(EXIT_USAGE, f"{text}; ending all ranks")
         elif not self._uneven_reported:
             self._report(text)
             self._uneven_reported = True
 
 
-def _chosen_group_timeout_s() -> float | None:
+def _user_group_timeout_s() -> float | None:
     """Return the process group's timeout in seconds if the script has set one, else None. Local."""
     from torch.distributed import constants
 

@@ -58,25 +58,25 @@ class ArraySamples:
         return torch.from_numpy(inputs), torch.from_numpy(targets.astype(dtype, copy=False))
 
     def expand(self, inputs: Tensor) -> Tensor:
-        return normalised(inputs, self.mean_C, self.std_C)
+        return normalize_images(inputs, self.mean_C, self.std_C)
 
     def labels(self) -> np.ndarray | None:
         return None if self.targets.dtype.kind == "f" else self.targets
 
 
-def normalised(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ...]) -> Tensor:
+def normalize_images(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ...]) -> Tensor:
     """Convert uint8 images to float32 as (x - mean) / std; pass other dtypes through. Local."""
     import torch
 
     if inputs.dtype != torch.uint8:
         return inputs
     # Subtract and multiply in two roundings, never fused: equal on every rank and batch size.
-    mean, scale = _constants(mean_C, std_C, inputs.dim(), inputs.device)
+    mean, scale = _channel_mean_and_scale(mean_C, std_C, inputs.dim(), inputs.device)
     return inputs.to(torch.float32).sub_(mean).mul_(scale)
 
 
 @lru_cache(maxsize=16)
-def _constants(
+def _channel_mean_and_scale(
     mean_C: tuple[float, ...], std_C: tuple[float, ...], dimensions: int, device: torch.device
 ) -> tuple[Tensor, Tensor]:
     """Return the per-channel mean and 1 / std as tensors on `device`.
@@ -91,7 +91,7 @@ def _constants(
     return mean.to(device), scale.to(device)
 
 
-def moments(images_NC: np.ndarray) -> tuple[list[float], list[float]]:
+def compute_channel_mean_std(images_NC: np.ndarray) -> tuple[list[float], list[float]]:
     """Return the per-channel mean and standard deviation of uint8 images (N, C, ...). Local.
 
     The sums are of integers in float64, so they are exact, and independent of order, up to 1e11

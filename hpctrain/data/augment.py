@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpctrain.data.stateless_rng import Purpose, sample_bits
+from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
 
 PAD = 4
 """Pixels by which a crop may shift an image."""
@@ -29,18 +29,20 @@ def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndar
     """
     if not len(images_BCHW):
         return images_BCHW
-    top_B, left_B, mirrored_B = draw(seed, epoch, samples_B)
+    top_B, left_B, mirrored_B = sample_crop_flip(seed, epoch, samples_B)
     height, width = images_BCHW.shape[2:]
-    padded = _reflect(images_BCHW)
+    padded = _reflect_pad(images_BCHW)
     windows = np.lib.stride_tricks.sliding_window_view(padded, (height, width), axis=(2, 3))
     cropped = np.ascontiguousarray(windows[np.arange(len(padded)), :, top_B, left_B])
     cropped[mirrored_B] = cropped[mirrored_B, :, :, ::-1]
     return cropped
 
 
-def draw(seed: int, epoch: int, samples_B: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def sample_crop_flip(
+    seed: int, epoch: int, samples_B: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return each image's random crop offsets (top, left; 0 to 2·PAD) and flip flag. Local."""
-    bits_B = sample_bits(Purpose.AUGMENT, seed, epoch, samples_B)
+    bits_B = per_sample_seeds(RngStream.AUGMENT, seed, epoch, samples_B)
     n_offsets = np.uint64(2 * PAD + 1)
     mask = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 offsets is below 1e-7
     top_B = ((bits_B & mask) * n_offsets >> np.uint64(28)).astype(np.intp)
@@ -48,7 +50,7 @@ def draw(seed: int, epoch: int, samples_B: np.ndarray) -> tuple[np.ndarray, np.n
     return top_B, left_B, (bits_B >> np.uint64(63)).astype(bool)
 
 
-def _reflect(images_BCHW: np.ndarray) -> np.ndarray:
+def _reflect_pad(images_BCHW: np.ndarray) -> np.ndarray:
     """Pad the images by `PAD` pixels on each side, by reflection."""
     count, channels, height, width = images_BCHW.shape
     shape = (count, channels, height + 2 * PAD, width + 2 * PAD)

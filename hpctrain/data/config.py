@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr, model_validator
 
-from hpctrain.config_base import PATTERN, Kinds, Table
+from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
 from hpctrain.data.spec import Task
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Source(Table):
     """Use only the first N validation samples."""
 
     @model_validator(mode="after")
-    def _partition_fits(self) -> Source:
+    def _check_partition(self) -> Source:
         if self.partition == "dirichlet" and not self._has_labels():
             raise ValueError(
                 'partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
@@ -72,15 +72,15 @@ class Source(Table):
             ConfigError: A key does not match the data.
         """
 
-    def read_by(self, processes: int) -> Source:
+    def with_default_workers(self, processes: int) -> Source:
         """Return this configuration with `processes` data workers per rank, if unset. Local."""
         return self
 
-    def in_pairs(self) -> Source:
+    def with_pair_items(self) -> Source:
         """Return this configuration for a model that takes only (input, target) pairs. Local."""
         return self
 
-    def described(self) -> str:
+    def format_summary(self) -> str:
         """Format the keys that identify the dataset as one line, without any file I/O. Local."""
         explicit = {"kind"} | self.model_fields_set
         texts = [
@@ -90,17 +90,17 @@ class Source(Table):
         ]
         return shorten(", ".join(texts), 200, placeholder=" ...")
 
-    def files(self) -> dict[str, Path]:
+    def find_files(self) -> dict[str, Path]:
         """Return the path of each data file or folder, by the config key that names it. Local.
 
         Raises:
             DataError: One of them is missing.
         """
-        from hpctrain.data.required_files import files_of
+        from hpctrain.data.required_files import find_required_files
 
-        return files_of(self)
+        return find_required_files(self)
 
-    def missing(self, environment: Mapping[str, str] = os.environ) -> str | None:
+    def describe_missing_files(self, environment: Mapping[str, str] = os.environ) -> str | None:
         """Return a message on missing data files and how to get them, or None. Local.
 
         It imports no torch and reads no data. Files that a custom function opens are not checked.
@@ -110,9 +110,9 @@ class Source(Table):
         """
         if isinstance(self, Digits | Synthetic | CustomData):
             return None  # without importing NumPy
-        from hpctrain.data.required_files import missing_data
+        from hpctrain.data.required_files import describe_missing_data
 
-        return missing_data(self, environment)
+        return describe_missing_data(self, environment)
 
     def _has_labels(self) -> bool:
         """Return True if samples can have class labels, which a Dirichlet partition needs."""
@@ -132,7 +132,7 @@ class Images(Source):
     """
 
     @model_validator(mode="after")
-    def _both_or_neither(self) -> Images:
+    def _check_mean_std(self) -> Images:
         if len(self.mean) != len(self.std):
             raise ValueError(
                 f"give mean and std for the same channels; got {len(self.mean)} and {len(self.std)}"
@@ -153,7 +153,7 @@ class OnDisk(Source):
     copy. Only you can open the copy's folder.
     """
 
-    def moved(self, paths: Mapping[str, str]) -> Source:
+    def with_paths(self, paths: Mapping[str, str]) -> Source:
         """Return a copy of this configuration with new file paths, given by key. Local."""
         return self.model_copy(update=dict(paths))
 
@@ -171,7 +171,7 @@ class ItemSource(Source):
     """Number of batches that a background thread prefetches; 0 = none. Keep 0 if items use the
     global RNGs: a thread would make them irreproducible. With workers, at least two per worker.
     """
-    collate: Annotated[str, Field(pattern=PATTERN)] | None = None
+    collate: Annotated[str, Field(pattern=IMPORT_PATH_RE)] | None = None
     """Function that turns a list of items into a batch, like a DataLoader's `collate_fn`, for
     example to pad sequences. By default items are stacked.
     """
@@ -196,7 +196,7 @@ class ItemSource(Source):
     """
 
     @abstractmethod
-    def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
+    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return a picklable function that creates the datasets, and its arguments.
 
         The function returns (train, validation or None). Data workers call it too.
@@ -306,7 +306,7 @@ class ImageFolder(OnDisk, Images):
     started with 0.1.0 keep this behaviour automatically.
     """
 
-    def read_by(self, processes: int) -> Source:
+    def with_default_workers(self, processes: int) -> Source:
         return self if self.workers is not None else self.model_copy(update={"workers": processes})
 
     def load(self, node: Communicator, seed: int) -> DataSets:
@@ -336,16 +336,16 @@ class ArrayFiles(OnDisk, ItemSource):
     prefetch: int = Field(default=1, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none."""
 
-    def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
+    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return the function that opens the array files as datasets, and its arguments."""
         from hpctrain.data.sources.array_files import open_arrays
 
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
         return open_arrays, (self.root, *names)
 
-    def moved(self, paths: Mapping[str, str]) -> Source:
+    def with_paths(self, paths: Mapping[str, str]) -> Source:
         suffixes = {key: "".join(getattr(self, key).partition(":")[1:]) for key in paths}
-        return super().moved({key: path + suffixes[key] for key, path in paths.items()})
+        return super().with_paths({key: path + suffixes[key] for key, path in paths.items()})
 
 
 class NamedColumns(Source):
@@ -398,7 +398,7 @@ class NamedColumns(Source):
     """Class names in the order of the model's outputs; by default the target column's values."""
 
     @model_validator(mode="after")
-    def _fits(self) -> NamedColumns:
+    def _check_key_combinations(self) -> NamedColumns:
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
         if (len(self.mean), len(self.target_mean)) != (len(self.std), len(self.target_std)):
@@ -438,12 +438,12 @@ class Text(OnDisk):
 
     @model_validator(mode="before")
     @classmethod
-    def _tokens_follow_tokenizer(cls, keys: Any) -> Any:
+    def _default_tokens_to_tokenizer(cls, keys: Any) -> Any:
         has_tokenizer = isinstance(keys, dict) and keys.get("tokenizer") is not None
         return {"tokens": "tokenizer"} | keys if has_tokenizer else keys
 
     @model_validator(mode="after")
-    def _tokenizer_fits(self) -> Text:
+    def _check_tokenizer(self) -> Text:
         if self.tokenizer and self.tokens != "tokenizer":
             raise ValueError(
                 f'tokens = "{self.tokens}" uses no tokenizer: write tokens = "tokenizer", or drop '
@@ -457,7 +457,7 @@ class Text(OnDisk):
         return self
 
     @model_validator(mode="after")
-    def _one_held_out_set(self) -> Text:
+    def _check_validation_split(self) -> Text:
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
         return self
@@ -493,7 +493,7 @@ class Libsvm(Source):
     """Index of the first feature."""
 
     @model_validator(mode="after")
-    def _one_held_out_set(self) -> Libsvm:
+    def _check_validation_split(self) -> Libsvm:
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
         return self
@@ -538,7 +538,7 @@ class Synthetic(Source):
     """
 
     @model_validator(mode="after")
-    def _fits(self) -> Synthetic:
+    def _check_task_options(self) -> Synthetic:
         if self.task != "linear" and self.outputs < 2:
             raise ValueError(f'task = "{self.task}" has at least 2 classes; got outputs = 1')
         if self.task != "mlp" and self.hidden is not None:
@@ -566,7 +566,7 @@ class CustomData(ItemSource):
     memory-map large data: anything it loads into memory exists once per rank.
     """
 
-    kind: Annotated[str, Field(pattern=PATTERN)]
+    kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     """The function, as an importable module, a colon and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
@@ -580,7 +580,7 @@ class CustomData(ItemSource):
     _in_pairs: bool = PrivateAttr(default=False)
 
     @model_validator(mode="after")
-    def _both_named(self) -> CustomData:
+    def _check_field_names(self) -> CustomData:
         if bool(self.inputs) != bool(self.targets):
             raise ValueError("inputs and targets name fields of the items: give both or neither")
         if self.inputs and self.collate:
@@ -589,17 +589,23 @@ class CustomData(ItemSource):
             )
         return self
 
-    def in_pairs(self) -> Source:
+    def with_pair_items(self) -> Source:
         """Return a copy that turns dictionary items into (input, target) pairs. Local."""
         source = self.model_copy()
         source._in_pairs = self.collate is None and self.task != "own"
         return source
 
-    def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
+    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return the function that calls the user's dataset function, and its arguments."""
-        from hpctrain.data.sources.custom_dataset import call
+        from hpctrain.data.sources.custom_dataset import call_dataset_function
 
-        return call, (self.kind, self.args, self.inputs, self.targets, self._in_pairs)
+        return call_dataset_function, (
+            self.kind,
+            self.args,
+            self.inputs,
+            self.targets,
+            self._in_pairs,
+        )
 
 
 DataConfig = Annotated[
@@ -613,6 +619,6 @@ DataConfig = Annotated[
     | Libsvm
     | Synthetic
     | CustomData,
-    Kinds("data"),
+    KindUnion("data"),
 ]
 """The [data] section: the union of all dataset configurations, selected by `kind`."""

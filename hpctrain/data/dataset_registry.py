@@ -40,20 +40,22 @@ _CHAR_RNN = (
 )
 
 
-def _fashion(name: str, size_bytes: int, md5: str) -> PublishedFile:
+def _fashion_mnist_file(name: str, size_bytes: int, md5: str) -> PublishedFile:
     return PublishedFile(f"fashion-mnist/{name}", f"{_ZALANDO}/{name}", size_bytes, "md5", md5)
 
 
-def _libsvm(name: str, size_bytes: int, sha256: str) -> PublishedFile:
+def _libsvm_file(name: str, size_bytes: int, sha256: str) -> PublishedFile:
     return PublishedFile(f"libsvm/{name}", f"{_LIBSVM}/{name}", size_bytes, "sha256", sha256)
 
 
 # Addresses and MD5 sums: the table "Get the Data" in the README of zalandoresearch/fashion-mnist.
 _FASHION_MNIST = (
-    _fashion("train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"),
-    _fashion("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
-    _fashion("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
-    _fashion("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
+    _fashion_mnist_file(
+        "train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"
+    ),
+    _fashion_mnist_file("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
+    _fashion_mnist_file("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
+    _fashion_mnist_file("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
 )
 # MD5 sum: the table "Download" of https://www.cs.toronto.edu/~kriz/cifar.html, binary version.
 _CIFAR_10 = PublishedFile(
@@ -74,12 +76,18 @@ _SHAKESPEARE = PublishedFile(
 # The publisher gives no checksums. These are of copies of the files, and equal the sums that
 # other projects have recorded for their downloads from these addresses.
 _A9A = (
-    _libsvm("a9a", 2_329_875, "f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"),
-    _libsvm("a9a.t", 1_164_628, "1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"),
+    _libsvm_file(
+        "a9a", 2_329_875, "f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"
+    ),
+    _libsvm_file(
+        "a9a.t", 1_164_628, "1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"
+    ),
 )
-_W8A = _libsvm("w8a", 3_478_238, "6a9fa8fd5f524303240a5db07d4b3d4a51e8b7b4b20a914105d8e3e8c81640f2")
+_W8A = _libsvm_file(
+    "w8a", 3_478_238, "6a9fa8fd5f524303240a5db07d4b3d4a51e8b7b4b20a914105d8e3e8c81640f2"
+)
 
-PUBLISHED = {
+DATASETS = {
     data_set.name: data_set
     for data_set in (
         PublishedSet("fashion-mnist", "70,000 images of clothes (Zalando)", _FASHION_MNIST),
@@ -104,9 +112,9 @@ has no character that the training text lacks. In the data folder:
   cat books/valid/*.txt | LC_ALL=C tr -cd '\\n -~' > {NOVELS_FILES[1]}"""
 
 
-def data_set_with(paths: Collection[str]) -> str | None:
+def find_dataset_name(paths: Collection[str]) -> str | None:
     """Return the name of the data set that has a file at one of these relative paths. Local."""
-    for data_set in PUBLISHED.values():
+    for data_set in DATASETS.values():
         if any(file.path in paths for file in data_set.files):
             return data_set.name
     return NOVELS if any(path in paths for path in NOVELS_FILES) else None

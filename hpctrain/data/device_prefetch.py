@@ -8,30 +8,30 @@ from typing import Any
 
 import torch
 
-from hpctrain.data.nested_batch import Part
+from hpctrain.data.nested_batch import BatchData
 
 
 @dataclass(frozen=True)
-class Sent:
+class PendingTransfer:
     """A micro-batch whose asynchronous host-to-GPU copy has been enqueued."""
 
-    inputs: Part
-    targets: Part
-    copied: torch.cuda.Event
+    inputs: BatchData
+    targets: BatchData
+    copy_done: torch.cuda.Event
 
-    def arrive(self) -> tuple[Part, Part]:
+    def wait(self) -> tuple[BatchData, BatchData]:
         """Make the current CUDA stream wait for the copy, and return (inputs, targets).
 
         The host does not block.
         """
         stream = torch.cuda.current_stream(self.inputs.device)
-        stream.wait_event(self.copied)
+        stream.wait_event(self.copy_done)
         for tensor in (self.inputs, self.targets):
             tensor.record_stream(stream)  # it was allocated on the copy stream
         return self.inputs, self.targets
 
 
-class ToDevice:
+class DeviceCopier:
     """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread. Local.
 
     Args:
@@ -39,11 +39,11 @@ class ToDevice:
         expand: Converts compact stored inputs, such as uint8 images, to model inputs on the GPU.
     """
 
-    def __init__(self, device: torch.device, expand: Callable[[Any], Part] | None) -> None:
+    def __init__(self, device: torch.device, expand: Callable[[Any], BatchData] | None) -> None:
         self._device, self._expand = device, expand
         self._stream = torch.cuda.Stream(device)
 
-    def enter(self) -> None:
+    def set_thread_device(self) -> None:
         """Make the target GPU the calling thread's current CUDA device.
 
         A new thread defaults to GPU 0. Pinning memory or leaving a stream context would create a
@@ -51,9 +51,9 @@ class ToDevice:
         """
         torch.cuda.set_device(self._device)
 
-    def send(self, inputs: Part, targets: Part) -> Sent:
+    def start_copy(self, inputs: BatchData, targets: BatchData) -> PendingTransfer:
         """Enqueue a non-blocking copy of a micro-batch from pinned memory to the GPU."""
-        self.enter()
+        self.set_thread_device()
         with torch.cuda.stream(self._stream):
             inputs = inputs.to(self._device, non_blocking=True)
             if self._expand is not None:
@@ -61,4 +61,4 @@ class ToDevice:
             targets = targets.to(self._device, non_blocking=True)
             copied = torch.cuda.Event()
             copied.record(self._stream)
-        return Sent(inputs, targets, copied)
+        return PendingTransfer(inputs, targets, copied)

@@ -11,14 +11,14 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from hpctrain.data.labels import whole_set
+from hpctrain.data.labels import unwrap_subset
 from hpctrain.errors import ConfigError, DataError
 
 _KEYS = "data.inputs and data.targets"
-_LABELS = ("label", "labels", "target", "targets")
+_LABEL_FIELDS = ("label", "labels", "target", "targets")
 
 
-class Fields(Dataset[tuple[Any, Any]]):
+class DictPairDataset(Dataset[tuple[Any, Any]]):
     """A dataset wrapper that turns dictionary items into (input, target) pairs.
 
     uint8 images are scaled to the range 0 to 1.
@@ -34,7 +34,7 @@ class Fields(Dataset[tuple[Any, Any]]):
     """
 
     def __init__(self, dataset: Any, inputs: str | list[str], targets: str | list[str]) -> None:
-        names = [name for fields in (inputs, targets) for name in _listed(fields)]
+        names = [name for fields in (inputs, targets) for name in _as_list(fields)]
         first: Any = dataset[0] if len(dataset) else dict.fromkeys(names)
         if not isinstance(first, Mapping):
             raise ConfigError(
@@ -52,14 +52,14 @@ class Fields(Dataset[tuple[Any, Any]]):
                 "numbers; leave it out, or make numbers of it first, as a tokenizer does"
             )
         self._inputs, self._targets = inputs, targets
-        self.names = {"inputs": inputs, "targets": targets}
+        self.field_names = {"inputs": inputs, "targets": targets}
         """The values of `data.inputs` and `data.targets`, as configured or inferred."""
         hf_format = getattr(dataset, "format", None)
-        self._form = hf_format.get("type") if isinstance(hf_format, dict) else ""
-        if self._form is None:  # unformatted Hugging Face data yields lists and PIL images
+        self._format_type = hf_format.get("type") if isinstance(hf_format, dict) else ""
+        if self._format_type is None:  # unformatted Hugging Face data yields lists and PIL images
             dataset = dataset.with_format("torch", columns=names)
         self.dataset = dataset
-        features = getattr(whole_set(dataset), "features", None)
+        features = getattr(unwrap_subset(dataset), "features", None)
         if isinstance(features, Mapping) and isinstance(targets, str):
             names = getattr(features.get(targets), "names", None) or []
             if names:
@@ -69,60 +69,61 @@ class Fields(Dataset[tuple[Any, Any]]):
         return len(self.dataset)
 
     def __getitem__(self, row: int) -> tuple[Any, Any]:
-        return self._pair(self.dataset[row])
+        return self._to_pair(self.dataset[row])
 
     def __getitems__(self, rows: Sequence[int]) -> list[tuple[Any, Any]]:
         """Read several items in one call if the dataset supports it, about 10 times faster."""
         fetch = getattr(self.dataset, "__getitems__", None)
         return [
-            self._pair(i) for i in (fetch(rows) if fetch else map(self.dataset.__getitem__, rows))
+            self._to_pair(i)
+            for i in (fetch(rows) if fetch else map(self.dataset.__getitem__, rows))
         ]
 
     @cached_property
     def targets(self) -> Any:
         """The targets of all items if the dataset stores them in one column, else None."""
         name = self._targets
-        if name not in getattr(self.dataset, "column_names", ()) or self._form == "custom":
+        if name not in getattr(self.dataset, "column_names", ()) or self._format_type == "custom":
             return None
         column = self.dataset.with_format("numpy", columns=[name])
         return column[name] if getattr(column[0][name], "shape", ()) else column[:][name]
 
-    def _pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
-        inputs, targets = (_chosen(item, names) for names in (self._inputs, self._targets))
+    def _to_pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
+        inputs, targets = (_select_fields(item, names) for names in (self._inputs, self._targets))
         if isinstance(inputs, dict):
-            return {name: _on_scale(value) for name, value in inputs.items()}, targets
-        return _on_scale(inputs), targets
+            return {name: _scale_uint8_image(value) for name, value in inputs.items()}, targets
+        return _scale_uint8_image(inputs), targets
 
 
-def input_and_label(dataset: Any) -> tuple[str, str]:
+def infer_input_and_label(dataset: Any) -> tuple[str, str]:
     """Return the (input, label) field names of two-field dictionary items, else ("", "").
 
     The label is recognized by its name, such as "label" or "target".
     """
     first = dataset[0] if len(dataset) else None
     fields = list(first) if isinstance(first, Mapping) else []
-    labels = [name for name in fields if name in _LABELS]
+    labels = [name for name in fields if name in _LABEL_FIELDS]
     if len(fields) != 2 or len(labels) != 1:
         return "", ""
     fields.remove(labels[0])
     return fields[0], labels[0]
 
 
-def _on_scale(value: Any) -> Any:
+def _scale_uint8_image(value: Any) -> Any:
     """Scale a uint8 image tensor to the range 0 to 1; return any other value unchanged."""
     image = isinstance(value, Tensor) and value.dtype == torch.uint8 and value.ndim == 3
     return value / 255 if image else value
 
 
-def _listed(names: str | list[str]) -> list[str]:
+def _as_list(names: str | list[str]) -> list[str]:
     return [names] if isinstance(names, str) else names
 
 
-def _chosen(item: Mapping[str, Any], names: str | list[str]) -> Any:
+def _select_fields(item: Mapping[str, Any], names: str | list[str]) -> Any:
     """Return one field of an item, or several: as a vector if all are scalars, else a dict."""
     if isinstance(names, str):
         return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]
-    values = {name: _chosen(item, name) for name in names}
+    values = {name: _select_fields(item, name) for name in names}
     if any(getattr(value, "shape", ()) for value in values.values()):
         return values
     numbers = {name: math.nan if value is None else float(value) for name, value in values.items()}

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from hpctrain import __version__
 from hpctrain.data.dataset_registry import PublishedFile
-from hpctrain.data.file_io import COMPRESSED, Stream, with_endings
+from hpctrain.data.file_io import COMPRESSED, FileStream, compression_variants
 from hpctrain.errors import DataError, UsageError, WriteError
 
 TIMEOUT_S = 30.0
@@ -30,7 +30,7 @@ _ABANDONED_AFTER_S = 3600.0
 _BLOCK_BYTES = 1 << 18
 
 
-def url_of(file: PublishedFile, mirror: str | None) -> str:
+def resolve_url(file: PublishedFile, mirror: str | None) -> str:
     """Return a dataset file's download URL, at its publisher or on a mirror. Local.
 
     Raises:
@@ -59,19 +59,23 @@ def _is_base_url(text: str) -> bool:
     return (remote or local) and plain and "@" not in parts.netloc
 
 
-def verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
+def find_verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
     """Return the path of an already downloaded file with the right checksum, or None. Local.
 
     Only the first folder that holds a copy is checked. A file that is published uncompressed also
     counts if it has been compressed since.
     """
     published_compressed = Path(file.path).suffix in COMPRESSED
-    names = [file.path] if published_compressed else with_endings(file.path)
+    names = [file.path] if published_compressed else compression_variants(file.path)
     copies = ([f / name for name in names if os.path.exists(f / name)] for f in folders)
     for path in next(filter(None, copies), []):
         digest = hashlib.new(file.algorithm, usedforsecurity=False)
         with suppress(OSError, DataError):
-            with open(path, "rb") if path.name == Path(file.path).name else Stream(path) as stream:
+            with (
+                open(path, "rb")
+                if path.name == Path(file.path).name
+                else FileStream(path) as stream
+            ):
                 while block := stream.read(_BLOCK_BYTES):
                     digest.update(block)
             if digest.hexdigest() == file.checksum:
@@ -99,8 +103,8 @@ def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int
     partial = target.with_name(f".{target.name}.part-{uuid.uuid4().hex}")
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        _remove_abandoned(target)
-        with open(partial, "xb") as out, closing(_verified_blocks(file, url)) as blocks:
+        _remove_stale_partials(target)
+        with open(partial, "xb") as out, closing(_iter_verified_blocks(file, url)) as blocks:
             for block in blocks:
                 out.write(block)
                 advance(len(block))
@@ -118,14 +122,14 @@ def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int
     return target
 
 
-def _remove_abandoned(target: Path) -> None:
+def _remove_stale_partials(target: Path) -> None:
     for partial in target.parent.glob(f".{target.name}.part-*"):
         with suppress(OSError):
             if time.time() - partial.stat().st_mtime > _ABANDONED_AFTER_S:
                 partial.unlink()
 
 
-def _verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
+def _iter_verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
     """Yield the downloaded blocks, then raise DataError if size or checksum are wrong."""
     digest, received = hashlib.new(file.algorithm, usedforsecurity=False), 0
     request = urllib.request.Request(url, headers={"User-Agent": f"hpctrain/{__version__}"})
@@ -137,7 +141,7 @@ def _verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, No
                 received += len(block)
                 yield block
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise DataError(_failure(url, error)) from None
+        raise DataError(_format_download_error(url, error)) from None
     if received < file.size_bytes and announced != str(received):
         raise DataError(
             f"{url}: the connection ended after {received:,} of {file.size_bytes:,} bytes. "
@@ -153,7 +157,7 @@ def _verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, No
         )
 
 
-def _failure(url: str, error: Exception) -> str:
+def _format_download_error(url: str, error: Exception) -> str:
     """Describe a failed transfer. A proxy's address is left out, as it may hold a password."""
     cause = error.reason if isinstance(error, urllib.error.URLError) else error
     if isinstance(error, urllib.error.HTTPError):

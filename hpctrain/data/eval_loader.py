@@ -8,15 +8,15 @@ from functools import partial
 import numpy as np
 import torch
 
-from hpctrain.data.device_prefetch import Sent, ToDevice
-from hpctrain.data.loader import ahead
-from hpctrain.data.nested_batch import Part
+from hpctrain.data.device_prefetch import DeviceCopier, PendingTransfer
+from hpctrain.data.loader import prefetch_map
+from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.spec import Samples, StoredSamples
 
 
-def held_out(
+def iter_eval_batches(
     samples: Samples, parts: Sequence[np.ndarray], device: torch.device, processes: int
-) -> Iterator[tuple[Part, Part]]:
+) -> Iterator[tuple[BatchData, BatchData]]:
     """Yield one validation batch (inputs, targets) for each index array, in order. Local.
 
     As in training, batches are copied to a GPU in their compact stored form, from pinned memory,
@@ -29,22 +29,22 @@ def held_out(
         processes: Number of data workers, as for `Loader`.
     """
     if device.type != "cuda":
-        yield from ahead(partial(samples.batch, epoch=0), parts, processes)
+        yield from prefetch_map(partial(samples.batch, epoch=0), parts, processes)
         return
     read, expand = samples.batch, None
     if isinstance(samples, StoredSamples):
         read, expand = samples.stored, samples.expand
 
-    def read_pinned(rows: np.ndarray) -> tuple[Part, Part]:
+    def read_pinned(rows: np.ndarray) -> tuple[BatchData, BatchData]:
         torch.cuda.set_device(device)  # a new thread would pin memory through GPU 0
         inputs, targets = read(rows, epoch=0)
         return inputs.pin_memory(), targets.pin_memory()
 
-    copier, pending = ToDevice(device, expand), None
-    for inputs, targets in ahead(read_pinned, parts, processes):
-        following: Sent = copier.send(inputs, targets)
+    copier, pending = DeviceCopier(device, expand), None
+    for inputs, targets in prefetch_map(read_pinned, parts, processes):
+        following: PendingTransfer = copier.start_copy(inputs, targets)
         if pending is not None:
-            yield pending.arrive()
+            yield pending.wait()
         pending = following
     if pending is not None:
-        yield pending.arrive()
+        yield pending.wait()

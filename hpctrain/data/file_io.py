@@ -18,13 +18,13 @@ from typing import IO, Any, NoReturn
 
 import numpy as np
 
-from hpctrain.data.dataset_registry import NOVELS, data_set_with
+from hpctrain.data.dataset_registry import NOVELS, find_dataset_name
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 """The function that opens a compressed file, by file extension."""
 
-_STARTS = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz"}
+_MAGIC_BYTES = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz"}
 """The extension of each compression format, by its magic bytes."""
 
 CHUNK_BYTES = 4 << 20
@@ -33,7 +33,7 @@ _WORKING_DIRECTORY = "the working directory"
 
 
 @dataclass(frozen=True)
-class Root:
+class DataRoot:
     """The folders that are searched for the relative paths of the [data] section."""
 
     folders: Sequence[Path]
@@ -41,7 +41,7 @@ class Root:
     """The setting that selected the first folder, for error messages."""
 
     @classmethod
-    def of(cls, configured: str, environment: Mapping[str, str] = os.environ) -> Root:
+    def resolve(cls, configured: str, environment: Mapping[str, str] = os.environ) -> DataRoot:
         """Build the search path: data.root, else $HPCTRAIN_DATA and the working directory.
 
         Local.
@@ -53,7 +53,7 @@ class Root:
             return cls(list(dict.fromkeys([site, Path.cwd()])), "$HPCTRAIN_DATA")
         return cls([Path.cwd()], _WORKING_DIRECTORY)
 
-    def find(self, description: str, names: Sequence[str], *, key: str) -> Path:
+    def find_file(self, description: str, names: Sequence[str], *, key: str) -> Path:
         """Return the first of the candidate paths `names` that exists, or raise. Local.
 
         Args:
@@ -64,25 +64,25 @@ class Root:
         Raises:
             DataError: none exists; lists every path looked at and what to do.
         """
-        if path := self.first(names):
+        if path := self.first_existing(names):
             return path
-        places = "\n".join(f"  {path}" for path in self._paths(names))
+        places = "\n".join(f"  {path}" for path in self._candidate_paths(names))
         raise DataError(
             f"{description} not found. Looked for:\n{places}\nThe folder {self.folders[0]} "
-            f"comes from {self.chosen_by}. {self.remedy(names, key)}"
+            f"comes from {self.chosen_by}. {self.format_missing_hint(names, key)}"
         )
 
-    def first(self, names: Sequence[str]) -> Path | None:
+    def first_existing(self, names: Sequence[str]) -> Path | None:
         """Return the first of `names` that exists, or None. Local."""
-        return next(filter(os.path.exists, self._paths(names)), None)
+        return next(filter(os.path.exists, self._candidate_paths(names)), None)
 
-    def remedy(self, names: Sequence[str], key: str) -> str:
+    def format_missing_hint(self, names: Sequence[str], key: str) -> str:
         """Return advice on how to get a missing file, with a download command if known. Local."""
         elsewhere = (
             "Set data.root or $HPCTRAIN_DATA to the folder that holds the data set, or name the "
             f"file with data.{key}."
         )
-        data_set = data_set_with(names)
+        data_set = find_dataset_name(names)
         if data_set is None:
             return elsewhere
         action = "For how to make it, run" if data_set == NOVELS else "To download it, run"
@@ -94,19 +94,19 @@ class Root:
         root = [] if self.chosen_by == _WORKING_DIRECTORY else ["--root", str(self.folders[0])]
         return shlex.join(["hpctrain", "data", data_set, *root])
 
-    def _paths(self, names: Sequence[str]) -> list[Path]:
+    def _candidate_paths(self, names: Sequence[str]) -> list[Path]:
         paths = (folder / os.path.expanduser(name) for folder in self.folders for name in names)
         return list(dict.fromkeys(paths))
 
 
-def with_endings(name: str) -> list[str]:
+def compression_variants(name: str) -> list[str]:
     """Return a file name followed by its uncompressed, .gz, .bz2 and .xz variants. Local."""
     stem, ending = os.path.splitext(name)
     plain = stem if ending in COMPRESSED else name
     return list(dict.fromkeys([name, plain, *(plain + other for other in COMPRESSED)]))
 
 
-def is_packed(path: Path) -> bool:
+def is_compressed(path: Path) -> bool:
     """Return True if a file is compressed, judging by its magic bytes. Local.
 
     The extension is unreliable: browsers decompress downloads and keep the name.
@@ -114,26 +114,26 @@ def is_packed(path: Path) -> bool:
     Raises:
         DataError: The file cannot be read.
     """
-    with Stream(path).reporting():
-        return _opener(path) is not open
+    with FileStream(path).translate_errors():
+        return _select_opener(path) is not open
 
 
-def require_regular(path: Path) -> None:
+def check_regular_file(path: Path) -> None:
     """Raise a `DataError` for a device, pipe or socket, where reading may never end. Local."""
     if path.exists() and not path.is_file() and not path.is_dir():
         raise DataError(f"{path}: is a device, pipe or socket; it must be a regular file")
 
 
-def _opener(path: Path) -> Callable[[Path, str], Any]:
+def _select_opener(path: Path) -> Callable[[Path, str], Any]:
     """Return the `open` function for a file's compression format, from its magic bytes."""
-    require_regular(path)
+    check_regular_file(path)
     with open(path, "rb") as file:
         start = file.read(6)
-    kinds = [ending for first, ending in _STARTS.items() if start.startswith(first)]
+    kinds = [ending for first, ending in _MAGIC_BYTES.items() if start.startswith(first)]
     return COMPRESSED[kinds[0]] if kinds else open
 
 
-def without_mark(path: Path, start: bytes) -> bytes:
+def strip_bom(path: Path, start: bytes) -> bytes:
     """Remove the UTF-8 byte-order mark, if any, from the first bytes of a text file. Local.
 
     Raises:
@@ -147,7 +147,7 @@ def without_mark(path: Path, start: bytes) -> bytes:
     return start.removeprefix(codecs.BOM_UTF8)
 
 
-def require_whole(array: Any) -> None:
+def check_memmap_intact(array: Any) -> None:
     """Check that the file behind a memory-mapped array has not been truncated. Local.
 
     Reading a truncated mapping kills the process with SIGBUS, so this runs before each batch; it
@@ -166,7 +166,7 @@ def require_whole(array: Any) -> None:
         )
 
 
-def dates(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
+def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
     """Return the size and modification time of each existing data path, for env.json. Local."""
     stats: dict[str, dict[str, str | int]] = {}
     for key, path in files.items():
@@ -177,7 +177,7 @@ def dates(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
     return stats
 
 
-def written_anew(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[str]:
+def describe_changed_files(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[str]:
     """Return a warning for each data file whose size or mtime changed since the last launch.
 
     Both arguments are results of `stat_data_files`. Local.
@@ -194,7 +194,7 @@ def written_anew(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[s
     return warnings
 
 
-def walk(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
+def walk_following_links(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
     """Walk a tree like `os.walk`, following symbolic links except those that form a cycle. Local.
 
     Raises:
@@ -222,7 +222,7 @@ def walk(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
         yield path, folders, names
 
 
-class Stream:
+class FileStream:
     """A file reader that decompresses transparently and tracks the offset for error messages.
 
     Not thread-safe.
@@ -234,9 +234,9 @@ class Stream:
         """Number of decompressed bytes read so far."""
         self._file: IO[bytes] | None = None
 
-    def __enter__(self) -> Stream:
-        with self.reporting():
-            self._file = _opener(self.path)(self.path, "rb")
+    def __enter__(self) -> FileStream:
+        with self.translate_errors():
+            self._file = _select_opener(self.path)(self.path, "rb")
         return self
 
     def __exit__(self, *_: Any) -> None:
@@ -250,12 +250,12 @@ class Stream:
             DataError: the file is cut short or corrupt; names it and the offset.
         """
         assert self._file is not None
-        with self.reporting():
+        with self.translate_errors():
             piece = self._file.read(limit_bytes or CHUNK_BYTES)
         self.offset += len(piece)
         return piece
 
-    def fill(self, target: np.ndarray, content: str) -> None:
+    def read_into(self, target: np.ndarray, content: str) -> None:
         """Fill the contiguous array `target` with the next bytes of the file.
 
         Raises:
@@ -273,7 +273,7 @@ class Stream:
             view[done : done + len(piece)] = np.frombuffer(piece, np.uint8)
             done += len(piece)
 
-    def chunks(self) -> Iterator[bytes]:
+    def iter_chunks(self) -> Iterator[bytes]:
         """Yield the rest of the file in chunks.
 
         Raises:
@@ -282,7 +282,7 @@ class Stream:
         while piece := self.read():
             yield piece
 
-    def require_end(self, expected: str) -> None:
+    def check_eof(self, expected: str) -> None:
         """Check that the whole file has been read.
 
         Raises:
@@ -295,7 +295,7 @@ class Stream:
             )
 
     @contextmanager
-    def reporting(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert I/O and decompression errors to a `DataError` with the file and offset."""
         unpacked = " of the unpacked data" if self.path.suffix in COMPRESSED else ""
         try:

@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-_AT_ONCE = 1 << 24
-_FIRST = 1000
-_LOOKED_AT = 1 << 20
+_CHUNK_ELEMENTS = 1 << 24
+_FIRST_PASS_ROWS = 1000
+_MAX_INSPECTED = 1 << 20
 """Number of target values inspected for a wrong task; the first thousand usually decide."""
-_MOST_CLASSES = 1000
+_MAX_CLASSES = 1000
 
 
-def whole_set(dataset: Any) -> Any:
+def unwrap_subset(dataset: Any) -> Any:
     """Return the dataset underneath any `Subset` wrappers, as from `random_split`. Local."""
     from torch.utils.data import Subset  # `hpctrain check` must run without torch
 
@@ -22,7 +22,7 @@ def whole_set(dataset: Any) -> Any:
     return dataset
 
 
-def targets_of(dataset: Any) -> Any:
+def get_targets(dataset: Any) -> Any:
     """Return all targets if the dataset stores them as one array or list, else None. Local."""
     from torch.utils.data import TensorDataset
 
@@ -31,7 +31,7 @@ def targets_of(dataset: Any) -> Any:
     return getattr(dataset, "targets", None)
 
 
-def as_classes(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | None:
+def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | None:
     """Convert float labels or one-hot rows to integer class indices. Local.
 
     Args:
@@ -54,17 +54,17 @@ def as_classes(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | 
     return classes
 
 
-def span(labels: Any, ignored: int | None) -> tuple[int, int]:
+def label_range(labels: Any, ignored: int | None) -> tuple[int, int]:
     """Return the smallest and the largest class label, skipping the ignored index. Local.
 
     Labels are read in chunks, because segmentation maps can exceed the memory.
     """
-    step = max(1, _AT_ONCE // max(1, np.asarray(labels[:1]).size))
+    step = max(1, _CHUNK_ELEMENTS // max(1, np.asarray(labels[:1]).size))
     ranges = []
     for start in range(0, len(labels), step):
         chunk = np.asarray(labels[start : start + step])
         if chunk.dtype.kind == "f":
-            classes = as_classes(chunk, ignored)
+            classes = to_class_indices(chunk, ignored)
             chunk = np.zeros(0, np.int64) if classes is None else classes
         counted = chunk if ignored is None else chunk[chunk != ignored]
         if counted.size:
@@ -72,26 +72,26 @@ def span(labels: Any, ignored: int | None) -> tuple[int, int]:
     return min((low for low, _ in ranges), default=0), max((high for _, high in ranges), default=0)
 
 
-def question_about(values: Any) -> str:
+def regression_target_hint(values: Any) -> str:
     """Return a hint if regression targets are constant or look like class labels, else "". Local.
 
     Args:
         values: (N, ...) floats, as an array, a tensor or an HDF5 dataset.
     """
-    width = max(1, np.asarray(_plain(values[:1])).size)
-    for count in (_FIRST, max(_FIRST, _LOOKED_AT // width)):
-        part = np.asarray(_plain(values[:count]))
+    width = max(1, np.asarray(_to_numpy_compatible(values[:1])).size)
+    for count in (_FIRST_PASS_ROWS, max(_FIRST_PASS_ROWS, _MAX_INSPECTED // width)):
+        part = np.asarray(_to_numpy_compatible(values[:count]))
         if part.dtype.kind != "f":
             return ""
         constant = part.size > 1 and bool((part == part.flat[0]).all())
-        classes = as_classes(part)
-        if not constant and (classes is None or classes.max(initial=0) >= _MOST_CLASSES):
+        classes = to_class_indices(part)
+        if not constant and (classes is None or classes.max(initial=0) >= _MAX_CLASSES):
             return ""
     if constant:
         return f"every target is {part.flat[0]:g}" if len(part) == len(values) else ""
     return 'classes? then data.task = "classification"'
 
 
-def _plain(values: Any) -> Any:
+def _to_numpy_compatible(values: Any) -> Any:
     """Convert a tensor to float64, as NumPy has no bfloat16; pass other values through."""
     return values.detach().double() if hasattr(values, "detach") else values

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.data.device_prefetch import Sent, ToDevice
-from hpctrain.data.nested_batch import Nested, Part, tensors_of
-from hpctrain.data.sampler import SampleOrder, Step
+from hpctrain.data.device_prefetch import DeviceCopier, PendingTransfer
+from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves
+from hpctrain.data.sampler import GlobalBatchRange, GlobalBatchSampler
 from hpctrain.data.spec import Samples, StoredSamples
 from hpctrain.state import State, shard_bounds
 
@@ -29,53 +29,53 @@ class MicroBatches:
     grows neither with the batch size nor with the prefetch depth.
     """
 
-    inputs: Part
+    inputs: BatchData
     """(B, ...) inputs of all micro-batches."""
-    targets: Part
+    targets: BatchData
     """(B, ...) targets of all micro-batches."""
     size: int
     """Maximum number of samples per micro-batch."""
-    way: ToDevice | None = None
+    copier: DeviceCopier | None = None
     """Copies micro-batches to the GPU; None leaves them on the host."""
-    first: Sent | None = None
+    first_transfer: PendingTransfer | None = None
     """The first micro-batch's copy to the GPU, once started."""
 
     def __len__(self) -> int:
         return -(-len(self.targets) // self.size)
 
-    def __iter__(self) -> Iterator[tuple[Part, Part]]:
-        if self.way is None:
-            yield from map(self._part, range(len(self)))
+    def __iter__(self) -> Iterator[tuple[BatchData, BatchData]]:
+        if self.copier is None:
+            yield from map(self._micro_batch, range(len(self)))
             return
-        pending = self.begun()
+        pending = self.start_first_copy()
         for index in range(1, len(self)):
-            following = self.way.send(*self._part(index))
-            yield pending.arrive()
+            following = self.copier.start_copy(*self._micro_batch(index))
+            yield pending.wait()
             pending = following
-        yield pending.arrive()
+        yield pending.wait()
 
-    def begun(self) -> Sent:
+    def start_first_copy(self) -> PendingTransfer:
         """Start copying the first micro-batch to the GPU, unless already started. Local."""
-        if self.first is None:
-            assert self.way is not None
-            self.first = self.way.send(*self._part(0))
-        return self.first
+        if self.first_transfer is None:
+            assert self.copier is not None
+            self.first_transfer = self.copier.start_copy(*self._micro_batch(0))
+        return self.first_transfer
 
-    def _part(self, index: int) -> tuple[Part, Part]:
+    def _micro_batch(self, index: int) -> tuple[BatchData, BatchData]:
         rows = slice(*shard_bounds(len(self.targets), index, len(self)))
         return self.inputs[rows], self.targets[rows]
 
-    def finite(self) -> bool:
+    def is_finite(self) -> bool:
         """Return True if no input or target contains inf or NaN. Local."""
         return all(
             bool(tensor.isfinite().all())
             for part in (self.inputs, self.targets)
-            for tensor in tensors_of(part.tree if isinstance(part, Nested) else part)
+            for tensor in iter_leaves(part.tree if isinstance(part, NestedBatch) else part)
         )
 
-    def halved(self) -> MicroBatches:
+    def split_in_two(self) -> MicroBatches:
         """Return the same samples regrouped into two micro-batches. Local."""
-        return replace(self, size=-(-len(self.targets) // 2), first=None)
+        return replace(self, size=-(-len(self.targets) // 2), first_transfer=None)
 
 
 @dataclass(frozen=True)
@@ -97,10 +97,12 @@ class Batch:
 
 
 Key = TypeVar("Key")
-Made = TypeVar("Made")
+Result = TypeVar("Made")
 
 
-def ahead(load: Callable[[Key], Made], keys: Sequence[Key], processes: int) -> Iterator[Made]:
+def prefetch_map(
+    load: Callable[[Key], Result], keys: Sequence[Key], processes: int
+) -> Iterator[Result]:
     """Yield `load(key)` for each key in order, prefetching if there are data workers. Local."""
     if not processes:
         yield from map(load, keys)
@@ -134,47 +136,45 @@ class Loader:
     def __init__(
         self,
         samples: Samples,
-        sampler: SampleOrder,
+        sampler: GlobalBatchSampler,
         micro_batch: int | None = None,
         prefetch: int = 1,
         device: torch.device | None = None,
         processes: int = 0,
     ) -> None:
-        self._order, self._micro_batch = sampler, micro_batch
+        self._sampler, self._micro_batch = sampler, micro_batch
         self._depth = prefetch = max(prefetch, 2 * processes)
-        self._take = samples.batch
-        self._way: ToDevice | None = None
+        self._read = samples.batch
+        self._copier: DeviceCopier | None = None
         if device is not None and device.type == "cuda":
             expand = None
             if isinstance(samples, StoredSamples):
-                self._take, expand = samples.stored, samples.expand
-            self._way = ToDevice(device, expand)
-        self._thread = (
-            ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
-        )
-        self._ahead: deque[tuple[Step, Future[Batch]]] = deque()
-        self._next: Step | None = None
+                self._read, expand = samples.stored, samples.expand
+            self._copier = DeviceCopier(device, expand)
+        self._pool = ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
+        self._prefetched: deque[tuple[GlobalBatchRange, Future[Batch]]] = deque()
+        self._next_step: GlobalBatchRange | None = None
         """The only step whose first micro-batch may be copied to the GPU in advance."""
 
     @property
     def samples_seen(self) -> int:
         """Samples served since the start, over all ranks and epochs."""
-        return self._order.samples_seen
+        return self._sampler.samples_seen
 
-    def samples_in(self, steps: int, batch_global: int) -> int:
+    def count_samples(self, steps: int, batch_global: int) -> int:
         """Return the number of samples, over all ranks, that the next `steps` steps will use."""
-        return self._order.samples_in(steps, batch_global)
+        return self._sampler.count_samples(steps, batch_global)
 
     @property
     def never_single(self) -> bool:
         """True if no rank may receive exactly one sample, as batch normalization requires."""
-        return self._order.never_single
+        return self._sampler.never_single
 
-    def require_company(self, batch_global: int) -> None:
+    def check_min_rank_batch(self, batch_global: int) -> None:
         """Raise `ConfigError` if batch normalization would get a single sample on some rank."""
-        self._order.require_company(batch_global)
+        self._sampler.check_min_rank_batch(batch_global)
 
-    def next(self, batch_global: int, samples_left: int | None = None) -> Batch:
+    def next_batch(self, batch_global: int, samples_left: int | None = None) -> Batch:
         """Return this rank's batch for the next step, blocking until it is ready.
 
         Args:
@@ -185,22 +185,24 @@ class Loader:
             ConfigError: batch_global or samples_left is below 1.
             Exception: whatever reading the samples raised, unchanged; the sampler has not advanced.
         """
-        step = self._next = self._order.plan(self._order.position, batch_global, samples_left)
-        if self._thread is None:
-            batch = self._make(step)
+        step = self._next_step = self._sampler.plan_step(
+            self._sampler.position, batch_global, samples_left
+        )
+        if self._pool is None:
+            batch = self._load_batch(step)
         else:
-            if not self._ahead or self._ahead[0][0] != step:
-                self._discard()
-                self._ahead.append((step, self._thread.submit(self._make, step)))
-            self._predict(batch_global, samples_left)
-            batch = self._ahead.popleft()[1].result()
-            self._send_next()
-        self._order.position = step.after
+            if not self._prefetched or self._prefetched[0][0] != step:
+                self._discard_prefetched()
+                self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
+            self._schedule_prefetch(batch_global, samples_left)
+            batch = self._prefetched.popleft()[1].result()
+            self._start_next_copy()
+        self._sampler.position = step.after
         return batch
 
     def state(self) -> State:
         """Return the sampler's checkpoint state, not counting prefetched batches. Local."""
-        return self._order.state()
+        return self._sampler.state()
 
     def load_state(self, state: State) -> None:
         """Restore the sampler's position from a checkpoint and drop prefetched batches. Local.
@@ -208,14 +210,14 @@ class Loader:
         Raises:
             ConfigError: The checkpoint has another dataset size, seed or partition.
         """
-        self._discard()
-        self._order.load_state(state)
+        self._discard_prefetched()
+        self._sampler.load_state(state)
 
     def close(self) -> None:
         """Cancel prefetching and join the background threads. Idempotent."""
-        self._discard()
-        if self._thread is not None:
-            self._thread.shutdown(wait=True)
+        self._discard_prefetched()
+        if self._pool is not None:
+            self._pool.shutdown(wait=True)
 
     def __enter__(self) -> Loader:
         return self
@@ -223,50 +225,52 @@ class Loader:
     def __exit__(self, *_: Any) -> None:
         self.close()
 
-    def _predict(self, batch_global: int, samples_left: int | None) -> None:
+    def _schedule_prefetch(self, batch_global: int, samples_left: int | None) -> None:
         """Submit the following steps' batches to the thread pool, up to the prefetch depth."""
-        assert self._thread is not None
-        for step, _ in self._ahead:
+        assert self._pool is not None
+        for step, _ in self._prefetched:
             if samples_left is not None:
                 samples_left -= step.batch_global
-        while len(self._ahead) <= self._depth and (samples_left is None or samples_left > 0):
-            step = self._order.plan(self._ahead[-1][0].after, batch_global, samples_left)
-            self._ahead.append((step, self._thread.submit(self._make, step)))
+        while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
+            step = self._sampler.plan_step(
+                self._prefetched[-1][0].after, batch_global, samples_left
+            )
+            self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
             if samples_left is not None:
                 samples_left -= step.batch_global
 
-    def _send_next(self) -> None:
+    def _start_next_copy(self) -> None:
         """Start the GPU copy of the next batch if it is loaded; else its thread does so later."""
-        if self._way is not None and self._ahead:
-            self._next, future = self._ahead[0]
+        if self._copier is not None and self._prefetched:
+            self._next_step, future = self._prefetched[0]
             if (
                 future.done()
                 and not future.exception()
                 and (parts := future.result().micro_batches)
             ):
-                parts.begun()
+                parts.start_first_copy()
 
-    def _discard(self) -> None:
-        for _, future in self._ahead:
+    def _discard_prefetched(self) -> None:
+        for _, future in self._prefetched:
             future.cancel()  # one that already runs ends by itself before the next one starts
-        self._ahead.clear()
+        self._prefetched.clear()
 
-    def _make(self, step: Step) -> Batch:
+    def _load_batch(self, step: GlobalBatchRange) -> Batch:
         """Read this rank's samples for a step and split them into micro-batches."""
-        if self._way is not None:
-            self._way.enter()
-        local = self._order.slice(step)
+        if self._copier is not None:
+            self._copier.set_thread_device()
+        local = self._sampler.rank_indices(step)
         count = len(local.indices)
         micro_batches: MicroBatches | tuple[()] = ()
         if count:
-            inputs, targets = self._take(local.indices, local.epoch)
-            if self._way is not None:
+            inputs, targets = self._read(local.indices, local.epoch)
+            if self._copier is not None:
                 inputs, targets = inputs.pin_memory(), targets.pin_memory()
             size = min(self._micro_batch or count, count)
-            if self._order.never_single and -(-count // size) > count // 2:
+            if self._sampler.never_single and -(-count // size) > count // 2:
                 size = min(3, count)
-            micro_batches = MicroBatches(inputs, targets, size, self._way)
-            if self._way is not None and step == self._next:
-                micro_batches.begun()
+            micro_batches = MicroBatches(inputs, targets, size, self._copier)
+            if self._copier is not None and step == self._next_step:
+                micro_batches.start_first_copy()
         sizes = local.batch_global, local.batch_replica, count
         return Batch(local.epoch, *sizes, micro_batches, local.starts_epoch)

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from hpctrain.data.labels import as_classes, targets_of, whole_set
-from hpctrain.data.nested_batch import Nested, Part, map_tensors, tensors_of
-from hpctrain.data.sources.array_rows import Rows
+from hpctrain.data.labels import get_targets, to_class_indices, unwrap_subset
+from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.sources.array_rows import ArrayPairDataset
 from hpctrain.data.spec import Spec
-from hpctrain.data.worker_processes import Workers
+from hpctrain.data.worker_processes import WorkerPool
 from hpctrain.errors import DataError
 
 
@@ -31,19 +31,21 @@ class ItemReader:
     """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
     """
 
-    def read(self, dataset: Any, rows: Sequence[int]) -> tuple[Part, Part]:
+    def read_batch(self, dataset: Any, rows: Sequence[int]) -> tuple[BatchData, BatchData]:
         """Read and collate items into (inputs, targets); targets are empty for non-pairs. Local.
 
         Raises:
             DataError: The items cannot be collated into tensors, or a file cannot be read.
         """
         items: list[Any] = []
-        batched = isinstance(dataset, Rows) or hasattr(whole_set(dataset), "__getitems__")
+        batched = isinstance(dataset, ArrayPairDataset) or hasattr(
+            unwrap_subset(dataset), "__getitems__"
+        )
         with self.lock:
             try:
-                if isinstance(dataset, Rows) and not self.collate:
-                    inputs, targets = dataset.batch(rows)
-                    return _kept(inputs), _kept(targets)
+                if isinstance(dataset, ArrayPairDataset) and not self.collate:
+                    inputs, targets = dataset.read_batch(rows)
+                    return _cast_dtype(inputs), _cast_dtype(targets)
                 if batched:
                     items = dataset.__getitems__(rows)
                 else:
@@ -57,23 +59,23 @@ class ItemReader:
                     f'data.kind = "{self.kind}": {culprit} cannot be read: {error}. Put another '
                     "one in its place: a resumed run needs the same number of items"
                 ) from error
-        if items and not self.collate and _has_picture(items[0]):
-            items = [(_pixels(image), target) for image, target in items]
+        if items and not self.collate and _has_pil_image(items[0]):
+            items = [(_pil_to_tensor(image), target) for image, target in items]
         try:
             batch = self.collate(items) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:
             raise DataError(
-                f'data.kind = "{self.kind}": {_odd_one(items, rows) or error}; items must hold '
+                f'data.kind = "{self.kind}": {_describe_mismatched_item(items, rows) or error}; items must hold '
                 "numbers, arrays or tensors of one shape, or data.collate must name a function "
                 "that makes a batch of them"
             ) from error
         if isinstance(batch, list | tuple) and len(batch) == 2:
-            return self._part(batch[0], rows), self._part(batch[1], rows)
-        return self._part(batch, rows), Nested(None, len(rows))
+            return self._check_and_cast(batch[0], rows), self._check_and_cast(batch[1], rows)
+        return self._check_and_cast(batch, rows), NestedBatch(None, len(rows))
 
-    def _part(self, batch: Any, rows: Sequence[int]) -> Part:
+    def _check_and_cast(self, batch: Any, rows: Sequence[int]) -> BatchData:
         """Check that each collated tensor has one row per item, and cast it to a batch dtype."""
-        for leaf in tensors_of(batch):
+        for leaf in iter_leaves(batch):
             if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) != len(rows):
                 kind = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
                 raise DataError(
@@ -81,8 +83,8 @@ class ItemReader:
                     "must hold tensors with one entry for each item"
                 )
         if isinstance(batch, Tensor):
-            return _kept(batch)
-        return Nested(map_tensors(batch, _kept), len(rows))
+            return _cast_dtype(batch)
+        return NestedBatch(map_tensors(batch, _cast_dtype), len(rows))
 
 
 @dataclass(frozen=True)
@@ -95,7 +97,7 @@ class DatasetSamples:
     reader: ItemReader
     name: str
     """The split's name: "training" or "held-out"."""
-    workers: Workers | None = None
+    workers: WorkerPool | None = None
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -105,17 +107,17 @@ class DatasetSamples:
         """Always 0, because the memory use of a custom dataset is unknown."""
         return 0
 
-    def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
+    def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
         """Read a batch, then validate its targets and convert them for the task."""
         rows, spec = self.rows[indices].tolist(), self.spec
         if self.workers is None:
-            inputs, targets = self.reader.read(self.dataset, rows)
+            inputs, targets = self.reader.read_batch(self.dataset, rows)
         else:
-            inputs, targets = self.workers.read(int(self.name == "held-out"), rows, epoch)
+            inputs, targets = self.workers.read_batch(int(self.name == "held-out"), rows, epoch)
         if spec.task == "own":
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'
-        if isinstance(targets, Nested):
+        if isinstance(targets, NestedBatch):
             raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0")
         if spec.task == "regression":
             if targets.numel() != len(rows) * spec.n_outputs:
@@ -126,7 +128,7 @@ class DatasetSamples:
                 )
             return inputs, targets[:, None] if targets.ndim == 1 else targets
         if targets.is_floating_point():
-            classes = as_classes(targets.double().numpy(), spec.ignore_index)
+            classes = to_class_indices(targets.double().numpy(), spec.ignore_index)
             if classes is None:
                 raise DataError(
                     f"{prefix}: items {rows[0]} to {rows[-1]} of the {self.name} set have "
@@ -150,28 +152,28 @@ class DatasetSamples:
         return inputs, targets
 
     @property
-    def lists_labels(self) -> bool:
+    def has_label_array(self) -> bool:
         """True if the dataset stores all targets, so labels are known without reading items."""
-        return targets_of(self.dataset) is not None
+        return get_targets(self.dataset) is not None
 
     def labels(self) -> np.ndarray | None:
         """Return each sample's class from the dataset's `targets`, or by reading all items."""
         if self.spec.task != "classification" or self.spec.many_labels:
             return None
-        if self.lists_labels:
-            labels: np.ndarray = np.asarray(targets_of(self.dataset))[self.rows]
+        if self.has_label_array:
+            labels: np.ndarray = np.asarray(get_targets(self.dataset))[self.rows]
         else:
             labels = np.array([np.asarray(self.dataset[row][1]) for row in self.rows.tolist()])
         if labels.dtype.kind == "f":
-            classes = as_classes(labels, self.spec.ignore_index)
+            classes = to_class_indices(labels, self.spec.ignore_index)
             labels = labels if classes is None else classes
         return labels.reshape(len(self.rows))
 
 
-def form_of(inputs: Part, targets: Part) -> str:
+def describe_item_structure(inputs: BatchData, targets: BatchData) -> str:
     """Describe items that are not (input, target) tensor pairs, with a remedy; "" for pairs."""
-    tree = inputs.tree if isinstance(inputs, Nested) else None
-    if isinstance(tree, Mapping) and isinstance(targets, Nested):
+    tree = inputs.tree if isinstance(inputs, NestedBatch) else None
+    if isinstance(tree, Mapping) and isinstance(targets, NestedBatch):
         return (
             f"dictionaries ({', '.join(map(str, tree))}): name them with `inputs` and `targets` in "
             "[data], or let data.collate make pairs"
@@ -180,14 +182,14 @@ def form_of(inputs: Part, targets: Part) -> str:
         form = "pairs whose input has parts"
     elif isinstance(tree, list | tuple):
         form = f"groups of {len(tree)} parts"
-    elif not isinstance(targets, Nested):
+    elif not isinstance(targets, NestedBatch):
         return ""
     else:
         form = "inputs without a target" if targets.tree is None else "pairs whose target has parts"
     return f"{form}: data.collate names a function that makes a batch (inputs, targets) of a list"
 
 
-def _has_picture(item: Any) -> bool:
+def _has_pil_image(item: Any) -> bool:
     """Return True if the item's input is a PIL image, as from torchvision without a transform."""
     return (
         isinstance(item, tuple)
@@ -197,32 +199,32 @@ def _has_picture(item: Any) -> bool:
     )
 
 
-def _pixels(image: Any) -> Tensor:
+def _pil_to_tensor(image: Any) -> Tensor:
     """Convert a PIL image to a float32 (C, H, W) tensor from 0 to 1, like `ToTensor`."""
     pixels = torch.from_numpy(np.array(image))
     return (pixels[None] if pixels.ndim == 2 else pixels.movedim(2, 0)) / 255
 
 
-def _odd_one(items: Sequence[Any], rows: Sequence[int]) -> str:
+def _describe_mismatched_item(items: Sequence[Any], rows: Sequence[int]) -> str:
     """Describe the first item that holds None or differs in shape from the first; else ""."""
     first: list[tuple[int, ...]] = []
     for item, row in zip(items, rows, strict=True):
         parts = item.values() if isinstance(item, Mapping) else item
         if isinstance(parts, Iterable) and any(part is None for part in parts):
             return f"item {row} holds None"
-        shapes = [tuple(getattr(leaf, "shape", ())) for leaf in tensors_of(item)]
+        shapes = [tuple(getattr(leaf, "shape", ())) for leaf in iter_leaves(item)]
         first = first or shapes
         if shapes != first:
             return f"item {row} has shapes {shapes}, item {rows[0]} has {first}"
     return ""
 
 
-def _kept(tensor: Tensor) -> Tensor:
+def _cast_dtype(tensor: Tensor) -> Tensor:
     """Cast integers to int64 and half precision to float32; keep other dtypes."""
-    return tensor.to(_KEPT_AS.get(tensor.dtype, torch.int64))
+    return tensor.to(_BATCH_DTYPES.get(tensor.dtype, torch.int64))
 
 
-_KEPT_AS = {
+_BATCH_DTYPES = {
     torch.bool: torch.bool,
     torch.float16: torch.float32,
     torch.bfloat16: torch.float32,

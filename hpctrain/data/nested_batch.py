@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 
-class Nested:
+class NestedBatch:
     """A batch of tensors nested in dicts, lists and tuples, with samples along dimension 0.
 
     It implements the tensor methods that the data pipeline calls, so that the pipeline treats both
@@ -26,43 +26,43 @@ class Nested:
     def __len__(self) -> int:
         return self._size
 
-    def __getitem__(self, rows: slice) -> Nested:
+    def __getitem__(self, rows: slice) -> NestedBatch:
         size = len(range(*rows.indices(self._size)))
-        return Nested(map_tensors(self.tree, lambda tensor: tensor[rows]), size)
+        return NestedBatch(map_tensors(self.tree, lambda tensor: tensor[rows]), size)
 
-    def split(self, size: int) -> list[Nested]:
+    def split(self, size: int) -> list[NestedBatch]:
         """Split the batch into chunks of at most `size` samples."""
         return [self[start : start + size] for start in range(0, self._size, size)]
 
-    def to(self, *args: Any, **kwargs: Any) -> Nested:
+    def to(self, *args: Any, **kwargs: Any) -> NestedBatch:
         """Return the batch with `Tensor.to` applied to every tensor."""
-        return self._changed(lambda tensor: tensor.to(*args, **kwargs))
+        return self._map(lambda tensor: tensor.to(*args, **kwargs))
 
-    def pin_memory(self) -> Nested:
+    def pin_memory(self) -> NestedBatch:
         """Return a copy of the batch in pinned host memory, for asynchronous GPU copies."""
-        return self._changed(lambda tensor: tensor.pin_memory())
+        return self._map(lambda tensor: tensor.pin_memory())
 
-    def floats_as(self, dtype: torch.dtype) -> Nested:
+    def promote_floats(self, dtype: torch.dtype) -> NestedBatch:
         """Promote floating-point tensors to at least `dtype`; wider ones keep their dtype."""
-        return self._changed(
+        return self._map(
             lambda t: t.to(torch.promote_types(t.dtype, dtype)) if t.is_floating_point() else t
         )
 
     def record_stream(self, stream: torch.cuda.Stream) -> None:
         """Call `Tensor.record_stream` on every tensor of the batch."""
-        for tensor in tensors_of(self.tree):
+        for tensor in iter_leaves(self.tree):
             tensor.record_stream(stream)
 
     @property
     def device(self) -> torch.device:
         """The device of the batch's first tensor; the CPU if it has none."""
-        return next((tensor.device for tensor in tensors_of(self.tree)), torch.device("cpu"))
+        return next((tensor.device for tensor in iter_leaves(self.tree)), torch.device("cpu"))
 
-    def _changed(self, transform: Callable[[Tensor], Tensor]) -> Nested:
-        return Nested(map_tensors(self.tree, transform), self._size)
+    def _map(self, transform: Callable[[Tensor], Tensor]) -> NestedBatch:
+        return NestedBatch(map_tensors(self.tree, transform), self._size)
 
 
-Part = Tensor | Nested
+BatchData = Tensor | NestedBatch
 """The inputs or the targets of a batch: one tensor or a nested structure of tensors."""
 
 
@@ -79,18 +79,18 @@ def map_tensors(tree: Any, transform: Callable[[Tensor], Any]) -> Any:
     return tree
 
 
-def tensors_of(tree: Any) -> Iterator[Any]:
+def iter_leaves(tree: Any) -> Iterator[Any]:
     """Yield the leaves of nested dicts, lists and tuples (usually tensors), except None. Local."""
     if isinstance(tree, Mapping):
         tree = list(tree.values())
     if isinstance(tree, list | tuple):
         for value in tree:
-            yield from tensors_of(value)
+            yield from iter_leaves(value)
     elif tree is not None:
         yield tree
 
 
-def joined(parts: Sequence[Any]) -> Any:
+def concat_batches(parts: Sequence[Any]) -> Any:
     """Concatenate batches with the same nested structure along dimension 0. Local.
 
     Raises:
@@ -102,11 +102,11 @@ def joined(parts: Sequence[Any]) -> Any:
             raise ValueError("batches have different shapes")
         return torch.cat([*parts])
     if isinstance(first, Mapping):
-        return type(first)({name: joined([part[name] for part in parts]) for name in first})  # type: ignore[call-arg]
+        return type(first)({name: concat_batches([part[name] for part in parts]) for name in first})  # type: ignore[call-arg]
     if isinstance(first, list | tuple):
-        if not any(isinstance(leaf, Tensor) for leaf in tensors_of(first)):
+        if not any(isinstance(leaf, Tensor) for leaf in iter_leaves(first)):
             return type(first)(leaf for part in parts for leaf in part)
-        members = [joined(column) for column in zip(*parts, strict=True)]
+        members = [concat_batches(column) for column in zip(*parts, strict=True)]
         return type(first)(*members) if hasattr(first, "_fields") else type(first)(members)
     if any(part is not first and bool(part != first) for part in parts):
         raise ValueError(f"batches hold a {type(first).__name__} each")

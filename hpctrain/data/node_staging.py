@@ -20,21 +20,21 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.data.config import OnDisk
-from hpctrain.data.file_io import walk
-from hpctrain.data.shared_memory import agree
+from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.shared_memory import run_on_first_rank
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.private_tmpdir import private_folder
-from hpctrain.units import size_text, time_text
+from hpctrain.transport.private_tmpdir import make_private_dir
+from hpctrain.units import format_duration, format_size
 
-_ASIDE = ".staging-"
+_TMP_PREFIX = ".staging-"
 """Name prefix of a partly copied file, which the copying process keeps locked."""
-_AT_ONCE = 8
+_COPY_THREADS = 8
 """Number of concurrent copies, which hides the latency of a shared file system."""
-_TELL_EVERY_S = 10.0
+_LOG_INTERVAL_S = 10.0
 
 
-def staged(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
+def stage_data(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
     """Copy the data files to node-local storage and return a config that points to the copies.
 
     Collective over the node; its first rank copies.
@@ -52,13 +52,15 @@ def staged(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
         return source
 
     def copy_all() -> dict[str, str]:
-        folder = _folder(source.stage)
-        return {key: str(_copied(path, folder, log)) for key, path in source.files().items()}
+        folder = _resolve_stage_dir(source.stage)
+        return {
+            key: str(_stage_path(path, folder, log)) for key, path in source.find_files().items()
+        }
 
-    return source.moved(agree(node, copy_all))
+    return source.with_paths(run_on_first_rank(node, copy_all))
 
 
-def _folder(stage: str) -> Path:
+def _resolve_stage_dir(stage: str) -> Path:
     path = Path(os.path.expandvars(stage)).expanduser()
     if "$" in str(path):
         raise ConfigError(
@@ -68,7 +70,7 @@ def _folder(stage: str) -> Path:
     return path.absolute()
 
 
-def _copied(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
+def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
     """Copy a file or folder into a private directory under `stage`; return the copy's path."""
     if source.resolve() in (stage.resolve(), *stage.resolve().parents):
         raise ConfigError(
@@ -77,50 +79,53 @@ def _copied(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
         )
     digest = hashlib.sha256(os.fsencode(source.absolute())).hexdigest()[:12]
     try:
-        private = private_folder(stage, f"hpctrain-data-{digest}")
+        private = make_private_dir(stage, f"hpctrain-data-{digest}")
         src, dst = source.parent, private / "files"
         target = dst / source.name
-        listing = _listed(source) if source.is_dir() else {".": [source.name]}
-        _make_folders(dst, listing, private / "copied.jsonl")
+        listing = _list_files(source) if source.is_dir() else {".": [source.name]}
+        _prepare_copy_dir(dst, listing, private / "copied.jsonl")
         pairs = (
             (src / subdir / n, dst / subdir / n) for subdir in listing for n in listing[subdir]
         )
-        pending = [(a, b) for a, b in pairs if not _same(a, b)]
+        pending = [(a, b) for a, b in pairs if not _is_up_to_date(a, b)]
         sizes = {a: a.stat().st_size for a, _ in pending}
         total = sum(sizes.values())
-        size, free = size_text(total), shutil.disk_usage(private).free
+        size, free = format_size(total), shutil.disk_usage(private).free
         if total > free:
             raise DataError(
                 f"data.stage: {source} needs {size} more on {os.uname().nodename}, and "
-                f"{stage} has {size_text(free)} free; name a larger disk, or drop the key"
+                f"{stage} has {format_size(free)} free; name a larger disk, or drop the key"
             )
         started = logged = time.monotonic()
         done = 0
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            jobs = {pool.submit(_copy, a, b): a for a, b in pending}
+        with ThreadPoolExecutor(_COPY_THREADS) as pool:
+            jobs = {pool.submit(_copy_atomically, a, b): a for a, b in pending}
             try:
                 for job in as_completed(jobs):
                     job.result()
                     done += sizes[jobs[job]]
-                    if time.monotonic() - logged > _TELL_EVERY_S:
+                    if time.monotonic() - logged > _LOG_INTERVAL_S:
                         logged = time.monotonic()
-                        log(f"data.stage: {size_text(done)} of {size} copied")
+                        log(f"data.stage: {format_size(done)} of {size} copied")
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
-        elapsed = time_text(time.monotonic() - started)
+        elapsed = format_duration(time.monotonic() - started)
         log(f"data.stage: {len(pending)} file(s), {size}, copied to {target} in {elapsed}")
     except OSError as error:
         raise DataError(f"data.stage: {source} cannot be copied to {target}: {error}") from error
     return target
 
 
-def _listed(folder: Path) -> dict[str, list[str]]:
+def _list_files(folder: Path) -> dict[str, list[str]]:
     """Return the file names in each directory of a tree, keyed by path from the tree's parent."""
-    return {os.path.relpath(parent, folder.parent): names for parent, _, names in walk(folder)}
+    return {
+        os.path.relpath(parent, folder.parent): names
+        for parent, _, names in walk_following_links(folder)
+    }
 
 
-def _make_folders(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
+def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
     """Create the staged copy's directories and delete files that the source no longer has.
 
     Otherwise nodes with and without an earlier copy would train on different samples.
@@ -148,16 +153,16 @@ def _make_folders(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Pa
     for parent, folders, names in existing:
         for path in (Path(parent, name) for name in names):
             name = os.path.relpath(path, copy)
-            if path.name.startswith(_ASIDE):
-                if _abandoned(path):
+            if path.name.startswith(_TMP_PREFIX):
+                if _is_abandoned(path):
                     path.unlink(missing_ok=True)
             elif name not in copied:
-                raise _not_copied(path)
+                raise _foreign_file_error(path)
             elif name not in expected:
                 path.unlink(missing_ok=True)
         for path in (Path(parent, name) for name in folders):
             if path.is_symlink():
-                raise _not_copied(path)
+                raise _foreign_file_error(path)
         if os.path.relpath(parent, copy) not in listing:
             with suppress(OSError):  # not empty
                 os.rmdir(parent)
@@ -165,14 +170,14 @@ def _make_folders(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Pa
         (copy / subdir).mkdir(parents=True, exist_ok=True)
 
 
-def _not_copied(path: Path) -> DataError:
+def _foreign_file_error(path: Path) -> DataError:
     return DataError(
         f"data.stage: {path} lies in a copy of the data and was not copied by hpctrain; move it "
         "away, or name another folder"
     )
 
 
-def _same(source: Path, target: Path) -> bool:
+def _is_up_to_date(source: Path, target: Path) -> bool:
     """Return True if `target` exists with the size and modification time of `source`."""
     if not target.exists():
         return False
@@ -180,7 +185,7 @@ def _same(source: Path, target: Path) -> bool:
     return (original.st_size, original.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
 
 
-def _abandoned(partial: Path) -> bool:
+def _is_abandoned(partial: Path) -> bool:
     """Return True if no process holds the lock of a partly copied file."""
     with suppress(OSError), partial.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -188,14 +193,14 @@ def _abandoned(partial: Path) -> bool:
     return False
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_atomically(source: Path, target: Path) -> None:
     """Copy a file through a temporary name and a rename, as another job may read the folder."""
-    descriptor, partial = tempfile.mkstemp(dir=target.parent, prefix=_ASIDE)
+    descriptor, partial = tempfile.mkstemp(dir=target.parent, prefix=_TMP_PREFIX)
     try:
         with suppress(OSError):  # a disk without locks
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         shutil.copy2(source, partial)
-        if not _same(source, Path(partial)):
+        if not _is_up_to_date(source, Path(partial)):
             raise DataError(f"data.stage: {source} changed while it was copied; start again")
         os.replace(partial, target)
     finally:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.data.spec import Samples
-from hpctrain.data.stateless_rng import Purpose, generator
+from hpctrain.data.stateless_rng import RngStream, make_generator
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.state import shard_bounds
 
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from hpctrain.data.config import Source
 
 
-def shards_of(source: Source, train: Samples, size: int, seed: int) -> list[np.ndarray] | None:
+def partition_dataset(
+    source: Source, train: Samples, size: int, seed: int
+) -> list[np.ndarray] | None:
     """Return each rank's sample indices under `data.partition`, or None for iid.
 
     The result is identical on all ranks. Local.
@@ -36,22 +38,22 @@ def shards_of(source: Source, train: Samples, size: int, seed: int) -> list[np.n
         return None
     labels_N = train.labels()
     if source.partition == "shard":
-        return by_label(labels_N, len(train), size)
+        return partition_by_label(labels_N, len(train), size)
     assert source.alpha is not None
-    return by_dirichlet(labels_N, size, source.alpha, seed)
+    return partition_dirichlet(labels_N, size, source.alpha, seed)
 
 
-def by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> list[np.ndarray]:
+def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> list[np.ndarray]:
     """Sort the samples by label and cut them into one contiguous shard per rank. Local.
 
     Without labels (text, regression) the samples stay in their stored order.
     """
     order = np.arange(n_samples) if labels_N is None else np.argsort(labels_N, kind="stable")
     pieces = [order[slice(*shard_bounds(n_samples, rank, size))] for rank in range(size)]
-    return [_compact(np.sort(piece), n_samples) for piece in pieces]
+    return [_narrow_dtype(np.sort(piece), n_samples) for piece in pieces]
 
 
-def by_dirichlet(
+def partition_dirichlet(
     labels_N: np.ndarray | None, size: int, alpha: float, seed: int
 ) -> list[np.ndarray]:
     """Divide each class among the ranks in Dirichlet(alpha) proportions; return the shards. Local.
@@ -64,7 +66,7 @@ def by_dirichlet(
             'data.partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
             '"iid"'
         )
-    rng = generator(Purpose.PARTITION, seed)
+    rng = make_generator(RngStream.PARTITION, seed)
     parts: list[list[np.ndarray]] = [[] for _ in range(size)]
     for label in np.unique(labels_N):
         members = rng.permutation(np.flatnonzero(labels_N == label))
@@ -72,10 +74,10 @@ def by_dirichlet(
         cuts = np.round(np.cumsum(shares)[:-1] * len(members)).astype(np.int64)
         for part, piece in zip(parts, np.split(members, cuts), strict=True):
             part.append(piece)
-    return [_compact(np.sort(np.concatenate(part)), len(labels_N)) for part in parts]
+    return [_narrow_dtype(np.sort(np.concatenate(part)), len(labels_N)) for part in parts]
 
 
-def hold_out(
+def train_test_split(
     labels_N: np.ndarray | None, n_samples: int, fraction: float, instead: str = ""
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return (train, validation) indices of a stratified random split. Local.
@@ -92,7 +94,7 @@ def hold_out(
         DataError: One of the two splits would be empty.
     """
     share = f"{fraction:g}" if labels_N is None else f"{fraction:g} of each class"
-    rng = generator(Purpose.SPLIT)
+    rng = make_generator(RngStream.SPLIT)
     is_test = np.zeros(n_samples, bool)
     labels_N = np.zeros(n_samples, np.int64) if labels_N is None else labels_N
     for label in np.unique(labels_N):
@@ -106,5 +108,5 @@ def hold_out(
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
-def _compact(indices: np.ndarray, n_samples: int) -> np.ndarray:
+def _narrow_dtype(indices: np.ndarray, n_samples: int) -> np.ndarray:
     return indices.astype(np.uint32 if n_samples <= 2**32 else np.int64)

@@ -10,30 +10,30 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.data.shared_rng import HERE
+from hpctrain.data.shared_rng import ACTIVE_RNG
 
 
 @contextmanager
-def seeded(bits: int) -> Iterator[Callable[[int], None]]:
+def temporary_seed(bits: int) -> Iterator[Callable[[int], None]]:
     """Seed the global CPU RNGs of Python, NumPy and torch, and restore them on exit. Local.
 
     Yields:
         A function that reseeds them for the next sample. GPU RNGs are not touched.
     """
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
-    shared, HERE.equal = HERE.equal, None  # shuffles must follow this seed too
+    shared, ACTIVE_RNG.shared = ACTIVE_RNG.shared, None  # shuffles must follow this seed too
 
-    _seed(bits)
+    _seed_global_rngs(bits)
     try:
-        yield _seed
+        yield _seed_global_rngs
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])  # noqa: NPY002
         torch.set_rng_state(states[2])
-        HERE.equal = shared
+        ACTIVE_RNG.shared = shared
 
 
-def _seed(bits: int) -> None:
+def _seed_global_rngs(bits: int) -> None:
     random.seed(bits)
     np.random.seed(bits % 2**32)  # noqa: NPY002 - user code draws here
     torch.default_generator.manual_seed(bits)
@@ -49,9 +49,9 @@ class SeedingIndex:
         self._bits, self._index = bits, index
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrive, (self._bits, self._index)
+        return _seed_and_return_index, (self._bits, self._index)
 
 
-def _arrive(bits: int, index: Any) -> Any:
-    _seed(bits)
+def _seed_and_return_index(bits: int, index: Any) -> Any:
+    _seed_global_rngs(bits)
     return index

@@ -9,9 +9,9 @@ from __future__ import annotations
 import numpy as np
 from torch import Tensor
 
-from hpctrain.data.nested_batch import Part
+from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.spec import Samples, StoredSamples
-from hpctrain.data.stateless_rng import Purpose, generator
+from hpctrain.data.stateless_rng import RngStream, make_generator
 from hpctrain.errors import ConfigError
 
 
@@ -24,7 +24,7 @@ class Subset:
     """
 
     def __init__(self, base: Samples, rows: np.ndarray) -> None:
-        self._base, self._chosen = base, rows
+        self._base, self._rows = base, rows
 
     @property
     def nbytes(self) -> int:
@@ -32,16 +32,16 @@ class Subset:
         return self._base.nbytes
 
     def __len__(self) -> int:
-        return len(self._chosen)
+        return len(self._rows)
 
-    def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
+    def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
         """Return (inputs, targets) for the given indices into the subset."""
-        return self._base.batch(self._chosen[indices], epoch)
+        return self._base.batch(self._rows[indices], epoch)
 
     def labels(self) -> np.ndarray | None:
         """Return the class of each sample in the subset, or None if there are no classes."""
         labels = self._base.labels()
-        return None if labels is None else labels[self._chosen]
+        return None if labels is None else labels[self._rows]
 
 
 class StoredSubset(Subset):
@@ -53,14 +53,14 @@ class StoredSubset(Subset):
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         """Return (inputs, targets) with the inputs in their compact stored dtype."""
-        return self._stored.stored(self._chosen[indices], epoch)
+        return self._stored.stored(self._rows[indices], epoch)
 
     def expand(self, inputs: Tensor) -> Tensor:
         """Convert compact stored inputs to model inputs, on their current device."""
         return self._stored.expand(inputs)
 
 
-def reserve(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
+def split_probe_set(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
     """Split off `count` random samples and return (remaining samples, probe set).
 
     The split is identical on all ranks. Local.
@@ -72,7 +72,7 @@ def reserve(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
         raise ConfigError(
             f"sync.probe_samples = {count} takes all {len(samples)} training samples; keep some"
         )
-    picked = generator(Purpose.PROBE, seed).permutation(len(samples))[:count]
+    picked = make_generator(RngStream.PROBE, seed).permutation(len(samples))[:count]
     rest = np.ones(len(samples), bool)
     rest[picked] = False
     train, probe = np.flatnonzero(rest), np.sort(picked)

@@ -17,8 +17,8 @@ from hpctrain.data.config import (
     Source,
     Text,
 )
-from hpctrain.data.dataset_registry import data_set_with
-from hpctrain.data.file_io import COMPRESSED, Root, with_endings
+from hpctrain.data.dataset_registry import find_dataset_name
+from hpctrain.data.file_io import COMPRESSED, DataRoot, compression_variants
 from hpctrain.errors import DataError
 
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
@@ -26,24 +26,26 @@ _CIFAR_PICKLED = ("cifar-10-batches-py", "cifar-10-python.tar.gz")
 _SPLITS = {"train": "training", "test": "held-out"}
 
 
-class _Needed(NamedTuple):
+class _RequiredFile(NamedTuple):
     """A required data file or folder: its name in messages and its candidate paths."""
 
     description: str
     paths: list[str]
 
 
-def files_of(source: Source) -> dict[str, Path]:
+def find_required_files(source: Source) -> dict[str, Path]:
     """Return the path of each data file or folder, by the config key that names it. Local.
 
     Raises:
         DataError: one is missing.
     """
-    root = Root.of(source.root)
+    root = DataRoot.resolve(source.root)
     try:
-        return {key: root.find(*needed, key=key) for key, needed in _needed(source).items()}
+        return {
+            key: root.find_file(*needed, key=key) for key, needed in _required_files(source).items()
+        }
     except DataError as error:
-        if isinstance(source, CifarBinary) and (pickled := root.first(_CIFAR_PICKLED)):
+        if isinstance(source, CifarBinary) and (pickled := root.first_existing(_CIFAR_PICKLED)):
             raise DataError(
                 f"{pickled} is CIFAR-10's version for Python, whose files can run code when they "
                 f"are read. Fetch the binary version, {_CIFAR_ARCHIVE}.gz: "
@@ -52,61 +54,67 @@ def files_of(source: Source) -> dict[str, Path]:
         raise
 
 
-def missing_data(source: Source, environment: Mapping[str, str]) -> str | None:
+def describe_missing_data(source: Source, environment: Mapping[str, str]) -> str | None:
     """Return a message on the missing data files and how to get them, or None. Local."""
-    root = Root.of(source.root, environment)
-    missing = {key: file for key, file in _needed(source).items() if not root.first(file.paths)}
+    root = DataRoot.resolve(source.root, environment)
+    missing = {
+        key: file
+        for key, file in _required_files(source).items()
+        if not root.first_existing(file.paths)
+    }
     if not missing:
         return None
     key, needed = next(iter(missing.items()))
     names = ", ".join(file.paths[0] for file in missing.values())
     relative = not os.path.isabs(os.path.expanduser(needed.paths[0]))
     folders = f" in {' or '.join(map(str, root.folders))}" if relative else ""
-    return f"data not found{folders}: {names}. {root.remedy(needed.paths, key)}"
+    return f"data not found{folders}: {names}. {root.format_missing_hint(needed.paths, key)}"
 
 
-def data_set_of(source: Source) -> str | None:
+def registered_dataset_name(source: Source) -> str | None:
     """Return the dataset's name for `hpctrain data`, or None if it is not an example. Local."""
-    return data_set_with([path for needed in _needed(source).values() for path in needed.paths])
+    return find_dataset_name(
+        [path for needed in _required_files(source).values() for path in needed.paths]
+    )
 
 
-def _needed(source: Source) -> dict[str, _Needed]:
+def _required_files(source: Source) -> dict[str, _RequiredFile]:
     """Return the files that a dataset configuration needs, by the key that names each."""
     if isinstance(source, Idx):
         keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
         return {
-            key: _Needed(f"the {key.replace('_', ' ')}", _idx_paths(source.folder, name))
-            for key, name in _given(source, *keys).items()
+            key: _RequiredFile(f"the {key.replace('_', ' ')}", _idx_paths(source.folder, name))
+            for key, name in _configured_paths(source, *keys).items()
         }
     if isinstance(source, CifarBinary):
         paths = [source.path] if source.path else _cifar_paths()
-        return {"path": _Needed("CIFAR-10 (binary version)", paths)}
+        return {"path": _RequiredFile("CIFAR-10 (binary version)", paths)}
     if isinstance(source, ArrayFiles):
-        arrays = _given(source, "inputs", "targets", "test_inputs", "test_targets")
+        arrays = _configured_paths(source, "inputs", "targets", "test_inputs", "test_targets")
         return {
-            key: _Needed(f"the array of data.{key}", [name.partition(":")[0]])
+            key: _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
             for key, name in arrays.items()
         }
     if isinstance(source, ImageFolder):
         return {
-            key: _Needed(f"the {_SPLITS[key]} images", [name])
-            for key, name in _given(source, *_SPLITS).items()
+            key: _RequiredFile(f"the {_SPLITS[key]} images", [name])
+            for key, name in _configured_paths(source, *_SPLITS).items()
         }
     if isinstance(source, NamedColumns):
         return {
-            key: _Needed(f"the table of data.{key}", with_endings(name))
-            for key, name in _given(source, *_SPLITS).items()
+            key: _RequiredFile(f"the table of data.{key}", compression_variants(name))
+            for key, name in _configured_paths(source, *_SPLITS).items()
         }
     if isinstance(source, Text | Libsvm):
         content = "text" if isinstance(source, Text) else "examples"
         return {
-            key: _Needed(f"the {_SPLITS[key]} {content}", with_endings(name))
-            for key, name in _given(source, *_SPLITS).items()
+            key: _RequiredFile(f"the {_SPLITS[key]} {content}", compression_variants(name))
+            for key, name in _configured_paths(source, *_SPLITS).items()
         }
     return {}
 
 
-def _given(source: Source, *keys: str) -> dict[str, str]:
+def _configured_paths(source: Source, *keys: str) -> dict[str, str]:
     """Return the values of the given config keys, omitting optional ones that are empty."""
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
     return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
@@ -116,7 +124,9 @@ def _idx_paths(folder: str, name: str) -> list[str]:
     """Return an IDX file's candidate paths, including torchvision's raw/ and ".idx" names."""
     names = [name, name.replace("-idx", ".idx")]
     places = [Path(folder) / below / variant for below in ("", "raw") for variant in names]
-    return list(dict.fromkeys(file for place in places for file in with_endings(str(place))))
+    return list(
+        dict.fromkeys(file for place in places for file in compression_variants(str(place)))
+    )
 
 
 def _cifar_paths() -> list[str]:

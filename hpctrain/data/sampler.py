@@ -29,13 +29,13 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.data.stateless_rng import Purpose, generator
+from hpctrain.data.stateless_rng import RngStream, make_generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State
 
 
 @dataclass(frozen=True)
-class Position:
+class SamplerPosition:
     """The sampler's epoch and its cursor within that epoch; identical on all ranks."""
 
     epoch: int = 0
@@ -44,19 +44,19 @@ class Position:
 
 
 @dataclass(frozen=True)
-class Step:
+class GlobalBatchRange:
     """The range of sampler positions that one training step consumes; identical on all ranks."""
 
-    start: Position
+    start: SamplerPosition
     stop: int
     batch_global: int
     """Actual number of samples over all ranks."""
-    after: Position
+    after: SamplerPosition
     starts_epoch: bool
 
 
 @dataclass(frozen=True)
-class Slice:
+class RankIndices:
     """One rank's sample indices for a training step, with the step's batch sizes."""
 
     epoch: int
@@ -69,7 +69,7 @@ class Slice:
     starts_epoch: bool
 
 
-class SampleOrder:
+class GlobalBatchSampler:
     """A resumable sampler that shuffles each epoch and divides each global batch among ranks.
 
     No method communicates, but all ranks must make the same calls. Local.
@@ -100,12 +100,12 @@ class SampleOrder:
         if shards is not None and len(shards) != size:
             raise ConfigError(f"{len(shards)} shards for {size} ranks; make one shard per rank")
         self.n_samples = n_samples
-        self.position = Position()
-        self.own_pace = False
+        self.position = SamplerPosition()
+        self.asynchronous = False
         """True if ranks advance independently; a checkpoint then holds each rank's position. After
         a change of world size, all ranks resume from rank 0's.
         """
-        self.least_left = 0
+        self.min_last_batch = 0
         """Under iid, the minimum size of the last batch of an epoch or of the run; the step before
         it shrinks to leave that many samples.
         """
@@ -117,13 +117,13 @@ class SampleOrder:
         self._replica = range(size) if replica is None else replica
         self._counts_P: np.ndarray | None = None
         self._end = n_samples
-        self._own = np.empty(0, np.uint32)
+        self._local_shard = np.empty(0, np.uint32)
         self._shards_crc32 = 0
         if shards is not None:
             self._counts_P = np.array([len(shard) for shard in shards], np.int64)
             lasts_P = (self._counts_P - 1) * size + np.arange(size) + 1
             self._end = int(lasts_P[self._counts_P > 0].max())
-            self._own = shards[rank]
+            self._local_shard = shards[rank]
             for shard in shards:
                 self._shards_crc32 = crc32(shard.tobytes(), self._shards_crc32)
         self._shuffled: tuple[int, np.ndarray] | None = None
@@ -131,9 +131,9 @@ class SampleOrder:
     @property
     def samples_seen(self) -> int:
         """Number of samples consumed since the start, over all ranks and epochs."""
-        return self.position.epoch * self.n_samples + self._taken(self.position.cursor)
+        return self.position.epoch * self.n_samples + self._consumed(self.position.cursor)
 
-    def next(self, batch_global: int, samples_left: int | None = None) -> Slice:
+    def next_indices(self, batch_global: int, samples_left: int | None = None) -> RankIndices:
         """Return this rank's sample indices for the next step, and advance the sampler.
 
         Args:
@@ -143,12 +143,14 @@ class SampleOrder:
         Raises:
             ConfigError: batch_global or samples_left is below 1.
         """
-        step = self.plan(self.position, batch_global, samples_left)
-        indices = self.slice(step)
+        step = self.plan_step(self.position, batch_global, samples_left)
+        indices = self.rank_indices(step)
         self.position = step.after
         return indices
 
-    def plan(self, at: Position, batch_global: int, samples_left: int | None = None) -> Step:
+    def plan_step(
+        self, at: SamplerPosition, batch_global: int, samples_left: int | None = None
+    ) -> GlobalBatchRange:
         """Compute the range of the step that starts at position `at`, without advancing.
 
         Raises:
@@ -159,24 +161,26 @@ class SampleOrder:
                 f"a step takes at least one sample; got batch_global = {batch_global}, "
                 f"samples left = {samples_left}"
             )
-        bounds = self._cut if self._counts_P is None else self._cut_shards
+        bounds = self._iid_bounds if self._counts_P is None else self._sharded_bounds
         start, stop = bounds(at.cursor, batch_global, samples_left)
-        before = self._taken(start)
-        ends = self._taken(stop) == self.n_samples
-        return Step(
-            start=Position(at.epoch, start),
+        before = self._consumed(start)
+        ends = self._consumed(stop) == self.n_samples
+        return GlobalBatchRange(
+            start=SamplerPosition(at.epoch, start),
             stop=stop,
-            batch_global=self._taken(stop) - before,
-            after=Position(at.epoch + 1, 0) if ends else Position(at.epoch, stop),
+            batch_global=self._consumed(stop) - before,
+            after=SamplerPosition(at.epoch + 1, 0) if ends else SamplerPosition(at.epoch, stop),
             starts_epoch=before == 0,
         )
 
-    def _cut(self, start: int, batch_global: int, samples_left: int | None) -> tuple[int, int]:
+    def _iid_bounds(
+        self, start: int, batch_global: int, samples_left: int | None
+    ) -> tuple[int, int]:
         """Return the (start, stop) cursors of the next global batch under iid sampling."""
         last = min(self._end, start + (samples_left or self._end))
         stop = min(start + max(batch_global, 1 + self.never_single), last)
-        if 0 < last - stop < self.least_left <= (last - start) / 2:
-            stop = last - self.least_left
+        if 0 < last - stop < self.min_last_batch <= (last - start) / 2:
+            stop = last - self.min_last_batch
         if not self.never_single:
             return start, stop
         if last - stop == 1:
@@ -187,30 +191,32 @@ class SampleOrder:
             start = max(start - 1, 0)
         return start, stop
 
-    def _cut_shards(
+    def _sharded_bounds(
         self, start: int, batch_global: int, samples_left: int | None
     ) -> tuple[int, int]:
         """Return the (start, stop) cursors of the next global batch with per-rank shards."""
         stop = min(start + batch_global, self._end)
-        while self._taken(stop) == self._taken(start):  # only ranks that have used up their shards
+        while self._consumed(stop) == self._consumed(
+            start
+        ):  # only ranks that have used up their shards
             start, stop = stop, min(stop + batch_global, self._end)
-        before = self._taken(start)
-        if samples_left is not None and self._taken(stop) - before > samples_left:
+        before = self._consumed(start)
+        if samples_left is not None and self._consumed(stop) - before > samples_left:
             cursors = range(start, stop + 1)
-            stop = cursors[bisect_right(cursors, before + samples_left, key=self._taken) - 1]
+            stop = cursors[bisect_right(cursors, before + samples_left, key=self._consumed) - 1]
         if self.never_single:
-            while stop < self._end and (stop == start or self._is_single(start, stop)):
+            while stop < self._end and (stop == start or self._has_single_sample_rank(start, stop)):
                 stop += 1
         return start, stop
 
-    def _is_single(self, start: int, stop: int) -> bool:
+    def _has_single_sample_rank(self, start: int, stop: int) -> bool:
         """Return True if some rank would take exactly one sample between these cursors."""
-        return 1 in self._passed_P(stop) - self._passed_P(start)
+        return 1 in self._consumed_P(stop) - self._consumed_P(start)
 
-    def slice(self, step: Step) -> Slice:
+    def rank_indices(self, step: GlobalBatchRange) -> RankIndices:
         """Return this rank's sample indices for `step`. One background thread may call it."""
         epoch, start, stop = step.start.epoch, step.start.cursor, step.stop
-        shuffled = self._shuffle(epoch)
+        shuffled = self._epoch_permutation(epoch)
         if self._counts_P is None:
             sharing = self._size
             if self.never_single:
@@ -219,8 +225,8 @@ class SampleOrder:
             cuts_P = start + (stop - start) * cuts_P // sharing
             firsts_P, lasts_P = cuts_P[:-1], cuts_P[1:]
         else:
-            firsts_P, lasts_P = self._passed_P(start), self._passed_P(stop)
-        return Slice(
+            firsts_P, lasts_P = self._consumed_P(start), self._consumed_P(stop)
+        return RankIndices(
             epoch,
             shuffled[firsts_P[self._rank] : lasts_P[self._rank]],
             step.batch_global,
@@ -228,35 +234,35 @@ class SampleOrder:
             step.starts_epoch,
         )
 
-    def samples_in(self, steps: int, batch_global: int) -> int:
+    def count_samples(self, steps: int, batch_global: int) -> int:
         """Return the number of samples, over all ranks, that the next `steps` steps will use.
 
         Batches are short at the end of an epoch or of a shard.
         """
         cursor = self.position.cursor
         if self.never_single:
-            first = list(self._sizes(self.position, batch_global))
+            first = list(self._iter_batch_sizes(self.position, batch_global))
             if steps <= len(first):
                 return sum(first[:steps])
-            per_epoch = list(self._sizes(Position(), batch_global))
+            per_epoch = list(self._iter_batch_sizes(SamplerPosition(), batch_global))
             epochs, rest = divmod(steps - len(first), len(per_epoch))
             return sum(first) + epochs * self.n_samples + sum(per_epoch[:rest])
         to_end = -(-(self._end - cursor) // batch_global)
         if steps < to_end:
-            return self._taken(cursor + steps * batch_global) - self._taken(cursor)
+            return self._consumed(cursor + steps * batch_global) - self._consumed(cursor)
         epochs, rest = divmod(steps - to_end, -(-self._end // batch_global))
         total = (epochs + 1) * self.n_samples
-        return total - self._taken(cursor) + self._taken(rest * batch_global)
+        return total - self._consumed(cursor) + self._consumed(rest * batch_global)
 
-    def _sizes(self, at: Position, batch_global: int) -> Iterator[int]:
+    def _iter_batch_sizes(self, at: SamplerPosition, batch_global: int) -> Iterator[int]:
         """Yield the global batch size of each step from position `at` to the epoch's end."""
         epoch = at.epoch
         while at.epoch == epoch:
-            step = self.plan(at, batch_global)
+            step = self.plan_step(at, batch_global)
             yield step.batch_global
             at = step.after
 
-    def require_company(self, batch_global: int) -> None:
+    def check_min_rank_batch(self, batch_global: int) -> None:
         """Check that no rank gets exactly one sample per step, if `never_single` is set. Local.
 
         Raises:
@@ -275,7 +281,7 @@ class SampleOrder:
             return  # fewer ranks share it
         shares_P = np.diff(batch_global * np.arange(self._size + 1) // self._size)
         if self._counts_P is not None:
-            shares_P = self._passed_P(batch_global)
+            shares_P = self._consumed_P(batch_global)
         if 1 in shares_P:
             raise ConfigError(
                 f"batch.batch_global = {batch_global} on {self._size} rank(s) {why}: set it to "
@@ -285,8 +291,8 @@ class SampleOrder:
     def state(self) -> State:
         """Return the sampler's position and identity for a checkpoint. Local."""
         epoch, cursor = self.position.epoch, self.position.cursor
-        counters = {"epoch": epoch, "cursor": cursor, **self._identity()}
-        if not self.own_pace:
+        counters = {"epoch": epoch, "cursor": cursor, **self._fingerprint()}
+        if not self.asynchronous:
             return State(counters=counters)
         return State({"own": Placed(torch.tensor([epoch, cursor]), "per_rank", "reset")}, counters)
 
@@ -297,14 +303,14 @@ class SampleOrder:
             ConfigError: The checkpoint has another dataset size, seed or partition.
         """
         saved = state.counters
-        for name, current in self._identity().items():
+        for name, current in self._fingerprint().items():
             if saved[name] != current:
-                raise ConfigError(_mismatch(name, saved[name], current))
-        self.position = Position(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
+                raise ConfigError(_format_resume_mismatch(name, saved[name], current))
+        self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:
-            self.position = Position(*state.tensors["own"].tensor.tolist())
+            self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())
 
-    def _identity(self) -> dict[str, Counter]:
+    def _fingerprint(self) -> dict[str, Counter]:
         """Return the values that must match between a checkpoint and the resumed run."""
         sharded = self._counts_P is not None
         return {
@@ -314,11 +320,11 @@ class SampleOrder:
             "shards_crc32": self._shards_crc32,
         }
 
-    def _taken(self, cursor: int) -> int:
+    def _consumed(self, cursor: int) -> int:
         """Return the number of samples that all ranks have consumed in an epoch up to `cursor`."""
-        return cursor if self._counts_P is None else int(self._passed_P(cursor).sum())
+        return cursor if self._counts_P is None else int(self._consumed_P(cursor).sum())
 
-    def _passed_P(self, cursor: int | np.ndarray) -> np.ndarray:
+    def _consumed_P(self, cursor: int | np.ndarray) -> np.ndarray:
         """Return, per rank, the number of samples consumed from its shard up to `cursor`."""
         turns_P = (cursor + self._size - 1 - np.arange(self._size)) // self._size
         assert self._counts_P is not None
@@ -328,22 +334,24 @@ class SampleOrder:
             passed_P = np.where(last_two_P, self._counts_P, passed_P)
         return passed_P
 
-    def _shuffle(self, epoch: int) -> np.ndarray:
+    def _epoch_permutation(self, epoch: int) -> np.ndarray:
         """Return the epoch's shuffled sample indices; only the latest epoch is cached."""
         if self._shuffled is None or self._shuffled[0] != epoch:
             self._shuffled = None  # free the old permutation first: it can be large
             if self._counts_P is None:
                 narrow = self.n_samples <= 2**32
                 entries = np.arange(self.n_samples, dtype=np.uint32 if narrow else np.int64)
-                generator(Purpose.ORDER, self._seed, epoch).shuffle(entries)
+                make_generator(RngStream.ORDER, self._seed, epoch).shuffle(entries)
             else:
-                entries = self._own.copy()
-                generator(Purpose.SHARD_ORDER, self._seed, epoch, self._rank).shuffle(entries)
+                entries = self._local_shard.copy()
+                make_generator(RngStream.SHARD_ORDER, self._seed, epoch, self._rank).shuffle(
+                    entries
+                )
             self._shuffled = (epoch, entries)
         return self._shuffled[1]
 
 
-def held_out_parts(
+def eval_batch_indices(
     n_samples: int, rank: int, size: int, batch: int, *, never_single: bool
 ) -> list[np.ndarray]:
     """Return the sample indices of each validation batch that this rank evaluates. Local.
@@ -364,7 +372,7 @@ def held_out_parts(
     return [np.arange(*cut) for cut in pairwise(cuts)]
 
 
-def _mismatch(name: str, saved: Counter, now: Counter) -> str:
+def _format_resume_mismatch(name: str, saved: Counter, now: Counter) -> str:
     """Return the error message for a sampler setting that differs from the checkpoint's."""
     if name == "n_samples":
         return (

@@ -21,10 +21,10 @@ from hpctrain import errors
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator, SharedWindow
-from hpctrain.units import size_text
+from hpctrain.units import format_size
 
 
-def require_equal_counts(data: DataSets, comm: Communicator) -> None:
+def check_equal_sample_counts(data: DataSets, comm: Communicator) -> None:
     """Check that all ranks have the same numbers of samples and classes. Collective.
 
     Copies on node-local disks may differ.
@@ -54,26 +54,26 @@ Fill = Callable[[dict[str, np.ndarray]], dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class Survey:
+class LoadPlan:
     """The shapes of a dataset's arrays, with a function that fills them once allocated."""
 
     arrays: Shapes
     fill: Fill
     """Writes every array in place, and returns metadata that is only known afterwards."""
-    facts: dict[str, Any] = field(default_factory=dict)
+    metadata: dict[str, Any] = field(default_factory=dict)
     """Small JSON-serializable values to broadcast to the node's ranks."""
 
 
 @dataclass(frozen=True)
-class NodeCopy:
+class NodeSharedArrays:
     """A dataset's read-only arrays in node-shared memory, with their metadata."""
 
     arrays: dict[str, np.ndarray]
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     windows: list[SharedWindow]
 
 
-def free_memory(root: Path = Path("/")) -> int | None:
+def available_memory_bytes(root: Path = Path("/")) -> int | None:
     """Return the bytes of host memory still available to this job, or None if unknown. Local.
 
     This is the minimum of the node's available memory and the headroom of each enclosing cgroup,
@@ -84,10 +84,10 @@ def free_memory(root: Path = Path("/")) -> int | None:
         free = next(1024 * int(line.split()[1]) for line in lines if "MemAvailable" in line)
     except (OSError, StopIteration, ValueError):
         return None
-    return min([free, *_left_by_cgroups(root)])
+    return min([free, *_cgroup_free_bytes(root)])
 
 
-def _left_by_cgroups(root: Path) -> Iterator[int]:
+def _cgroup_free_bytes(root: Path) -> Iterator[int]:
     """Yield the headroom of each enclosing memory cgroup (v1 or v2); page cache counts as free."""
     try:
         rows = (root / "proc/self/cgroup").read_text().splitlines()
@@ -114,7 +114,7 @@ def _left_by_cgroups(root: Path) -> Iterator[int]:
                 continue  # no limit ("max"), or not visible from inside a container
 
 
-def load_once(node: Communicator, make_plan: Callable[[], Survey]) -> NodeCopy:
+def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSharedArrays:
     """Load a dataset into shared memory on the node's rank 0 and map it on the other ranks.
 
     A node with one rank uses ordinary memory. An error on rank 0 is raised on all ranks. Collective
@@ -124,17 +124,19 @@ def load_once(node: Communicator, make_plan: Callable[[], Survey]) -> NodeCopy:
         DataError: `make_plan` or its `fill` raised it, or the node has too little memory.
         BackendError: The shared memory cannot be allocated.
     """
-    plans: list[Survey] = []
+    plans: list[LoadPlan] = []
 
     def plan_and_describe() -> dict[str, Any]:
         plan = make_plan()
         plans.append(plan)
-        _require_room(_layout(plan.arrays)[1])
+        _check_free_memory(_compute_offsets(plan.arrays)[1])
         shapes = {name: [list(s), np.dtype(d).str] for name, (s, d) in plan.arrays.items()}
-        return {"arrays": shapes, "facts": plan.facts}
+        return {"arrays": shapes, "facts": plan.metadata}
 
-    header = agree(node, plan_and_describe)
-    layout, nbytes = _layout({name: (tuple(s), d) for name, (s, d) in header["arrays"].items()})
+    header = run_on_first_rank(node, plan_and_describe)
+    layout, nbytes = _compute_offsets(
+        {name: (tuple(s), d) for name, (s, d) in header["arrays"].items()}
+    )
     windows: list[SharedWindow] = []
     if node.size > 1 and nbytes:
         windows.append(node.window(nbytes if node.rank == 0 else 0))
@@ -146,7 +148,7 @@ def load_once(node: Communicator, make_plan: Callable[[], Survey]) -> NodeCopy:
         for name, (start, size, shape, dtype) in layout.items()
     }
     try:
-        metadata = agree(node, lambda: plans[0].fill(arrays))
+        metadata = run_on_first_rank(node, lambda: plans[0].fill(arrays))
     except Exception:  # raised on all ranks or on none, so closing is collective
         for window in windows:
             window.close()
@@ -155,10 +157,10 @@ def load_once(node: Communicator, make_plan: Callable[[], Survey]) -> NodeCopy:
         window.fence()
     for array in arrays.values():
         array.flags.writeable = False
-    return NodeCopy(arrays, {**header["facts"], **metadata}, windows)
+    return NodeSharedArrays(arrays, {**header["facts"], **metadata}, windows)
 
 
-def agree(node: Communicator, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+def run_on_first_rank(node: Communicator, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     """Run `work` on the node's rank 0 and broadcast its result. Collective over the node.
 
     Raises:
@@ -188,16 +190,16 @@ def agree(node: Communicator, work: Callable[[], dict[str, Any]]) -> dict[str, A
     return result
 
 
-def _require_room(nbytes: int) -> None:
-    free = free_memory()
+def _check_free_memory(nbytes: int) -> None:
+    free = available_memory_bytes()
     if free is not None and nbytes > free:
         raise errors.DataError(
-            f"the data set needs {size_text(nbytes)} and this node has {size_text(free)} "
+            f"the data set needs {format_size(nbytes)} and this node has {format_size(free)} "
             "free: take fewer samples (data.limit_train), or fetch its files again if it is smaller"
         )
 
 
-def _layout(
+def _compute_offsets(
     shapes: Shapes,
 ) -> tuple[dict[str, tuple[int, int, tuple[int, ...], np.dtype[Any]]], int]:
     """Return each array's (offset, bytes, shape, dtype) in one aligned buffer, and its size."""

@@ -33,10 +33,10 @@ from hpctrain import torch_compat
 
 _MASK = 2**24 - 1
 """Limits checksums to 24 bits, so that their squares sum exactly over all ranks."""
-_FIRST_NAMES = ("n", "tensor", "x", "population")
+_FIRST_ARG_NAMES = ("n", "tensor", "x", "population")
 
 
-class Generators:
+class RngSet:
     """A torch CPU generator, a Python RNG and a NumPy RNG, saved and seeded together."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Generators:
             ),
         }
 
-    def load(self, tensors: Mapping[str, Tensor]) -> None:
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Restore the torch, Python and NumPy RNGs from tensors returned by `state`."""
         self.torch.set_state(tensors["torch"])
         has_gauss, gauss = tensors["python_gauss"].tolist()
@@ -78,7 +78,7 @@ class Generators:
         self.numpy.seed(bits % 2**32)
 
 
-GLOBAL = Generators(
+GLOBAL_RNGS = RngSet(
     torch.default_generator,
     random.getstate.__self__,  # type: ignore[attr-defined] # they are its methods
     np.random.get_state.__self__,  # type: ignore[attr-defined] # noqa: NPY002
@@ -86,31 +86,33 @@ GLOBAL = Generators(
 """The global RNGs behind the functions of torch, `random` and `numpy.random`."""
 
 
-class EqualGenerators(Generators):
+class SharedRng(RngSet):
     """RNGs that are identical on all ranks, and are reseeded if one rank's use diverges."""
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__(torch.Generator(), random.Random(), np.random.RandomState())  # noqa: NPY002
-        self.load(tensors)
-        self._place = 0
+        self.load_state(tensors)
+        self._checksum = 0
         """Running hash of the sizes of all uses; equal on ranks whose RNG states are equal."""
-        self._most = 0
+        self._largest_shuffle = 0
         """Length of the longest shuffle so far, which is assumed to be the dataset's."""
-        self._order = 0, 0
+        self._last_shuffle = 0, 0
         """(length, prior checksum) of the last dataset shuffle since the last check, or zeros."""
 
-    def note(self, size: int, *, order: bool) -> None:
+    def record_use(self, size: int, *, order: bool) -> None:
         """Add the next use of the RNGs to the checksum; `order` marks a possible shuffle."""
-        if order and size >= self._most:
-            self._most = size
-            self._order = size & _MASK, self._place
-        self._place = hash((self._place, size)) & _MASK
+        if order and size >= self._largest_shuffle:
+            self._largest_shuffle = size
+            self._last_shuffle = size & _MASK, self._checksum
+        self._checksum = hash((self._checksum, size)) & _MASK
 
-    def told(self) -> list[int]:
+    def checksum_terms(self) -> list[int]:
         """Return this rank's RNG checksums and their squares, to be summed over all ranks."""
-        return [term for number in (self._place, *self._order) for term in (number, number**2)]
+        return [
+            term for number in (self._checksum, *self._last_shuffle) for term in (number, number**2)
+        ]
 
-    def heard(self, sums: list[int], ranks: int) -> bool:
+    def verify_checksums(self, sums: list[int], ranks: int) -> bool:
         """Return True if all ranks shuffled the data identically, given all-reduced checksums.
 
         If the RNG states have diverged, reseed them to a common value.
@@ -121,11 +123,11 @@ class EqualGenerators(Generators):
         )
         if not same_state:
             self.seed(sums[0])
-            self._place = sums[0] & _MASK
-        self._order = 0, 0
+            self._checksum = sums[0] & _MASK
+        self._last_shuffle = 0, 0
         return same_prior or not same_length
 
-    def on(self, device: torch.device) -> torch.Generator:
+    def generator_for(self, device: torch.device) -> torch.Generator:
         """Return a torch generator for `device` that is identical on all ranks."""
         if device.type == "cpu":
             return self.torch
@@ -133,16 +135,16 @@ class EqualGenerators(Generators):
         return torch.Generator(device).manual_seed(int(bits))
 
 
-class _Here(threading.local):
-    equal: EqualGenerators | None = None
+class _ThreadLocalRng(threading.local):
+    shared: SharedRng | None = None
 
 
-HERE = _Here()
+ACTIVE_RNG = _ThreadLocalRng()
 """Holds the calling thread's `SharedRng`; if that is None, shuffles use the global RNGs."""
 
 
 @functools.cache
-def install() -> None:
+def patch_rng_functions() -> None:
     """Patch the process's shuffle, weight-init and seed functions to use the active `SharedRng`.
 
     This covers `torch.randperm` (and so `random_split`), `torch.nn.init`, `random.shuffle`,
@@ -153,25 +155,27 @@ def install() -> None:
     fills = [fill for name, fill in vars(nn.init).items() if name.endswith("_") and name[0] != "_"]
     fills = [fill for fill in fills if "generator" in inspect.signature(fill).parameters]
     numpy: Any = np.random
-    patches = [(func, _on_device(func)) for func in (torch.randperm, *fills)]
+    patches = [(func, _wrap_torch_function(func)) for func in (torch.randperm, *fills)]
     for library, shuffles, seed in (
         ("torch", (), torch.manual_seed),
         ("python", (random.shuffle, random.sample), random.seed),
         ("numpy", (numpy.shuffle, numpy.permutation), numpy.seed),
     ):
-        patches += [(func, _shuffling(func, library)) for func in shuffles]
-        patches.append((seed, _seeding(seed, library)))
+        patches += [(func, _wrap_shuffle(func, library)) for func in shuffles]
+        patches.append((seed, _wrap_seed(seed, library)))
     by_id = {id(original): function for original, function in patches}
     for module in list(sys.modules.values()):
         for name, value in list(getattr(module, "__dict__", {}).items()):
             if id(value) in by_id:
                 setattr(module, name, by_id[id(value)])
     for sampler in (RandomSampler, WeightedRandomSampler):
-        sampler.__iter__ = _in_order(sampler.__iter__)  # type: ignore[method-assign]
-    os.register_at_fork(after_in_child=_forget)  # a loader's worker has seeds of its own
+        sampler.__iter__ = _wrap_sampler_iter(sampler.__iter__)  # type: ignore[method-assign]
+    os.register_at_fork(
+        after_in_child=_deactivate_shared_rng
+    )  # a loader's worker has seeds of its own
 
 
-def _where_equal(
+def _redirect_to_shared_rng(
     original: Any, draw: Callable[..., Any], applies: Callable[..., bool] = lambda *_, **__: True
 ) -> Any:
     """Wrap `original` to call `draw(shared_rng, ...)` instead while a shared RNG applies."""
@@ -180,8 +184,8 @@ def _where_equal(
     def function(*args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(*args, **kwargs)
-        shared = HERE.equal
-        if shared is None or not applies(*args, **kwargs) or _in_a_model():
+        shared = ACTIVE_RNG.shared
+        if shared is None or not applies(*args, **kwargs) or _in_forward_or_backward():
             return original(*args, **kwargs)
         return draw(shared, *args, **kwargs)
 
@@ -189,63 +193,63 @@ def _where_equal(
     return function
 
 
-def _on_device(original: Any) -> Any:
+def _wrap_torch_function(original: Any) -> Any:
     """Wrap `torch.randperm` or a `torch.nn.init` function to use the shared RNG."""
 
     def applies(*_: Any, generator: torch.Generator | None = None, **__: Any) -> bool:
         return generator is None or generator is torch.default_generator
 
-    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
-        arg = _first(args, kwargs)
+    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
+        arg = _first_argument(args, kwargs)
         tensor = arg if isinstance(arg, Tensor) else kwargs.get("out")
         device = kwargs.get("device") or torch.get_default_device()
         device = torch.device(device) if tensor is None else tensor.device
-        shared.note(tensor.numel() if arg is tensor else int(arg), order=arg is not tensor)
-        return original(*args, **kwargs | {"generator": shared.on(device)})
+        shared.record_use(tensor.numel() if arg is tensor else int(arg), order=arg is not tensor)
+        return original(*args, **kwargs | {"generator": shared.generator_for(device)})
 
-    return _where_equal(original, draw, applies)
+    return _redirect_to_shared_rng(original, draw, applies)
 
 
-def _shuffling(original: Any, library: str) -> Any:
+def _wrap_shuffle(original: Any, library: str) -> Any:
     """Wrap a shuffle function of `random` or `numpy.random` to use the shared RNG."""
 
     def applies(*args: Any, **kwargs: Any) -> bool:
         k = kwargs.get("k", args[1] if len(args) > 1 else None)
         # A partial sample is a batch, which may differ between ranks.
-        return k is None or k == len(_first(args, kwargs))
+        return k is None or k == len(_first_argument(args, kwargs))
 
-    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
-        arg = _first(args, kwargs)
-        shared.note(len(arg) if hasattr(arg, "__len__") else int(arg), order=True)
+    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
+        arg = _first_argument(args, kwargs)
+        shared.record_use(len(arg) if hasattr(arg, "__len__") else int(arg), order=True)
         return getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
 
-    return _where_equal(original, draw, applies)
+    return _redirect_to_shared_rng(original, draw, applies)
 
 
-def _first(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _first_argument(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Return a call's first argument: the object to shuffle or fill, or a length."""
-    return args[0] if args else next(kwargs[n] for n in _FIRST_NAMES if n in kwargs)
+    return args[0] if args else next(kwargs[n] for n in _FIRST_ARG_NAMES if n in kwargs)
 
 
-def _seeding(original: Any, library: str) -> Any:
+def _wrap_seed(original: Any, library: str) -> Any:
     """Wrap a global seed function so that it also seeds the shared RNG."""
 
-    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
+    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
         if args or kwargs:  # without a seed, each rank would get different entropy
-            shared.note(zlib.crc32(repr((args, kwargs)).encode()), order=False)
+            shared.record_use(zlib.crc32(repr((args, kwargs)).encode()), order=False)
             getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
         return original(*args, **kwargs)
 
-    return _where_equal(original, draw)
+    return _redirect_to_shared_rng(original, draw)
 
 
-def _in_order(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Iterator[int]]:
+def _wrap_sampler_iter(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Iterator[int]]:
     """Wrap a random sampler's `__iter__` to use the shared RNG if it has no generator."""
 
     @functools.wraps(original)
     def __iter__(self: Any) -> Iterator[int]:
-        if (shared := HERE.equal) is not None and self.generator is None:
-            shared.note(len(self), order=True)
+        if (shared := ACTIVE_RNG.shared) is not None and self.generator is None:
+            shared.record_use(len(self), order=True)
             seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=shared.torch)
             self = copy.copy(self)
             self.generator = torch.Generator().manual_seed(int(seed))
@@ -254,7 +258,7 @@ def _in_order(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Itera
     return __iter__
 
 
-def _in_a_model() -> bool:
+def _in_forward_or_backward() -> bool:
     """Return True if called from a module's forward pass or from a backward pass."""
     if torch_compat.backward_pass_id() is not None:
         return True
@@ -265,5 +269,5 @@ def _in_a_model() -> bool:
     return False
 
 
-def _forget() -> None:
-    HERE.equal = None
+def _deactivate_shared_rng() -> None:
+    ACTIVE_RNG.shared = None

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import numpy as np
     from torch import Tensor
 
-    from hpctrain.data.nested_batch import Part
+    from hpctrain.data.nested_batch import BatchData
 
 Task = Literal["classification", "language", "regression", "own"]
 """The learning task; with "own", the model computes its own loss from arbitrary items."""
@@ -48,7 +48,7 @@ class Samples(Protocol):
 
     def __len__(self) -> int: ...
 
-    def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
+    def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
         """Return newly allocated inputs (B, *input_shape) and targets for the given indices.
 
         This is a pure function of (indices, epoch): a sample is bitwise identical in any batch and
@@ -82,7 +82,7 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-THE_SAME = "the held-out set is the training set"
+SAME_SPLIT_HINT = "the held-out set is the training set"
 """The `DataSets.question` hint for a validation set that is the training set."""
 
 

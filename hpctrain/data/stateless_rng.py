@@ -7,7 +7,7 @@ from enum import IntEnum
 import numpy as np
 
 
-class Purpose(IntEnum):
+class RngStream(IntEnum):
     """Identifiers of the independent random streams; changing a value breaks exact resume."""
 
     ORDER = 1
@@ -22,7 +22,7 @@ class Purpose(IntEnum):
     ITEM = 10
 
 
-def generator(purpose: Purpose, *key: int) -> np.random.Generator:
+def make_generator(purpose: RngStream, *key: int) -> np.random.Generator:
     """Return a NumPy PCG64 generator seeded by (purpose, *key). Local.
 
     The purpose comes first because a seed sequence ignores trailing zeros. All streams of one
@@ -31,7 +31,9 @@ def generator(purpose: Purpose, *key: int) -> np.random.Generator:
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence((int(purpose), *key))))
 
 
-def sample_bits(purpose: Purpose, seed: int, epoch: int, samples_B: np.ndarray) -> np.ndarray:
+def per_sample_seeds(
+    purpose: RngStream, seed: int, epoch: int, samples_B: np.ndarray
+) -> np.ndarray:
     """Return a random uint64 for each sample index that does not depend on the batch. Local.
 
     Source: the output function of SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom

@@ -6,14 +6,14 @@ import importlib.util
 from pathlib import Path
 
 from hpctrain.data.config import Libsvm, NamedColumns, Source
-from hpctrain.data.file_io import Stream
-from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, limited_chunks
+from hpctrain.data.file_io import FileStream
+from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_checked_chunks
 
 PREVIEW_BYTES = 2 * MAX_LINE_BYTES
 """Bytes read from each file. Login nodes are shared, so large files are not read in full."""
 
 
-def preview(source: Source) -> None:
+def check_text_files(source: Source) -> None:
     """Validate the start of CSV and LIBSVM files, and parse a small table in full. Local.
 
     Without pandas, which may exist only in the job's container, a table is not parsed.
@@ -24,13 +24,15 @@ def preview(source: Source) -> None:
     """
     if not isinstance(source, NamedColumns | Libsvm):
         return
-    small = [not path.is_dir() and _ends_within_preview(path) for path in source.files().values()]
+    small = [
+        not path.is_dir() and _ends_within_preview(path) for path in source.find_files().values()
+    ]
     if isinstance(source, NamedColumns) and all(small) and importlib.util.find_spec("pandas"):
-        from hpctrain.data.sources.tabular import survey_table
+        from hpctrain.data.sources.tabular import plan_table_load
 
-        survey_table(source)
+        plan_table_load(source)
 
 
 def _ends_within_preview(path: Path) -> bool:
-    with Stream(path) as stream:
-        return all(stream.offset <= PREVIEW_BYTES for _ in limited_chunks(stream))
+    with FileStream(path) as stream:
+        return all(stream.offset <= PREVIEW_BYTES for _ in iter_checked_chunks(stream))

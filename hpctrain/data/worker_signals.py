@@ -15,16 +15,16 @@ from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakSet
 
-FOR_THE_RANK = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
-_STARTED: WeakSet[BaseProcess] = WeakSet()
+_WORKERS: WeakSet[BaseProcess] = WeakSet()
 """Workers that ignore SIGTERM, so multiprocessing cannot terminate them at exit."""
 
 
 @contextmanager
-def held_back() -> Iterator[None]:
+def stop_signals_blocked() -> Iterator[None]:
     """Block stop signals in this context, so that processes started in it inherit the mask."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, FOR_THE_RANK)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
     finally:
@@ -32,31 +32,31 @@ def held_back() -> Iterator[None]:
 
 
 @contextmanager
-def starting_workers() -> Iterator[None]:
+def shield_new_workers() -> Iterator[None]:
     """Block stop signals while DataLoader workers start, and kill those workers at exit.
 
     The workers must use `IgnoreStopSignals` as their `worker_init_fn`.
     """
     before = active_children()
     try:
-        with held_back():
+        with stop_signals_blocked():
             yield
     finally:  # some may run where others did not start
-        _STARTED.update(worker for worker in active_children() if worker not in before)
+        _WORKERS.update(worker for worker in active_children() if worker not in before)
 
 
-def _kill_left() -> None:
+def _kill_remaining_workers() -> None:
     with suppress(ValueError):  # in another thread
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler takes it for a failure
-    for worker in list(_STARTED):
+    for worker in list(_WORKERS):
         with suppress(ValueError):  # closed
             worker.kill()
 
 
-Finalize(None, _kill_left, exitpriority=0)  # before multiprocessing waits for them
+Finalize(None, _kill_remaining_workers, exitpriority=0)  # before multiprocessing waits for them
 
 
-class LeftAlone:
+class IgnoreStopSignals:
     """A DataLoader `worker_init_fn` that makes the worker ignore stop signals.
 
     Args:
@@ -64,15 +64,15 @@ class LeftAlone:
     """
 
     def __init__(self, init_fn: Callable[[int], Any] | None) -> None:
-        self._then = init_fn
+        self._init_fn = init_fn
 
     def __call__(self, worker_id: int) -> None:
-        for signum in FOR_THE_RANK:
-            signal.signal(signum, _nothing)  # unlike SIG_IGN, not inherited by subprocesses
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_RANK)
-        if self._then:
-            self._then(worker_id)
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, _ignore_signal)  # unlike SIG_IGN, not inherited by subprocesses
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        if self._init_fn:
+            self._init_fn(worker_id)
 
 
-def _nothing(*_: object) -> None:
+def _ignore_signal(*_: object) -> None:
     pass

@@ -10,23 +10,23 @@ import numpy as np
 
 from hpctrain.doctor.finding import Finding
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import time_text
+from hpctrain.units import format_duration
 
 _ROUNDS = 5
-_TOO_FAR_S = 1.0
+_MAX_SKEW_S = 1.0
 
 
 @dataclass(frozen=True)
-class NodeClock:
+class ClockOffset:
     """The offset of one node's clock relative to that of rank 0."""
 
     host: str
     ahead_s: float
-    within_s: float
+    uncertainty_s: float
     """Uncertainty of the offset: half of the shortest round-trip time."""
 
 
-def measure(comm: Communicator) -> list[NodeClock]:
+def measure_clock_offsets(comm: Communicator) -> list[ClockOffset]:
     """Measure the clock offset of every other node; only rank 0 gets the results. Collective.
 
     Rank 0 exchanges a few messages with the first rank of each node, one node at a time.
@@ -34,46 +34,48 @@ def measure(comm: Communicator) -> list[NodeClock]:
     offsets = []
     for leader, *_ in comm.topology.ranks_by_node[1:]:  # node 0 is that of rank 0
         if comm.rank == 0:
-            offsets.append(_ask(comm, leader))
+            offsets.append(_probe_clock(comm, leader))
         elif comm.rank == leader:
-            _answer(comm)
+            _reply_with_time(comm)
     comm.barrier()
     return offsets
 
 
-def check(clocks: Sequence[NodeClock]) -> Iterator[Finding]:
+def check_clock_skew(clocks: Sequence[ClockOffset]) -> Iterator[Finding]:
     """Check that the clocks of all nodes agree within one second."""
     if not clocks:
         return
     worst = max(clocks, key=lambda clock: abs(clock.ahead_s))
     direction = "ahead of" if worst.ahead_s >= 0 else "behind"
     values = {clock.host: clock.ahead_s for clock in clocks}
-    if abs(worst.ahead_s) > _TOO_FAR_S:
-        text = f"{worst.host} is {time_text(abs(worst.ahead_s))} {direction} rank 0's node"
+    if abs(worst.ahead_s) > _MAX_SKEW_S:
+        text = f"{worst.host} is {format_duration(abs(worst.ahead_s))} {direction} rank 0's node"
         fix = "tell the site: its nodes should keep time by NTP; logs and deadlines rely on it"
         yield Finding("clocks", "warning", text, fix, {"ahead_s": values})
     else:
-        bound = max(abs(clock.ahead_s) + clock.within_s for clock in clocks)
-        text = f"the nodes agree within {time_text(bound)}"
+        bound = max(abs(clock.ahead_s) + clock.uncertainty_s for clock in clocks)
+        text = f"the nodes agree within {format_duration(bound)}"
         yield Finding("clocks", "ok", text, values={"ahead_s": values})
 
 
-def _ask(comm: Communicator, peer: int) -> NodeClock:
+def _probe_clock(comm: Communicator, peer: int) -> ClockOffset:
     """Estimate a peer's clock offset from the fastest of several round trips. Runs on rank 0."""
     peer_time = np.zeros(1)
-    best = NodeClock(comm.topology.hosts[peer], 0.0, float("inf"))
+    best = ClockOffset(comm.topology.hosts[peer], 0.0, float("inf"))
     for _ in range(_ROUNDS):
         sent_s = time.time()
         comm.isend(np.zeros(1), peer).wait()
         comm.irecv(peer_time, peer).wait()
         arrived_s = time.time()
         half_trip_s = (arrived_s - sent_s) / 2
-        if half_trip_s < best.within_s:
-            best = NodeClock(best.host, float(peer_time[0]) - (sent_s + arrived_s) / 2, half_trip_s)
+        if half_trip_s < best.uncertainty_s:
+            best = ClockOffset(
+                best.host, float(peer_time[0]) - (sent_s + arrived_s) / 2, half_trip_s
+            )
     return best
 
 
-def _answer(comm: Communicator) -> None:
+def _reply_with_time(comm: Communicator) -> None:
     """Answer each of rank 0's clock probes with this node's current time."""
     request = np.zeros(1)
     for _ in range(_ROUNDS):

@@ -18,17 +18,17 @@ from typing import Any
 
 import hpctrain
 from hpctrain.doctor import job_allocation
-from hpctrain.doctor.facts import Container, Facts, Gpus, Mpi
-from hpctrain.doctor.filesystem_type import space
-from hpctrain.doctor.import_probe import probe
+from hpctrain.doctor.facts import ContainerInfo, Facts, GpuInfo, MpiInfo
+from hpctrain.doctor.filesystem_type import get_filesystem_info
+from hpctrain.doctor.import_probe import probe_imports
 from hpctrain.runs import environment as recorded
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.launcher_env import Launch
-from hpctrain.transport.openmpi_tuning import loaded_library
-from hpctrain.transport.worker_sockets import tmpdir_letters
+from hpctrain.transport.launcher_env import LaunchInfo
+from hpctrain.transport.openmpi_tuning import find_loaded_library
+from hpctrain.transport.worker_sockets import tmpdir_length
 
-_TOPOLOGY = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
-_SETTINGS = (
+_TOPOLOGY_ENVS = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
+_TRANSPORT_ENVS = (
     "OMPI_MCA_pml",
     "OMPI_MCA_btl",
     "OMPI_MCA_mtl",
@@ -51,12 +51,12 @@ _SETTINGS = (
     "SLURM_MPI_TYPE",
 )
 _LIBRARIES = {"libucp": "ucx", "libfabric": "libfabric", "libpsm2": "psm2"}
-_ALL_IDS = ["0", "0", "4294967295"]
-_IMAGE = Path("/.singularity.d/labels.json")
+_IDENTITY_UID_MAP = ["0", "0", "4294967295"]
+_IMAGE_LABELS = Path("/.singularity.d/labels.json")
 
 
-def collect(
-    launch: Launch, environment: Mapping[str, str], *, alone: bool, first_on_node: bool
+def collect_facts(
+    launch: LaunchInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
 ) -> Facts:
     """Collect the versions, hardware and limits of this rank, without initializing MPI. Local.
 
@@ -67,29 +67,31 @@ def collect(
         first_on_node: True if this rank probes torch and Horovod on behalf of its node.
     """
     collectors: dict[str, Callable[[], Any]] = {
-        "versions": lambda: _versions(first_on_node),
-        "processor": recorded.processor,
+        "versions": lambda: _collect_versions(first_on_node),
+        "processor": recorded.get_cpu_model,
         "boot_id": lambda: Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
         "user_namespace": lambda: os.readlink("/proc/self/ns/user"),
-        "in_user_namespace": lambda: Path("/proc/self/uid_map").read_text().split() != _ALL_IDS,
+        "in_user_namespace": lambda: (
+            Path("/proc/self/uid_map").read_text().split() != _IDENTITY_UID_MAP
+        ),
         "cores": lambda: sorted(os.sched_getaffinity(0)),
         "cores_of_node": os.cpu_count,
-        "omp_threads": lambda: _positive(environment.get("OMP_NUM_THREADS", "")),
-        "gpus": lambda: _gpus(environment),
-        "fabric": _fabric,
+        "omp_threads": lambda: _parse_thread_count(environment.get("OMP_NUM_THREADS", "")),
+        "gpus": lambda: _collect_gpu_info(environment),
+        "fabric": _list_fabric_devices,
         "memlock_bytes": lambda: resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
         "open_files": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "temporary": lambda: space(Path(tempfile.gettempdir())),
-        "tmpdir_letters": tmpdir_letters,
-        "shared_memory": lambda: space(Path("/dev/shm")),
-        "container": lambda: _container(environment),
-        "user_site": _user_site,
+        "temporary": lambda: get_filesystem_info(Path(tempfile.gettempdir())),
+        "tmpdir_letters": tmpdir_length,
+        "shared_memory": lambda: get_filesystem_info(Path("/dev/shm")),
+        "container": lambda: _detect_container(environment),
+        "user_site": _find_user_site_packages,
     }
     if launch.rank == 0:
-        collectors["allocation"] = lambda: job_allocation.find(environment)
+        collectors["allocation"] = lambda: job_allocation.detect_job_allocation(environment)
     if first_on_node:
-        stages = ("torch", "horovod", "mpi") if alone else ("torch", "horovod")
-        collectors["probe"] = lambda: probe((*stages, "numba"))
+        stages = ("torch", "horovod", "mpi") if without_mpi else ("torch", "horovod")
+        collectors["probe"] = lambda: probe_imports((*stages, "numba"))
     values: dict[str, Any] = {"versions": {}}
     unknown: dict[str, str] = {}
     for name, collector in collectors.items():
@@ -103,14 +105,14 @@ def collect(
         launcher=launch.title,
         launcher_family=launch.family,
         launcher_size=launch.size,
-        topology={name: environment[name] for name in _TOPOLOGY if name in environment},
-        settings={name: environment[name] for name in _SETTINGS if name in environment},
+        topology={name: environment[name] for name in _TOPOLOGY_ENVS if name in environment},
+        settings={name: environment[name] for name in _TRANSPORT_ENVS if name in environment},
         unknown=unknown,
         **values,
     )
 
 
-def with_mpi(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
+def add_mpi_facts(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
     """Return a copy of a rank's facts with the details of the initialized MPI library. Local.
 
     Args:
@@ -119,8 +121,8 @@ def with_mpi(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) ->
         size: The world size according to MPI.
         mpi_info: The result of `mpi.get_mpi_info()`.
     """
-    loaded = loaded_library()
-    mpi = Mpi(
+    loaded = find_loaded_library()
+    mpi = MpiInfo(
         rank=rank,
         size=size,
         library=mpi_info["mpi_library"],
@@ -129,59 +131,61 @@ def with_mpi(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) ->
         mpi4py=mpi_info["mpi4py"],
         allreduce=mpi_info["allreduce"],
         loaded=None if loaded is None else str(loaded),
-        transports=_libraries_in_memory(),
+        transports=_loaded_transport_libraries(),
     )
     return facts.model_copy(update={"mpi": mpi, "rank": rank})
 
 
-def _versions(first_on_node: bool) -> dict[str, str | None]:
-    versions = recorded.versions()
+def _collect_versions(first_on_node: bool) -> dict[str, str | None]:
+    versions = recorded.get_versions()
     # Once per node: git reads many files, and the ranks of a node read the same ones.
-    state = recorded.git_state(Path(hpctrain.__file__).parent) if first_on_node else None
+    state = recorded.get_git_state(Path(hpctrain.__file__).parent) if first_on_node else None
     if state:
         changed = " with changes" if state["dirty"] else ""
         versions["git"] = f"{state['commit'][:12]}{changed}"
     return versions
 
 
-def _gpus(environment: Mapping[str, str]) -> Gpus:
-    devices = gpu_assignment.device_files()
-    names = [name for name in gpu_assignment.VISIBLE if name in environment]
+def _collect_gpu_info(environment: Mapping[str, str]) -> GpuInfo:
+    devices = gpu_assignment.list_gpu_device_files()
+    names = [name for name in gpu_assignment.VISIBLE_DEVICES_ENVS if name in environment]
     visible = f"{names[0]}={environment[names[0]]}" if names else None
     if not devices:
-        return Gpus(devices=[], visible=visible)
-    gpu_ids = gpu_assignment.identities()
-    near = [gpu_assignment.cores_near(index) for index in range(len(gpu_ids))]
-    return Gpus(devices=devices, visible=visible, torch_count=len(gpu_ids), seen=gpu_ids, near=near)
+        return GpuInfo(devices=[], visible=visible)
+    gpu_ids = gpu_assignment.visible_gpu_ids()
+    near = [gpu_assignment.cores_near_gpu(index) for index in range(len(gpu_ids))]
+    return GpuInfo(
+        devices=devices, visible=visible, torch_count=len(gpu_ids), seen=gpu_ids, near=near
+    )
 
 
-def _fabric() -> list[str]:
+def _list_fabric_devices() -> list[str]:
     """Return the node's InfiniBand and Slingshot (cxi) devices, such as "infiniband/mlx5_0"."""
     folders = filter(Path.is_dir, (Path("/sys/class/infiniband"), Path("/sys/class/cxi")))
     return [f"{kind.name}/{entry.name}" for kind in folders for entry in sorted(kind.iterdir())]
 
 
-def _container(environment: Mapping[str, str]) -> Container | None:
-    if variables := recorded.container(environment):
-        labels = json.loads(_IMAGE.read_text()) if _IMAGE.is_file() else {}
+def _detect_container(environment: Mapping[str, str]) -> ContainerInfo | None:
+    if variables := recorded.detect_container(environment):
+        labels = json.loads(_IMAGE_LABELS.read_text()) if _IMAGE_LABELS.is_file() else {}
         image = variables.get("APPTAINER_CONTAINER") or variables.get("SINGULARITY_CONTAINER")
         texts = {str(name): str(value) for name, value in labels.items()}
-        return Container(kind="apptainer", image=image, labels=texts)
-    return Container(kind="docker") if Path("/.dockerenv").exists() else None
+        return ContainerInfo(kind="apptainer", image=image, labels=texts)
+    return ContainerInfo(kind="docker") if Path("/.dockerenv").exists() else None
 
 
-def _user_site() -> str | None:
+def _find_user_site_packages() -> str | None:
     import site
 
     folder = site.getusersitepackages()
     return folder if folder in sys.path else None
 
 
-def _libraries_in_memory() -> list[str]:
-    return [title for name, title in _LIBRARIES.items() if loaded_library(name)]
+def _loaded_transport_libraries() -> list[str]:
+    return [title for name, title in _LIBRARIES.items() if find_loaded_library(name)]
 
 
-def _positive(text: str) -> int | None:
+def _parse_thread_count(text: str) -> int | None:
     # OMP_NUM_THREADS="4,2" gives nested levels; the outer one counts.
     first = text.partition(",")[0].strip()
     return int(first) if first.isdigit() and int(first) > 0 else None

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import Finding
-from hpctrain.doctor.software_checks import mpi_family
-from hpctrain.transport.topology import Topology, name_ranks
+from hpctrain.doctor.software_checks import detect_mpi_family
+from hpctrain.transport.topology import Topology, format_ranks
 
 _LABEL_MPI = "org.hpctrain.mpi"
-_SINGLE_COPY = (
+_SINGLE_COPY_ENVS = (
     "UCX_TLS",
     "OMPI_MCA_btl_vader_single_copy_mechanism",
     "OMPI_MCA_btl_sm_single_copy_mechanism",
@@ -19,7 +19,7 @@ _SINGLE_COPY = (
 )
 
 
-def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_container(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that all ranks run in the same image, and that it matches the loaded MPI library."""
     outside = [rank.rank for rank in ranks if rank.container is None]
     if len(outside) == len(ranks):
@@ -28,7 +28,7 @@ def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
     info = next(rank.container for rank in ranks if rank.container)
     values = info.model_dump()
     if outside:
-        text = f"{name_ranks(outside)} run outside of the container of the others"
+        text = f"{format_ranks(outside)} run outside of the container of the others"
         fix = "start all ranks alike: mpirun -n 4 apptainer exec IMAGE hpctrain ..."
         yield Finding("container", "fault", text, fix, {"outside": outside})
         return
@@ -40,7 +40,7 @@ def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
     image = Path(info.image).name if info.image else "image unknown"
     yield Finding("container", "ok", f"{info.kind}, {image}", values=values)
     family, mpi = info.labels.get(_LABEL_MPI), ranks[0].mpi
-    if family and mpi and mpi_family(mpi.library) not in (family, None):
+    if family and mpi and detect_mpi_family(mpi.library) not in (family, None):
         yield Finding(
             "container",
             "note",
@@ -50,7 +50,7 @@ def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
         )
 
 
-def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_user_namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that the ranks of a node share a user namespace, as cross-memory attach requires."""
     hosts = []
     for members in topology.ranks_by_node:
@@ -59,7 +59,7 @@ def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
             hosts.append(ranks[members[0]].host)
     if not hosts:
         return
-    settings = [name for name in _SINGLE_COPY if name in ranks[0].settings]
+    settings = [name for name in _SINGLE_COPY_ENVS if name in ranks[0].settings]
     text = f"the ranks of a node ({hosts[0]}) are in different user namespaces"
     values = {"hosts": hosts, "settings": settings}
     if settings:
@@ -72,11 +72,11 @@ def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     yield Finding("namespaces", "warning", text, fix, values)
 
 
-def user_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_user_site_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Warn if Python in a container reads packages from ~/.local, which shadow the image's."""
     leaking = [rank.rank for rank in ranks if rank.container and rank.user_site]
     if leaking:
         folder = ranks[leaking[0]].user_site
-        text = f"{name_ranks(leaking)}: Python in the container also reads {folder}"
+        text = f"{format_ranks(leaking)}: Python in the container also reads {folder}"
         fix = "set PYTHONNOUSERSITE=1"
         yield Finding("user_packages", "warning", text, fix, {"folder": folder})

@@ -11,7 +11,7 @@ from pydantic import Field
 from hpctrain.config_base import Table
 
 
-class Space(Table):
+class FilesystemInfo(Table):
     """Type, size and free space of the file system that holds a directory."""
 
     folder: str
@@ -22,7 +22,7 @@ class Space(Table):
     writable: bool
 
 
-class Gpus(Table):
+class GpuInfo(Table):
     """The GPUs of a node, and those that are visible to this rank."""
 
     devices: list[str]
@@ -37,7 +37,7 @@ class Gpus(Table):
     """The logical CPUs local to each visible GPU; empty if unknown."""
 
 
-class Container(Table):
+class ContainerInfo(Table):
     """The runtime, image and labels of the container in which a rank runs."""
 
     kind: str
@@ -46,7 +46,7 @@ class Container(Table):
     labels: dict[str, str] = Field(default_factory=dict)
 
 
-class Mpi(Table):
+class MpiInfo(Table):
     """Rank, world size, version and thread level reported by the initialized MPI library."""
 
     rank: int
@@ -62,7 +62,7 @@ class Mpi(Table):
     """Loaded communication libraries, such as "ucx"; Open MPI also loads some it does not use."""
 
 
-class Probe(Table):
+class ImportProbeResult(Table):
     """The result of test-importing torch, Horovod, MPI and numba in a child process."""
 
     torch: dict[str, str | bool | None] | None = None
@@ -73,7 +73,7 @@ class Probe(Table):
     """The error message of each library that failed to import."""
 
 
-class Allocation(Table):
+class JobAllocation(Table):
     """The SLURM or PBS job in which this process runs; only rank 0 queries it."""
 
     scheduler: str
@@ -104,27 +104,27 @@ class Facts(Table):
     cores_of_node: int | None = None
     omp_threads: int | None = None
     """OMP_NUM_THREADS, None if it is not set to a number."""
-    gpus: Gpus | None = None
+    gpus: GpuInfo | None = None
     fabric: list[str] = Field(default_factory=list)
     """Fast network devices of the node, such as "infiniband/mlx5_0"."""
     memlock_bytes: int | None = None
     """Limit of locked memory; -1: none."""
     open_files: int | None = None
-    temporary: Space | None = None
+    temporary: FilesystemInfo | None = None
     tmpdir_letters: int | None = None
     """Length of the TMPDIR path, if DataLoader workers create their sockets there."""
-    shared_memory: Space | None = None
-    container: Container | None = None
+    shared_memory: FilesystemInfo | None = None
+    container: ContainerInfo | None = None
     user_site: str | None = None
     """The user's site-packages directory, if it is on this Python's path."""
     topology: dict[str, str] = Field(default_factory=dict)
     """SLURMD_NODENAME, SLURM_TOPOLOGY_ADDR and its pattern, as far as they are set."""
     settings: dict[str, str] = Field(default_factory=dict)
     """Variables that choose MPI's transport."""
-    allocation: Allocation | None = None
-    probe: Probe | None = None
+    allocation: JobAllocation | None = None
+    probe: ImportProbeResult | None = None
     """The result of the import probe, on the first rank of each node."""
-    mpi: Mpi | None = None
+    mpi: MpiInfo | None = None
     """Details of the MPI library, or None if MPI was not initialized."""
     unknown: dict[str, str] = Field(default_factory=dict)
     """The error message of each fact that could not be determined."""

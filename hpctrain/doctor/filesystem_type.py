@@ -6,17 +6,17 @@ import os
 import re
 from pathlib import Path
 
-from hpctrain.doctor.facts import Space
+from hpctrain.doctor.facts import FilesystemInfo
 
-SHARED = frozenset(
+SHARED_FILESYSTEMS = frozenset(
     ("lustre", "gpfs", "beegfs", "ceph", "panfs", "pvfs2", "orangefs", "wekafs", "afs", "cvmfs")
     + ("nfs", "nfs4", "cifs", "smb3", "9p", "virtiofs", "fuse.ceph", "fuse.glusterfs")
 )
 """File system types that are served to several nodes."""
-IN_MEMORY = frozenset(("tmpfs", "ramfs", "devtmpfs"))
+MEMORY_FILESYSTEMS = frozenset(("tmpfs", "ramfs", "devtmpfs"))
 
 
-def type_of(folder: Path, mounts: str) -> str | None:
+def find_filesystem_type(folder: Path, mounts: str) -> str | None:
     """Look up the type of a directory's file system in the mount table; None if absent. Local.
 
     Args:
@@ -35,7 +35,7 @@ def type_of(folder: Path, mounts: str) -> str | None:
     return fs_type
 
 
-def space(folder: Path) -> Space:
+def get_filesystem_info(folder: Path) -> FilesystemInfo:
     """Return the type, size and free space of a directory's file system. Local.
 
     Raises:
@@ -43,11 +43,11 @@ def space(folder: Path) -> Space:
     """
     folder = folder.resolve(strict=True)
     try:
-        type_ = type_of(folder, Path("/proc/self/mounts").read_text())
+        type_ = find_filesystem_type(folder, Path("/proc/self/mounts").read_text())
     except OSError:
         type_ = None
     stats = os.statvfs(folder)
-    return Space(
+    return FilesystemInfo(
         folder=str(folder),
         type=type_,
         free_bytes=stats.f_bavail * stats.f_frsize,

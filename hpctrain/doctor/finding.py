@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-Level = Literal["ok", "note", "warning", "fault"]
-LEVELS: tuple[Level, ...] = ("ok", "note", "warning", "fault")
+Severity = Literal["ok", "note", "warning", "fault"]
+SEVERITIES: tuple[Severity, ...] = ("ok", "note", "warning", "fault")
 """Severities, mildest first. With a fault, training will fail or go wrong; with a warning it may,
 or it will be slow.
 """
@@ -19,7 +19,7 @@ class Finding:
 
     check: str
     """Stable name of the check, the key in --json."""
-    level: Level
+    level: Severity
     text: str
     fix: str = ""
     """The suggested fix, or "" if none is needed."""
@@ -27,12 +27,12 @@ class Finding:
     """The data behind the text in machine-readable form, using only JSON types."""
 
 
-def worst(findings: Iterable[Finding]) -> Level:
+def max_severity(findings: Iterable[Finding]) -> Severity:
     """Return the highest severity among the findings, or "ok" if there are none. Local."""
-    return max((finding.level for finding in findings), key=LEVELS.index, default="ok")
+    return max((finding.level for finding in findings), key=SEVERITIES.index, default="ok")
 
 
-def some(names: Sequence[str], shown: int = 4) -> str:
+def join_truncated(names: Sequence[str], shown: int = 4) -> str:
     """Join the first `shown` names with commas, and append "and N more" for the rest. Local."""
     suffix = f" and {len(names) - shown} more" if len(names) > shown else ""
     return ", ".join(names[:shown]) + suffix

@@ -15,13 +15,13 @@ from functools import partial
 from statistics import median
 
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, some
+from hpctrain.doctor.finding import Finding, join_truncated
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.topology import name_ranks
+from hpctrain.transport.topology import format_ranks
 
-SLOW = 0.8
+SLOW_FRACTION = 0.8
 """Fraction of the median speed below which a GPU is reported as slow."""
 _WARM_UP, _REPEATS = 3, 10
 _TITLES = {"node": "inside a node", "cross": "between nodes"}
@@ -38,13 +38,13 @@ class GpuSpeed:
     """Throughput of a matrix product in bfloat16, in TFLOP/s."""
     step_ms: float
     """Forward, backward and AdamW of one transformer layer in bfloat16."""
-    sums: dict[str, float]
+    allreduce_gb_per_s: dict[str, float]
     """All-reduce bus bandwidth in GB/s for each scope, "node" or "cross"."""
     network: str = ""
     """The network that NCCL uses between nodes, or "" if unknown."""
 
 
-def measure(comm: Communicator) -> list[GpuSpeed]:
+def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
     """Benchmark every rank's GPU, and return the results in rank order on all ranks. Collective.
 
     Returns an empty list unless every rank has a full GPU to itself.
@@ -63,11 +63,13 @@ def measure(comm: Communicator) -> list[GpuSpeed]:
             return []
     except BackendError:
         return []  # another check reports it
-    return measure_on(comm, device, "nccl", torch.cuda.get_device_name(device), 8192, 64 << 20)
+    return benchmark_device(
+        comm, device, "nccl", torch.cuda.get_device_name(device), 8192, 64 << 20
+    )
 
 
-def measure_on(
-    comm: Communicator, device: object, backend: str, model: str, wide: int, n_bytes: int
+def benchmark_device(
+    comm: Communicator, device: object, backend: str, model: str, width: int, n_bytes: int
 ) -> list[GpuSpeed]:
     """Time a matrix product, a training step and all-reduces on each rank's device. Collective.
 
@@ -83,7 +85,7 @@ def measure_on(
     import torch
     import torch.distributed as dist
 
-    from hpctrain.transport.nccl_reducer import begin_distributed
+    from hpctrain.transport.nccl_reducer import init_distributed
 
     target = torch.device(str(device))
     synchronize: Callable[[], None] = (
@@ -100,11 +102,11 @@ def measure_on(
         synchronize()
         return (time.perf_counter() - began) / _REPEATS
 
-    matrix = torch.ones(wide, wide, dtype=torch.bfloat16, device=target)
-    tflops = 2 * wide**3 / time_call(lambda: matrix @ matrix) / 1e12
-    layer = torch.nn.TransformerEncoderLayer(wide // 4, 16, wide, batch_first=True, device=target)
+    matrix = torch.ones(width, width, dtype=torch.bfloat16, device=target)
+    tflops = 2 * width**3 / time_call(lambda: matrix @ matrix) / 1e12
+    layer = torch.nn.TransformerEncoderLayer(width // 4, 16, width, batch_first=True, device=target)
     optimizer = torch.optim.AdamW(layer.parameters())
-    sequences = torch.ones(4, wide // 8, wide // 4, device=target)
+    sequences = torch.ones(4, width // 8, width // 4, device=target)
 
     def train_step() -> None:
         optimizer.zero_grad()
@@ -114,7 +116,7 @@ def measure_on(
         optimizer.step()
 
     step_ms = 1e3 * time_call(train_step)
-    store = begin_distributed(backend, comm, 120.0)
+    store = init_distributed(backend, comm, 120.0)
     try:
         topology, vector = comm.topology, torch.zeros(n_bytes // 4, device=target)
         by_node = [list(ranks) for ranks in topology.ranks_by_node]
@@ -131,17 +133,23 @@ def measure_on(
         dist.destroy_process_group()
         del store
     host = topology.hosts[comm.rank]
-    speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, nccl_network.taken())
+    speed = GpuSpeed(
+        comm.rank, host, model, tflops, step_ms, rates, nccl_network.detected_network()
+    )
     return [GpuSpeed(**fields) for fields in comm.allgather_json(vars(speed))]
 
 
-def check(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Warn about GPUs that are slower than the median, and report the all-reduce bandwidth."""
     if not speeds:
         return
     rate, step = median(gpu.tflops for gpu in speeds), median(gpu.step_ms for gpu in speeds)
-    slow = [gpu for gpu in speeds if gpu.tflops < SLOW * rate or SLOW * gpu.step_ms > step]
-    models = some(sorted({gpu.model for gpu in speeds}), 3)
+    slow = [
+        gpu
+        for gpu in speeds
+        if gpu.tflops < SLOW_FRACTION * rate or SLOW_FRACTION * gpu.step_ms > step
+    ]
+    models = join_truncated(sorted({gpu.model for gpu in speeds}), 3)
     values = {
         "tflops": {str(gpu.rank): round(gpu.tflops, 1) for gpu in speeds},
         "step_ms": {str(gpu.rank): round(gpu.step_ms, 2) for gpu in speeds},
@@ -153,7 +161,7 @@ def check(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Findin
         yield Finding(
             "gpu_speed",
             "warning",
-            f"{name_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
+            f"{format_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
             f"{worst.tflops:.3g} TFLOP/s and steps in {worst.step_ms:.3g} ms, where the GPUs have "
             f"{typical}: all ranks wait for the slowest",
             "look for other programs, heat and power limits there (nvidia-smi -q -d PERFORMANCE), "
@@ -163,25 +171,30 @@ def check(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Findin
     else:
         text = f"{models}, bfloat16: matrix products at {typical}, or near it"
         yield Finding("gpu_speed", "ok", text, values=values)
-    yield from _check_sums(speeds, ranks)
+    yield from _check_gpu_allreduce(speeds, ranks)
 
 
-def _check_sums(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+def _check_gpu_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Report the slowest GPU all-reduce of each scope, and note if NCCL uses TCP between nodes."""
     network, parts = speeds[0].network, []
     for scope, title in _TITLES.items():
-        in_scope = [gpu for gpu in speeds if scope in gpu.sums]
+        in_scope = [gpu for gpu in speeds if scope in gpu.allreduce_gb_per_s]
         if in_scope:
-            least = min(in_scope, key=lambda gpu: gpu.sums[scope])
+            least = min(in_scope, key=lambda gpu: gpu.allreduce_gb_per_s[scope])
             over = f" over {network}" if network and scope == "cross" else ""
-            parts.append(f"{title}{over} {least.sums[scope]:.3g} GB/s (slowest: {least.host})")
+            parts.append(
+                f"{title}{over} {least.allreduce_gb_per_s[scope]:.3g} GB/s (slowest: {least.host})"
+            )
     if parts:
         settings = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
-        variables = some([f"{name}={value}" for name, value in settings.items()], 6)
+        variables = join_truncated([f"{name}={value}" for name, value in settings.items()], 6)
         text = f"{'; '.join(parts)}; {variables or 'no NCCL variable is set'}"
-        slowest = {s: min(o.sums[s] for o in speeds if s in o.sums) for s in speeds[0].sums}
+        slowest = {
+            s: min(o.allreduce_gb_per_s[s] for o in speeds if s in o.allreduce_gb_per_s)
+            for s in speeds[0].allreduce_gb_per_s
+        }
         values = {"gb_per_s": slowest, "network": network, "settings": settings}
         if network == nccl_network.TCP:
-            yield Finding("gpu_sums", "note", text, nccl_network.REMEDY, values)
+            yield Finding("gpu_sums", "note", text, nccl_network.TCP_HINT, values)
         else:
             yield Finding("gpu_sums", "ok", text, values=values)

@@ -15,16 +15,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpctrain.compress.numba_fallback import numba_problem
-from hpctrain.doctor.facts import Probe
+from hpctrain.compress.numba_fallback import numba_import_error
+from hpctrain.doctor.facts import ImportProbeResult
 from hpctrain.errors import BackendError
-from hpctrain.transport.gpu_assignment import has_intel
+from hpctrain.transport.gpu_assignment import has_intel_gpu
 
-_LIMIT_S = 60.0
-_TAIL = 300
+_TIMEOUT_S = 60.0
+_MAX_ERROR_CHARS = 300
 
 
-def probe(stages: Sequence[str]) -> Probe:
+def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
     """Import each of `stages` ("torch", "horovod", "mpi", "numba") in one child process. Local.
 
     Call it before MPI is initialized: some fabrics do not survive a later fork.
@@ -37,7 +37,7 @@ def probe(stages: Sequence[str]) -> Probe:
             command,
             capture_output=True,
             text=True,
-            timeout=_LIMIT_S,
+            timeout=_TIMEOUT_S,
             # PYTHONSAFEPATH (Python 3.11) keeps the working directory off the import path.
             env={**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"},
             check=False,
@@ -49,11 +49,13 @@ def probe(stages: Sequence[str]) -> Probe:
         )
         code, errors = None, ""
     except OSError as error:
-        return Probe(problems={stage: str(error) for stage in stages})
-    return read(stages, output, code, errors)
+        return ImportProbeResult(problems={stage: str(error) for stage in stages})
+    return parse_probe_output(stages, output, code, errors)
 
 
-def read(stages: Sequence[str], output: str, code: int | None, errors: str) -> Probe:
+def parse_probe_output(
+    stages: Sequence[str], output: str, code: int | None, errors: str
+) -> ImportProbeResult:
     """Parse the import probe's output; the first library without a line crashed or hung. Local.
 
     Args:
@@ -77,17 +79,17 @@ def read(stages: Sequence[str], output: str, code: int | None, errors: str) -> P
     missing = [stage for stage in stages if stage not in results and stage not in problems]
     for stage in missing[:1]:
         if code is None:
-            problems[stage] = f"loading it took more than {_LIMIT_S:.0f} s"
+            problems[stage] = f"loading it took more than {_TIMEOUT_S:.0f} s"
         elif code < 0:
             problems[stage] = f"loading it ended the process by signal {-code}"
         else:
-            problems[stage] = f"loading it ended the process: {errors.strip()[-_TAIL:]}"
+            problems[stage] = f"loading it ended the process: {errors.strip()[-_MAX_ERROR_CHARS:]}"
     for stage in missing[1:]:
         problems[stage] = f"not tried, as {missing[0]} failed"
-    return Probe(**results, problems=problems)
+    return ImportProbeResult(**results, problems=problems)
 
 
-def _torch() -> dict[str, str | bool | None]:
+def _probe_torch() -> dict[str, str | bool | None]:
     import torch
     import torch.distributed as dist
 
@@ -95,22 +97,22 @@ def _torch() -> dict[str, str | bool | None]:
         "version": str(torch.__version__),
         "cuda": torch.version.cuda,
         "hip": torch.version.hip,
-        "xpu": has_intel(),
+        "xpu": has_intel_gpu(),
         "nccl": bool(dist.is_available() and dist.is_nccl_available()),
     }
 
 
-def _horovod() -> dict[str, Any]:
-    from hpctrain.transport.horovod_reducer import features
+def _probe_horovod() -> dict[str, Any]:
+    from hpctrain.transport.horovod_reducer import get_build_info
 
-    return features()
+    return get_build_info()
 
 
-def _mpi() -> dict[str, str | None]:
+def _probe_mpi() -> dict[str, str | None]:
     from hpctrain.transport.mpi import MPI
-    from hpctrain.transport.openmpi_tuning import loaded_library
+    from hpctrain.transport.openmpi_tuning import find_loaded_library
 
-    path = loaded_library()
+    path = find_loaded_library()
     return {
         "library": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "mpi4py": importlib.metadata.version("mpi4py"),
@@ -118,20 +120,25 @@ def _mpi() -> dict[str, str | None]:
     }
 
 
-def _numba() -> dict[str, str]:
-    if problem := numba_problem():
+def _probe_numba() -> dict[str, str]:
+    if problem := numba_import_error():
         return {"problem": problem}
     return {"version": sys.modules["numba"].__version__}
 
 
 def _main(stages: Sequence[str]) -> None:
-    probes = {"torch": _torch, "horovod": _horovod, "mpi": _mpi, "numba": _numba}
+    probes = {
+        "torch": _probe_torch,
+        "horovod": _probe_horovod,
+        "mpi": _probe_mpi,
+        "numba": _probe_numba,
+    }
     for stage in stages:
         content, problem = None, None
         try:
             content = probes[stage]()
         except (ImportError, OSError, RuntimeError, AttributeError, BackendError) as error:
-            problem = f"{type(error).__name__}: {error}"[:_TAIL]
+            problem = f"{type(error).__name__}: {error}"[:_MAX_ERROR_CHARS]
         print(json.dumps({"stage": stage, "found": content, "problem": problem}), flush=True)
 
 

@@ -5,33 +5,39 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpctrain.doctor.facts import Allocation, Facts
+from hpctrain.doctor.facts import Facts, JobAllocation
 from hpctrain.doctor.finding import Finding
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.units import time_text
+from hpctrain.units import format_duration
 
-_SOON_S = 600.0
+_MIN_TIME_LEFT_S = 600.0
 
 
-def find(environment: Mapping[str, str]) -> Allocation | None:
+def detect_job_allocation(environment: Mapping[str, str]) -> JobAllocation | None:
     """Return the current SLURM or PBS job and its remaining time, or None outside a job. Local.
 
     Only rank 0 calls it.
     """
     if job := environment.get("SLURM_JOB_ID"):
-        left, source = _told(environment.get("SLURM_JOB_END_TIME", "")) or _asked("slurm", job)
+        left, source = _time_left_from_env(
+            environment.get("SLURM_JOB_END_TIME", "")
+        ) or _query_time_left("slurm", job)
         nodes = environment.get("SLURM_JOB_NUM_NODES") or environment.get("SLURM_NNODES") or ""
         count = int(nodes) if nodes.isdigit() else None
-        return Allocation(scheduler="SLURM", job=job, nodes=count, seconds_left=left, source=source)
+        return JobAllocation(
+            scheduler="SLURM", job=job, nodes=count, seconds_left=left, source=source
+        )
     if job := environment.get("PBS_JOBID"):
-        left, source = _asked("pbs", job)
-        count = _nodes_in(environment.get("PBS_NODEFILE", ""))
-        return Allocation(scheduler="PBS", job=job, nodes=count, seconds_left=left, source=source)
+        left, source = _query_time_left("pbs", job)
+        count = _count_nodefile_hosts(environment.get("PBS_NODEFILE", ""))
+        return JobAllocation(
+            scheduler="PBS", job=job, nodes=count, seconds_left=left, source=source
+        )
     return None
 
 
-def check(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_time_left(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Report the job's remaining walltime, and warn if it is less than ten minutes."""
     allocation = ranks[0].allocation
     if allocation is None:
@@ -42,28 +48,28 @@ def check(ranks: Sequence[Facts]) -> Iterator[Finding]:
     if left is None:
         text = f"{title}: the time left is unknown ({allocation.source})"
         yield Finding("time_left", "note", text, "give the run its limit: --walltime 4h", values)
-    elif left < _SOON_S:
-        text = f"{title} ends in {time_text(max(left, 0))} ({allocation.source})"
+    elif left < _MIN_TIME_LEFT_S:
+        text = f"{title} ends in {format_duration(max(left, 0))} ({allocation.source})"
         yield Finding("time_left", "warning", text, "start a longer job", values)
     else:
-        text = f"{title}: {time_text(left)} left ({allocation.source})"
+        text = f"{title}: {format_duration(left)} left ({allocation.source})"
         yield Finding("time_left", "ok", text, values=values)
 
 
-def _told(end: str) -> tuple[float, str] | None:
+def _time_left_from_env(end: str) -> tuple[float, str] | None:
     """Return the seconds until SLURM_JOB_END_TIME and that source, or None if it is not set."""
     return (int(end) - time.time(), "SLURM_JOB_END_TIME") if end.isdigit() else None
 
 
-def _asked(scheduler: str, job: str) -> tuple[float | None, str]:
+def _query_time_left(scheduler: str, job: str) -> tuple[float | None, str]:
     """Query the scheduler for a job's remaining seconds; return them (or None) and the source."""
     try:
-        return SCHEDULERS[scheduler].left_s(job), f"as {scheduler.upper()} says"
+        return SCHEDULERS[scheduler].get_time_left_s(job), f"as {scheduler.upper()} says"
     except BackendError as error:
         return None, str(error)
 
 
-def _nodes_in(path: str) -> int | None:
+def _count_nodefile_hosts(path: str) -> int | None:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return len({line.strip() for line in file} - {""})

@@ -15,20 +15,20 @@ from statistics import median
 import numpy as np
 
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, Level, some
+from hpctrain.doctor.finding import Finding, Severity, join_truncated
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import memory_text, time_text
+from hpctrain.units import format_duration, format_memory
 
 SIZES_BYTES = (8, 1 << 20, 4 << 20)
 _BUDGET_S = 0.1
-_MOST = 50
-_SLOW_CALL_S = 2e-3
+_MAX_REPEATS = 50
+_SLOW_LATENCY_S = 2e-3
 _TCP_MB_S = 1250.0
 _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all nodes"}
 
 
 @dataclass(frozen=True)
-class Measured:
+class BandwidthSample:
     """The measured time of an all-reduce of one message size over one group of ranks."""
 
     scope: str
@@ -40,7 +40,7 @@ class Measured:
     seconds: float
     """Median time of one all-reduce."""
     algorithm: str
-    carried: dict[str, float]
+    interface_shares: dict[str, float]
     """Bytes sent by each network interface, as a share of the minimum that this rank must send."""
 
     @property
@@ -49,7 +49,7 @@ class Measured:
         return 2 * (self.size - 1) / self.size * self.n_bytes / self.seconds / 1e6
 
 
-def measure(comm: Communicator) -> list[Measured]:
+def measure_bandwidth(comm: Communicator) -> list[BandwidthSample]:
     """Time all-reduces within nodes, between nodes and over all ranks. Collective.
 
     All ranks get the samples of all groups. Between nodes, the first rank of each node takes part
@@ -59,23 +59,25 @@ def measure(comm: Communicator) -> list[Measured]:
         comm: All ranks.
     """
     node, cross = comm.node(), comm.cross()
-    local: list[Measured] = []
+    local: list[BandwidthSample] = []
     if node.size > 1:
-        local += _group("node", node)
+        local += _time_allreduces("node", node)
     comm.barrier()
     if comm.topology.n_nodes > 1 and node.rank == 0:
-        local += _group("cross", cross)
+        local += _time_allreduces("cross", cross)
     comm.barrier()
     if comm.size > 1 and 1 < comm.topology.n_nodes < comm.size:
-        local += _group("world", comm)
+        local += _time_allreduces("world", comm)
     reported = [sample for sample in local if sample.scope == "node" and node.rank == 0]
     reported += [sample for sample in local if sample.scope == "cross" and cross.rank == 0]
     reported += [sample for sample in local if sample.scope == "world" and comm.rank == 0]
     gathered = comm.allgather_json([vars(sample) for sample in reported])
-    return [Measured(**fields) for of_rank in gathered for fields in of_rank]
+    return [BandwidthSample(**fields) for of_rank in gathered for fields in of_rank]
 
 
-def check(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_bandwidth(
+    samples: Sequence[BandwidthSample], ranks: Sequence[Facts]
+) -> Iterator[Finding]:
     """Report the all-reduce bandwidth and latency of the slowest group in each scope."""
     for scope, title in _TITLES.items():
         in_scope = [sample for sample in samples if sample.scope == scope]
@@ -89,9 +91,11 @@ def check(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Findi
         groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
         speeds = ", ".join(
-            f"{memory_text(n)} {_speed(sample.mb_per_s)}" for n, sample in slowest.items() if n > 8
+            f"{format_memory(n)} {_format_bandwidth(sample.mb_per_s)}"
+            for n, sample in slowest.items()
+            if n > 8
         )
-        text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {time_text(small.seconds)}"
+        text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {format_duration(small.seconds)}"
         values = {
             "scope": scope,
             "ranks": big.size,
@@ -99,13 +103,15 @@ def check(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Findi
             "algorithm": big.algorithm,
             "bus_mb_per_s": {str(n): round(m.mb_per_s, 1) for n, m in slowest.items()},
             "seconds": {str(n): m.seconds for n, m in slowest.items()},
-            "carried_by": big.carried,
+            "carried_by": big.interface_shares,
         }
-        level, fix = _judge(scope, small, big, ranks)
+        level, fix = _assess_bandwidth(scope, small, big, ranks)
         yield Finding(f"allreduce_{scope}", level, text, fix, values)
 
 
-def transport(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
+def report_mpi_transport(
+    samples: Sequence[BandwidthSample], ranks: Sequence[Facts]
+) -> Iterator[Finding]:
     """Report the transport and the all-reduce algorithm that MPI appears to use."""
     first = ranks[0]
     if first.mpi is None:
@@ -115,11 +121,13 @@ def transport(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[F
     for scope in ("node", "cross"):
         in_scope = [sample for sample in big if sample.scope == scope]
         if in_scope:
-            paths.append(f"{_TITLES[scope]} {_carrier(scope, in_scope[0])}")
+            paths.append(f"{_TITLES[scope]} {_describe_transport(scope, in_scope[0])}")
     settings = [f"{name}={value}" for name, value in first.settings.items()]
     parts = [
         *paths,
-        f"set: {some(settings, 6)}" if settings else "no transport set in the environment",
+        f"set: {join_truncated(settings, 6)}"
+        if settings
+        else "no transport set in the environment",
     ]
     libraries = first.mpi.transports
     if libraries:
@@ -130,7 +138,7 @@ def transport(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[F
         yield Finding("algorithm", "ok", f"all-reduce: {' '.join(samples[0].algorithm.split())}")
 
 
-def _group(scope: str, comm: Communicator) -> list[Measured]:
+def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
     """Time all-reduces of every size in `SIZES_BYTES` on one communicator. Collective."""
     samples = []
     for n_bytes in SIZES_BYTES:
@@ -141,13 +149,13 @@ def _group(scope: str, comm: Communicator) -> list[Measured]:
         # All ranks of the group must make the same number of calls.
         longest = np.array([time.perf_counter() - began_s])
         comm.allreduce(longest, "max")
-        repeats = int(min(_MOST, max(2, _BUDGET_S / max(longest[0], 1e-6))))
-        before, calls_s = _sent_bytes(), []
+        repeats = int(min(_MAX_REPEATS, max(2, _BUDGET_S / max(longest[0], 1e-6))))
+        before, calls_s = _read_interface_tx_bytes(), []
         for _ in range(repeats):
             began_s = time.perf_counter()
             comm.allreduce(buffer)
             calls_s.append(time.perf_counter() - began_s)
-        after = _sent_bytes()
+        after = _read_interface_tx_bytes()
         median_s = np.array([median(calls_s)])
         comm.allreduce(median_s, "max")
         sent = repeats * 2 * (comm.size - 1) / comm.size * buffer.nbytes
@@ -158,12 +166,16 @@ def _group(scope: str, comm: Communicator) -> list[Measured]:
         }
         host = comm.topology.hosts[0]
         samples.append(
-            Measured(scope, host, comm.size, n_bytes, float(median_s[0]), comm.algorithm, shares)
+            BandwidthSample(
+                scope, host, comm.size, n_bytes, float(median_s[0]), comm.algorithm, shares
+            )
         )
     return samples
 
 
-def _judge(scope: str, small: Measured, big: Measured, ranks: Sequence[Facts]) -> tuple[Level, str]:
+def _assess_bandwidth(
+    scope: str, small: BandwidthSample, big: BandwidthSample, ranks: Sequence[Facts]
+) -> tuple[Severity, str]:
     """Return the severity and suggested fix for the latency and bandwidth of one scope."""
     fabric = next((rank.fabric[0] for rank in ranks if rank.fabric), None)
     if scope == "cross" and fabric and big.mb_per_s < _TCP_MB_S:
@@ -172,7 +184,7 @@ def _judge(scope: str, small: Measured, big: Measured, ranks: Sequence[Facts]) -
             "container the bind model, docs/containers.md), or name its transport (UCX_TLS, "
             "FI_PROVIDER)"
         )
-    if scope == "node" and small.seconds > _SLOW_CALL_S:
+    if scope == "node" and small.seconds > _SLOW_LATENCY_S:
         return "warning", (
             "small messages wait for a core: fewer ranks per node, or with Open MPI "
             "OMPI_MCA_mpi_yield_when_idle=1"
@@ -180,17 +192,17 @@ def _judge(scope: str, small: Measured, big: Measured, ranks: Sequence[Facts]) -
     return "ok", ""
 
 
-def _carrier(scope: str, sample: Measured) -> str:
-    if sample.carried:
-        return f"over {'+'.join(sorted(sample.carried))} (kernel TCP)"
+def _describe_transport(scope: str, sample: BandwidthSample) -> str:
+    if sample.interface_shares:
+        return f"over {'+'.join(sorted(sample.interface_shares))} (kernel TCP)"
     return "through shared memory" if scope == "node" else "past the kernel's network (RDMA)"
 
 
-def _speed(mb_per_s: float) -> str:
+def _format_bandwidth(mb_per_s: float) -> str:
     return f"{mb_per_s / 1e3:.3g} GB/s" if mb_per_s >= 1e3 else f"{mb_per_s:.3g} MB/s"
 
 
-def _sent_bytes() -> dict[str, int]:
+def _read_interface_tx_bytes() -> dict[str, int]:
     """Return the bytes sent so far by each network interface, or {} if unavailable. Local."""
     try:
         lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]

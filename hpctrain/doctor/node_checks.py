@@ -4,32 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpctrain.doctor.facts import Facts, Space
-from hpctrain.doctor.filesystem_type import IN_MEMORY, SHARED
-from hpctrain.doctor.finding import Finding, some
-from hpctrain.transport.gpu_assignment import INTEL, ON_PROCESSORS, are_intel, share_out
-from hpctrain.transport.topology import Topology, fold, name_ranks
-from hpctrain.transport.worker_sockets import MOST_LETTERS
-from hpctrain.units import memory_text
+from hpctrain.doctor.facts import Facts, FilesystemInfo
+from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
+from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.transport.gpu_assignment import (
+    CPU_HINT,
+    INTEL_UNSUPPORTED,
+    are_intel_devices,
+    assign_gpus,
+)
+from hpctrain.transport.topology import Topology, format_ranges, format_ranks
+from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
+from hpctrain.units import format_memory
 
 _MIN_SHM_BYTES = 65 << 20
 _MIN_TMP_BYTES = 256 << 20
 _MIN_OPEN_FILES = 1024
-_FREE_CORES = (
+_OVERSUBSCRIPTION_HINT = (
     "start fewer ranks per node, set OMP_NUM_THREADS lower, or ask for more cores "
     "(srun --cpus-per-task, PBS ncpus)"
 )
-_UNBIND = "let each rank have its own cores: mpirun --bind-to none, srun --cpus-per-task=C"
+_BINDING_HINT = "let each rank have its own cores: mpirun --bind-to none, srun --cpus-per-task=C"
 
 
-def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_rank_placement(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that ranks are spread evenly over all allocated nodes, with distinct host names."""
     if ranks[0].mpi is None:
         return
     by_node = topology.ranks_by_node
     hosts = [topology.hosts[members[0]] for members in by_node]
     sizes = [len(members) for members in by_node]
-    shown = some(
+    shown = join_truncated(
         [f"{host} ({len(members)})" for host, members in zip(hosts, by_node, strict=True)], 6
     )
     values = {"hosts": hosts, "ranks_per_node": sizes}
@@ -44,7 +49,7 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         kernels = {ranks[leader].boot_id for leader in leaders}
         if len(kernels) == 1 and None not in kernels:
             text = (
-                f"{name_ranks(leaders)} run on one machine ({host}), but MPI sees {len(leaders)} "
+                f"{format_ranks(leaders)} run on one machine ({host}), but MPI sees {len(leaders)} "
                 "nodes: their containers do not share memory"
             )
             fix = "start the containers of a node with one namespace: apptainer exec --sharens"
@@ -59,18 +64,20 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         yield Finding("nodes", "warning", text, fix)
 
 
-def cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_cpu_cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that the threads of each node's ranks do not oversubscribe the cores they may use."""
     crowded = []
     for members in topology.ranks_by_node:
-        if finding := _crowded([ranks[rank] for rank in members if ranks[rank].cores]):
+        if finding := _find_oversubscription(
+            [ranks[rank] for rank in members if ranks[rank].cores]
+        ):
             crowded.append(finding)
     yield from crowded[:4]
     if len(crowded) > 4:
         yield Finding("cores", "warning", f"the same on {len(crowded) - 4} more nodes")
     known = [rank for rank in ranks if rank.cores]
     if known and not crowded:
-        counts = _range([len(rank.cores or ()) for rank in known])
+        counts = _format_min_max([len(rank.cores or ()) for rank in known])
         threads = sorted({rank.omp_threads or 0 for rank in known})
         setting = ", ".join(str(number or "not set") for number in threads)
         n_masks = len({(topology.node_of[r.rank], *(r.cores or ())) for r in known})
@@ -79,7 +86,7 @@ def cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         yield Finding("cores", "ok", text, values={"omp_num_threads": threads})
 
 
-def _crowded(members: Sequence[Facts]) -> Finding | None:
+def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
     """Return a warning if one node's ranks run more threads than they have cores, else None."""
     if not members:
         return None
@@ -91,41 +98,43 @@ def _crowded(members: Sequence[Facts]) -> Finding | None:
     for mask, sharing in by_mask.items():
         threads = sum(member.omp_threads or 1 for member in sharing)
         if len(mask) < len(cpus) or len(mask) < (members[0].cores_of_node or 0):
-            names = name_ranks([member.rank for member in sharing])
+            names = format_ranks([member.rank for member in sharing])
             if threads > len(mask):
                 prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
                 text = (
-                    f"{names} on {host}: {prefix}bound to core{'s' * (len(mask) > 1)} {fold(mask)} "
+                    f"{names} on {host}: {prefix}bound to core{'s' * (len(mask) > 1)} {format_ranges(mask)} "
                     f"with {threads} threads in all"
                 )
                 values = {"host": host, "cores": list(mask), "threads": threads}
-                return Finding("cores", "warning", text, _UNBIND, values)
+                return Finding("cores", "warning", text, _BINDING_HINT, values)
     threads = sum(member.omp_threads or 1 for member in members)
     if threads <= len(cpus):
         return None
-    counts = _range([member.omp_threads or 1 for member in members])
+    counts = _format_min_max([member.omp_threads or 1 for member in members])
     text = (
         f"{len(members)} rank{'s' * (len(members) > 1)} x {counts} thread(s) on the {len(cpus)} "
         f"core{'s' * (len(cpus) > 1)} of {host}: they slow each other down"
     )
     values = {"host": host, "cores": sorted(cpus), "threads": threads}
-    return Finding("cores", "warning", text, _FREE_CORES, values)
+    return Finding("cores", "warning", text, _OVERSUBSCRIPTION_HINT, values)
 
 
-def _of_intel(rank: Facts) -> bool:
+def _has_intel_gpus(rank: Facts) -> bool:
     """Return whether a rank's GPUs are Intel's, by its device files or else by its torch."""
     if rank.gpus and rank.gpus.devices:
-        return are_intel(rank.gpus.devices)
+        return are_intel_devices(rank.gpus.devices)
     return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
 
 
-def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that every rank can use a GPU of its own, attached near its CPU cores."""
-    with_gpus = [rank for rank in ranks if rank.gpus and rank.gpus.devices and not _of_intel(rank)]
+    with_gpus = [
+        rank for rank in ranks if rank.gpus and rank.gpus.devices and not _has_intel_gpus(rank)
+    ]
     if not with_gpus:
-        if intel := list(dict.fromkeys(rank.host for rank in ranks if _of_intel(rank))):
-            text = f"{', '.join(intel)}: {INTEL}"
-            yield Finding("gpus", "warning", text, ON_PROCESSORS, {"hosts": intel})
+        if intel := list(dict.fromkeys(rank.host for rank in ranks if _has_intel_gpus(rank))):
+            text = f"{', '.join(intel)}: {INTEL_UNSUPPORTED}"
+            yield Finding("gpus", "warning", text, CPU_HINT, {"hosts": intel})
             return
         if any(rank.gpus is None for rank in ranks):
             return
@@ -138,7 +147,7 @@ def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
             rank.container and rank.container.kind == "apptainer" for rank in unusable
         )
         text = (
-            f"{name_ranks([r.rank for r in unusable])}: device files are there, torch sees no GPU"
+            f"{format_ranks([r.rank for r in unusable])}: device files are there, torch sees no GPU"
         )
         fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
         if in_apptainer:
@@ -148,12 +157,12 @@ def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     lacking = [rank.rank for rank in ranks if rank not in with_gpus]
     if lacking:
         fix = 'request GPUs on every node, or set train.device = "cpu"'
-        yield Finding("gpus", "fault", f"{name_ranks(lacking)} see no GPU, the others do", fix)
+        yield Finding("gpus", "fault", f"{format_ranks(lacking)} see no GPU, the others do", fix)
     visible = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
     gpuless = [
         member
         for members in topology.ranks_by_node
-        for member, index in zip(members, share_out([visible[m] for m in members]), strict=True)
+        for member, index in zip(members, assign_gpus([visible[m] for m in members]), strict=True)
         if index is None and member not in lacking
     ]
     if gpuless:
@@ -163,26 +172,26 @@ def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         yield Finding(
             "gpus",
             "fault",
-            f"{name_ranks(gpuless)} would have no GPU of their own ({first.host}: {len(members)} "
+            f"{format_ranks(gpuless)} would have no GPU of their own ({first.host}: {len(members)} "
             f'ranks, {len(shown)} GPU(s) shown to them): train.device = "auto" refuses this',
             "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
             '--gpus-per-task=1); or set train.device = "cpu"',
             {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)},
         )
-    yield from _far(ranks, topology, visible)
+    yield from _check_gpu_affinity(ranks, topology, visible)
     if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
-        text = f"one for each rank ({some(settings, 3)})"
+        text = f"one for each rank ({join_truncated(settings, 3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
 
 
-def _far(
+def _check_gpu_affinity(
     ranks: Sequence[Facts], topology: Topology, visible: Mapping[int, Sequence[str]]
 ) -> Iterator[Finding]:
     """Warn about ranks whose GPU is attached to CPU cores that the rank may not use."""
     far = []
     for members in topology.ranks_by_node:
-        assigned = share_out([visible[member] for member in members])
+        assigned = assign_gpus([visible[member] for member in members])
         for member, index in zip(members, assigned, strict=True):
             rank = ranks[member]
             if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
@@ -195,15 +204,15 @@ def _far(
         yield Finding(
             "gpus",
             "warning",
-            f"{name_ranks([member for member, _ in far])}: the GPU is attached to other cores than "
+            f"{format_ranks([member for member, _ in far])}: the GPU is attached to other cores than "
             f"the rank may use (rank {first} on {ranks[first].host}: cores "
-            f"{fold(ranks[first].cores or [])}, GPU at {fold(near)})",
+            f"{format_ranges(ranks[first].cores or [])}, GPU at {format_ranges(near)})",
             "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none",
             {"ranks": [member for member, _ in far]},
         )
 
 
-def limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check the limits on locked memory, which RDMA needs, and on open files."""
     tight = [r for r in ranks if r.fabric and r.memlock_bytes not in (None, -1)]
     if tight:
@@ -211,7 +220,7 @@ def limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding(
             "limits",
             "warning",
-            f"{name_ranks([r.rank for r in tight])}: at most {memory_text(least)} of locked "
+            f"{format_ranks([r.rank for r in tight])}: at most {format_memory(least)} of locked "
             f"memory, and there is {tight[0].fabric[0]}, which needs it for RDMA",
             "ulimit -l unlimited in the job script, and with PALS mpiexec --rlimits "
             "CORE,CPU,MEMLOCK; where that is refused, the site must allow it",
@@ -220,26 +229,26 @@ def limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
     few = [r for r in ranks if r.open_files is not None and 0 <= r.open_files < _MIN_OPEN_FILES]
     if few:
         least = min(rank.open_files or 0 for rank in few)
-        text = f"{name_ranks([r.rank for r in few])}: at most {least} open files"
+        text = f"{format_ranks([r.rank for r in few])}: at most {least} open files"
         yield Finding("limits", "warning", text, f"ulimit -n {_MIN_OPEN_FILES} in the job script")
     if not tight and not few and ranks[0].memlock_bytes is not None:
         locked = ranks[0].memlock_bytes
-        shown = "unlimited" if locked == -1 else memory_text(locked)
+        shown = "unlimited" if locked == -1 else format_memory(locked)
         text = f"locked memory {shown}, open files {ranks[0].open_files}"
         values = {"memlock_bytes": locked, "open_files": ranks[0].open_files}
         yield Finding("limits", "ok", text, values=values)
 
 
-def temporary(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_tmpdir(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that TMPDIR is writable, node-local, large and short enough for MPI and workers."""
     by_host = {r.host: r.temporary for r in ranks if r.temporary}
     for host, info in by_host.items():
         if not info.writable:
             text, fix = "cannot be written", "set TMPDIR to a folder on the node's own disk"
         elif info.free_bytes < _MIN_TMP_BYTES:
-            text = f"{memory_text(info.free_bytes)} free"
+            text = f"{format_memory(info.free_bytes)} free"
             fix = "clean it up, or set TMPDIR to a folder with more free space"
-        elif info.type in SHARED:
+        elif info.type in SHARED_FILESYSTEMS:
             text = f"on {info.type}, which is slow for MPI's files and refuses its sockets"
             fix = "set TMPDIR to a folder on the node's own disk, e.g. /tmp"
         else:
@@ -247,41 +256,43 @@ def temporary(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("temporary", "warning", f"{info.folder} on {host}: {text}", fix)
         return
     length = max(r.tmpdir_letters or 0 for r in ranks)
-    if length > MOST_LETTERS:
+    if length > MAX_TMPDIR_LENGTH:
         text = f"TMPDIR has {length} characters, but DataLoader workers allow at most "
-        text += f"{MOST_LETTERS}: the DataLoader would hang"
+        text += f"{MAX_TMPDIR_LENGTH}: the DataLoader would hang"
         fix = "export TMPDIR=$(mktemp -d /tmp/XXXXXX)"
         yield Finding("temporary", "warning", text, fix, {"letters": length})
         return
     if by_host:
-        yield Finding("temporary", "ok", _space_text(list(by_host.values())))
+        yield Finding("temporary", "ok", _format_free_space(list(by_host.values())))
 
 
-def shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that /dev/shm, through which a node's ranks communicate, has enough free space."""
     by_host = {r.host: r.shared_memory for r in ranks if r.shared_memory}
     for host, info in by_host.items():
         if info.free_bytes < _MIN_SHM_BYTES:
-            free, total = memory_text(info.free_bytes), memory_text(info.total_bytes)
+            free, total = format_memory(info.free_bytes), format_memory(info.total_bytes)
             text = f"/dev/shm on {host}: {free} of {total} free"
             fix = "docker run --shm-size=4g; or remove what dead jobs left there"
             values = {"host": host, "free_bytes": info.free_bytes}
             yield Finding("shared_memory", "warning", text, fix, values)
             return
     if by_host:
-        yield Finding("shared_memory", "ok", _space_text(list(by_host.values())))
+        yield Finding("shared_memory", "ok", _format_free_space(list(by_host.values())))
 
 
-def _space_text(spaces: Sequence[Space]) -> str:
+def _format_free_space(spaces: Sequence[FilesystemInfo]) -> str:
     least = min(spaces, key=lambda space: space.free_bytes)
-    memory = " (in memory)" if least.type in IN_MEMORY and least.folder != "/dev/shm" else ""
+    memory = (
+        " (in memory)" if least.type in MEMORY_FILESYSTEMS and least.folder != "/dev/shm" else ""
+    )
     at_least = "at least " if len(spaces) > 1 else ""
     return (
         f"{least.folder}: {least.type or 'unknown type'}{memory}, {at_least}"
-        f"{memory_text(least.free_bytes)} free"
+        f"{format_memory(least.free_bytes)} free"
     )
 
 
-def _range(numbers: Sequence[int]) -> str:
+def _format_min_max(numbers: Sequence[int]) -> str:
     low, high = min(numbers), max(numbers)
     return str(low) if low == high else f"{low} to {high}"

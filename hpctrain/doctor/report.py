@@ -13,16 +13,16 @@ from rich.text import Text
 import hpctrain
 from hpctrain.doctor import tested_platforms
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import LEVELS, Finding, worst
+from hpctrain.doctor.finding import SEVERITIES, Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
 from hpctrain.transport.topology import Topology, format_count
 
 _STYLES = {"ok": "green", "note": "cyan", "warning": "yellow", "fault": "bold red"}
-_FORMAT = 1
+_FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True)
-class Report:
+class DoctorReport:
     """The findings of `hpctrain doctor` and the facts of all ranks, assembled on rank 0."""
 
     topology: Topology
@@ -32,41 +32,44 @@ class Report:
     @property
     def exit_code(self) -> int:
         """The command's exit code: 69 if any finding is a fault, else 0."""
-        return EXIT_BACKEND if worst(self.findings) == "fault" else EXIT_COMPLETE
+        return EXIT_BACKEND if max_severity(self.findings) == "fault" else EXIT_COMPLETE
 
     def to_json(self) -> str:
         """Serialize the findings and every rank's facts as JSON. Local."""
         content = {
-            "format": _FORMAT,
+            "format": _FORMAT_VERSION,
             "hpctrain": hpctrain.__version__,
             "ranks": self.topology.size,
             "nodes": self.topology.n_nodes,
-            "level": worst(self.findings),
+            "level": max_severity(self.findings),
             "exit_code": self.exit_code,
             "findings": [asdict(finding) for finding in self.findings],
             "facts": [facts.model_dump(mode="json") for facts in self.facts],
         }
         return json.dumps(content, indent=1)
 
-    def show(self, console: Console) -> None:
+    def print_table(self, console: Console) -> None:
         """Print the findings and a summary line, wrapped to the console's width. Local."""
         started = self.facts[0].mpi is not None
         where = self.topology.describe() if started else f"{self.facts[0].host}, MPI not started"
         console.print(Text(f"hpctrain {hpctrain.__version__}: {where}"))
         console.print()
-        show_findings(self.findings, console)
+        print_findings(self.findings, console)
         console.print()
-        console.print(Text(_summary(self.findings)))
+        console.print(Text(_format_summary(self.findings)))
         if started and self.exit_code == EXIT_COMPLETE:
-            console.print(Text(f"\n{tested_platforms.INVITATION}\n{self._row()}"), soft_wrap=True)
+            console.print(
+                Text(f"\n{tested_platforms.INVITATION}\n{self._format_platform_row()}"),
+                soft_wrap=True,
+            )
 
-    def _row(self) -> str:
+    def _format_platform_row(self) -> str:
         """Describe this machine as a row for the table of tested platforms."""
         first = self.facts[0]
         leaders = [self.facts[ranks[0]] for ranks in self.topology.ranks_by_node]
         count = sum(len(facts.gpus.devices) for facts in leaders if facts.gpus)
         library = first.mpi.library.partition(",")[0] if first.mpi else ""
-        return tested_platforms.row(
+        return tested_platforms.format_platform_row(
             first.processor or "unknown processor",
             f"{count}" if count else "",
             f"{first.launcher}, {library}",
@@ -74,22 +77,22 @@ class Report:
         )
 
 
-def show_findings(findings: Sequence[Finding], console: Console) -> None:
+def print_findings(findings: Sequence[Finding], console: Console) -> None:
     """Print each finding with its suggested fix below, wrapped to the console's width. Local."""
     width = max((len(finding.check) for finding in findings), default=0)
-    level_width = max(len(level) for level in LEVELS)
+    level_width = max(len(level) for level in SEVERITIES)
     indent = " " * (level_width + width + 4)
     for finding in findings:
         head = f"{finding.level:<{level_width}}  {finding.check:<{width}}  "
-        lines = _wrapped(finding.text, head, indent, console.width)
+        lines = _wrap_text(finding.text, head, indent, console.width)
         if finding.fix:
-            lines += _wrapped(finding.fix, f"{indent}-> ", f"{indent}   ", console.width)
+            lines += _wrap_text(finding.fix, f"{indent}-> ", f"{indent}   ", console.width)
         text = Text("\n".join(lines))
         text.stylize(_STYLES[finding.level], 0, len(finding.level))
         console.print(text, soft_wrap=True)
 
 
-def _wrapped(text: str, head: str, indent: str, width: int) -> list[str]:
+def _wrap_text(text: str, head: str, indent: str, width: int) -> list[str]:
     return textwrap.wrap(
         text,
         max(width, len(indent) + 30),
@@ -100,11 +103,11 @@ def _wrapped(text: str, head: str, indent: str, width: int) -> list[str]:
     )
 
 
-def _summary(findings: Sequence[Finding]) -> str:
-    counts = {level: sum(finding.level == level for finding in findings) for level in LEVELS}
+def _format_summary(findings: Sequence[Finding]) -> str:
+    counts = {level: sum(finding.level == level for finding in findings) for level in SEVERITIES}
     parts = [
         f"{counts[level]} {level}{'s' * (counts[level] > 1)}"
-        for level in reversed(LEVELS[1:])
+        for level in reversed(SEVERITIES[1:])
         if counts[level]
     ]
     return ", ".join(parts) if parts else "no problems found"

@@ -13,10 +13,10 @@ from hpctrain.doctor import (
 )
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import Finding
-from hpctrain.transport.topology import Topology, name_ranks
+from hpctrain.transport.topology import Topology, format_ranks
 
 
-def judge(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
+def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
     """Run all checks on the collected facts, and return the findings in report order. Local.
 
     Args:
@@ -24,34 +24,34 @@ def judge(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
         topology: The node placement of the same ranks.
     """
     return [
-        *software_checks.launcher(ranks),
-        *software_checks.mpi(ranks),
-        *software_checks.thread_level(ranks),
-        *software_checks.torch(ranks),
-        *software_checks.horovod(ranks),
-        *software_checks.numba(ranks),
-        *software_checks.versions(ranks),
-        *node_checks.node_map(ranks, topology),
-        *topology_checks.check(ranks, topology),
-        *node_checks.cores(ranks, topology),
-        *node_checks.gpus(ranks, topology),
-        *node_checks.limits(ranks),
-        *node_checks.temporary(ranks),
-        *node_checks.shared_memory(ranks),
-        *container_checks.container(ranks),
-        *container_checks.namespaces(ranks, topology),
-        *container_checks.user_packages(ranks),
-        *job_allocation.check(ranks),
-        *unknown(ranks),
+        *software_checks.check_launcher(ranks),
+        *software_checks.check_mpi_library(ranks),
+        *software_checks.check_mpi_thread_level(ranks),
+        *software_checks.check_torch(ranks),
+        *software_checks.check_horovod(ranks),
+        *software_checks.check_numba(ranks),
+        *software_checks.check_versions(ranks),
+        *node_checks.check_rank_placement(ranks, topology),
+        *topology_checks.check_topology(ranks, topology),
+        *node_checks.check_cpu_cores(ranks, topology),
+        *node_checks.check_gpus(ranks, topology),
+        *node_checks.check_resource_limits(ranks),
+        *node_checks.check_tmpdir(ranks),
+        *node_checks.check_shared_memory(ranks),
+        *container_checks.check_container(ranks),
+        *container_checks.check_user_namespaces(ranks, topology),
+        *container_checks.check_user_site_packages(ranks),
+        *job_allocation.check_time_left(ranks),
+        *report_unknown_facts(ranks),
     ]
 
 
-def unknown(ranks: Sequence[Facts]) -> Iterable[Finding]:
+def report_unknown_facts(ranks: Sequence[Facts]) -> Iterable[Finding]:
     """Yield a note for each fact that could not be determined, with the affected ranks."""
     failures: dict[tuple[str, str], list[int]] = {}
     for rank in ranks:
         for fact, error in rank.unknown.items():
             failures.setdefault((fact, error), []).append(rank.rank)
     for (fact, error), affected in failures.items():
-        text = f"{fact} is unknown ({name_ranks(affected)}): {error}"
+        text = f"{fact} is unknown ({format_ranks(affected)}): {error}"
         yield Finding("unknown", "note", text, values={"fact": fact, "ranks": affected})

@@ -13,24 +13,24 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
-from hpctrain.doctor.collect_facts import collect, with_mpi
+from hpctrain.doctor.collect_facts import add_mpi_facts, collect_facts
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import Finding
-from hpctrain.doctor.report import Report
-from hpctrain.doctor.run_checks import judge
-from hpctrain.doctor.software_checks import mpi_family
-from hpctrain.doctor.timeout import Deadline
+from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.run_checks import run_checks
+from hpctrain.doctor.software_checks import detect_mpi_family
+from hpctrain.doctor.timeout import DoctorTimeout
 from hpctrain.errors import BackendError
 from hpctrain.transport.abort import AbortGuard
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import Launch, launch_from_environment
+from hpctrain.transport.launcher_env import LaunchInfo, launch_from_environment
 from hpctrain.transport.topology import Topology
 
-Made = TypeVar("Made")
+Result = TypeVar("Made")
 
 
 @dataclass(frozen=True)
-class Started:
+class MpiContext:
     """The world communicator, library details and abort guard of an initialized MPI."""
 
     comm: Communicator
@@ -38,7 +38,7 @@ class Started:
     guard: AbortGuard
 
 
-def start(launch: Launch) -> Started:
+def init_mpi(launch: LaunchInfo) -> MpiContext:
     """Load and initialize MPI, after checking that the library matches the launcher. Collective.
 
     Raises:
@@ -49,7 +49,7 @@ def start(launch: Launch) -> Started:
 
     library = mpi.MPI.Get_library_version()
     pmix = "pmix" in library.lower()
-    if launch.family == "openmpi" and mpi_family(library) == "mpich" and not pmix:
+    if launch.family == "openmpi" and detect_mpi_family(library) == "mpich" and not pmix:
         # MPI_Init would kill the process before it could print anything.
         raise BackendError(
             f"{launch.title} started this process, and its MPI library is {library.split()[0]}, of "
@@ -60,10 +60,12 @@ def start(launch: Launch) -> Started:
         # Hide mpi4py's warning about a mismatched launcher; the finding is more informative.
         warnings.simplefilter("ignore", RuntimeWarning)
         comm = mpi.start()
-    return Started(comm, mpi.facts(), mpi.guard())
+    return MpiContext(comm, mpi.get_mpi_info(), mpi.get_abort_guard())
 
 
-def examine_alone(facts: Facts, out: Path, problem: BackendError | None = None) -> Report:
+def diagnose_single_process(
+    facts: Facts, out: Path, problem: BackendError | None = None
+) -> DoctorReport:
     """Run the checks that need no MPI, and return the report of this one process. Local.
 
     Args:
@@ -72,22 +74,22 @@ def examine_alone(facts: Facts, out: Path, problem: BackendError | None = None) 
         problem: The error that kept MPI from starting under a launcher, if any.
     """
     topology = Topology.from_labels([0], [facts.host])
-    findings = judge([facts], topology)
+    findings = run_checks([facts], topology)
     if problem is not None:
         text, _, fix = str(problem).partition("What to do: ")
         findings.insert(0, Finding("launcher", "fault", text.strip(), fix))
-    if storage := storage_checks.try_folder(out, None):
-        findings += storage_checks.check(storage)
-    return Report(topology, (facts,), tuple(findings))
+    if storage := storage_checks.probe_storage(out, None):
+        findings += storage_checks.check_storage(storage)
+    return DoctorReport(topology, (facts,), tuple(findings))
 
 
-def examine(
+def diagnose_all_ranks(
     facts: Facts,
     comm: Communicator,
     mpi_info: Mapping[str, str],
     out: Path,
     on_stage: Callable[[str], None] = lambda stage: None,
-) -> Report | None:
+) -> DoctorReport | None:
     """Gather all facts, test storage, clocks, network and GPUs, and build the report. Collective.
 
     Args:
@@ -101,34 +103,34 @@ def examine(
         The report on rank 0, and None on the other ranks.
     """
     on_stage("gathering every rank's facts")
-    local = with_mpi(facts, comm.rank, comm.size, mpi_info)
+    local = add_mpi_facts(facts, comm.rank, comm.size, mpi_info)
     ranks = [Facts.model_validate(fields) for fields in comm.allgather_json(local.model_dump())]
     on_stage("the run folder's file system")
-    storage = storage_checks.try_folder(out, comm)
+    storage = storage_checks.probe_storage(out, comm)
     on_stage("comparing clocks")
-    offsets = clock_skew.measure(comm)
+    offsets = clock_skew.measure_clock_offsets(comm)
     on_stage("timing all-reduces")
-    samples = network_bandwidth.measure(comm)
+    samples = network_bandwidth.measure_bandwidth(comm)
     speeds = []
     if all(rank.gpus and rank.gpus.torch_count for rank in ranks):
         on_stage("benchmarking the GPUs")
-        speeds = gpu_speed.measure(comm)
+        speeds = gpu_speed.measure_gpu_speed(comm)
     if storage is None:
         return None
     on_stage("the report")
     findings = [
-        *judge(ranks, comm.topology),
-        *clock_skew.check(offsets),
-        *storage_checks.check(storage),
-        *network_bandwidth.check(samples, ranks),
-        *network_bandwidth.transport(samples, ranks),
-        *gpu_speed.check(speeds, ranks),
+        *run_checks(ranks, comm.topology),
+        *clock_skew.check_clock_skew(offsets),
+        *storage_checks.check_storage(storage),
+        *network_bandwidth.check_bandwidth(samples, ranks),
+        *network_bandwidth.report_mpi_transport(samples, ranks),
+        *gpu_speed.check_gpu_speed(speeds, ranks),
     ]
-    return Report(comm.topology, tuple(ranks), tuple(findings))
+    return DoctorReport(comm.topology, tuple(ranks), tuple(findings))
 
 
-def run(
-    out: Path, show: Callable[[Report], int], *, with_launcher: bool | None, limit_s: float
+def run_doctor(
+    out: Path, show: Callable[[DoctorReport], int], *, with_launcher: bool | None, limit_s: float
 ) -> int:
     """Run all diagnostics, print the report on one rank, and return the exit code. Collective.
 
@@ -145,35 +147,35 @@ def run(
     """
     launch = launch_from_environment()
     launched = launch.family != "none" if with_launcher is None else with_launcher
-    deadline = Deadline(launch.rank, limit_s)
+    deadline = DoctorTimeout(launch.rank, limit_s)
     first = launch.local_rank == 0 or (launch.local_rank is None and launch.rank == 0)
-    facts = collect(launch, os.environ, alone=not launched, first_on_node=first)
+    facts = collect_facts(launch, os.environ, without_mpi=not launched, first_on_node=first)
     if not launched:
-        deadline.doing = "the run folder's file system"
-        code = show(examine_alone(facts, out))
+        deadline.stage = "the run folder's file system"
+        code = show(diagnose_single_process(facts, out))
         deadline.cancel()
         return code
     try:
-        with deadline.starting_mpi():
-            context = start(launch)
+        with deadline.guard_mpi_init():
+            context = init_mpi(launch)
     except BackendError as problem:
         deadline.cancel()
         if launch.rank > 0:
             raise
-        return show(examine_alone(facts, out, problem))
+        return show(diagnose_single_process(facts, out, problem))
     deadline.abort = context.guard.abort
 
     def set_stage(stage: str) -> None:
-        deadline.doing = stage
+        deadline.stage = stage
 
-    with context.guard.guarded():
-        report = examine(facts, context.comm, context.facts, out, set_stage)
-        code = tell(context.comm, report, show)
+    with context.guard.abort_on_error():
+        report = diagnose_all_ranks(facts, context.comm, context.facts, out, set_stage)
+        code = print_on_rank0(context.comm, report, show)
     deadline.cancel()
     return code
 
 
-def tell(comm: Communicator, result: Made | None, show: Callable[[Made], int]) -> int:
+def print_on_rank0(comm: Communicator, result: Result | None, show: Callable[[Result], int]) -> int:
     """Print a result on rank 0, and broadcast the resulting exit code to all ranks. Collective.
 
     mpirun kills all ranks as soon as one exits with an error, so the others learn the code only

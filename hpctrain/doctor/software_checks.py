@@ -7,15 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from hpctrain.compress.numba_fallback import INT4, REMEDY
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, some
-from hpctrain.transport.topology import name_ranks
+from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.transport.topology import format_ranks
 
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")
-_ALONE = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
+_LAUNCH_HINT = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
 _BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradients"
 
 
-def mpi_family(library: str) -> str | None:
+def detect_mpi_family(library: str) -> str | None:
     """Return "openmpi" or "mpich" for a library's version string or file name, else None. Local."""
     if "Open MPI" in library or "libmpi.so.40" in library:
         return "openmpi"
@@ -23,20 +23,20 @@ def mpi_family(library: str) -> str | None:
     return "mpich" if any(marker in library for marker in markers) else None
 
 
-def library_title(library: str) -> str:
+def format_mpi_version(library: str) -> str:
     """Extract the name and version from an MPI library's version string. Local."""
     line = library.splitlines()[0] if library else "unknown MPI"
     return " ".join(line.partition(",")[0].replace("Version:", "").split())
 
 
-def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that the launcher and the MPI library agree on the world size."""
     first = ranks[0]
     values = {"family": first.launcher_family, "launcher_size": first.launcher_size}
     if first.mpi is None:
         if first.launcher_family == "none":
             text = "none: one process alone, MPI is not started and nothing between ranks is tried"
-            yield Finding("launcher", "note", text, _ALONE, values)
+            yield Finding("launcher", "note", text, _LAUNCH_HINT, values)
         return
     size = first.mpi.size
     values["mpi_size"] = size
@@ -49,18 +49,16 @@ def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
     yield Finding("launcher", "ok", text, values=values)
 
 
-def mpi(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_mpi_library(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Report the MPI library that mpi4py loads, or warn that none can be loaded."""
     first = ranks[0]
     if first.mpi is not None:
-        title = f"{library_title(first.mpi.library)} (MPI {first.mpi.standard})"
+        title = f"{format_mpi_version(first.mpi.library)} (MPI {first.mpi.standard})"
         text = f"{title} by mpi4py {first.mpi.mpi4py}"
         yield Finding("mpi", "ok", text, values={"library": first.mpi.library})
     elif first.probe and first.probe.mpi:
         library = first.probe.mpi["library"] or ""
-        text = (
-            f"{library_title(library)} by mpi4py {first.probe.mpi['mpi4py']}; loaded, not started"
-        )
+        text = f"{format_mpi_version(library)} by mpi4py {first.probe.mpi['mpi4py']}; loaded, not started"
         yield Finding("mpi", "ok", text, values={"library": library})
     elif first.probe and "mpi" in first.probe.problems:
         text = f"cannot be loaded here: {first.probe.problems['mpi']}"
@@ -71,7 +69,7 @@ def mpi(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("mpi", "warning", text, fix)
 
 
-def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_mpi_thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that MPI provides MPI_THREAD_MULTIPLE, which Horovod and overlap require."""
     lacking = [r.rank for r in ranks if r.mpi and r.mpi.thread_level != "multiple"]
     if lacking:
@@ -79,7 +77,7 @@ def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding(
             "thread_level",
             "warning",
-            f"{name_ranks(lacking)}: MPI gives {', '.join(levels)}, not multiple: Horovod may "
+            f"{format_ranks(lacking)}: MPI gives {', '.join(levels)}, not multiple: Horovod may "
             "crash, and gradients are summed without overlap",
             'use an MPI built with MPI_THREAD_MULTIPLE, or set exchange.dense_backend = "mpi"',
             {"ranks": lacking, "levels": levels},
@@ -88,7 +86,7 @@ def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("thread_level", "ok", "MPI_THREAD_MULTIPLE", values={"ranks": []})
 
 
-def torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that torch imports on one rank of every node, and report its version and build."""
     broken = _import_errors(ranks, "torch")
     for text in broken[:3]:
@@ -100,7 +98,7 @@ def torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("torch", "ok", f"{info['version']}, {built}{nccl}", values=dict(info))
 
 
-def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that Horovod imports and was built for the MPI family in use, and report its build."""
     if ranks[0].versions.get("horovod") is None:
         yield Finding("horovod", "note", "not installed", _BUILD_HOROVOD)
@@ -118,19 +116,21 @@ def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
     names = {"mpi": "MPI", "nccl": "NCCL", "gloo": "Gloo"}
     text = f"{info['version']} with {' and '.join(names[part] for part in parts)}{bfloat}"
     library = ranks[0].mpi.library if ranks[0].mpi else (probe.mpi or {}).get("library")
-    family = mpi_family(str(info["mpi_library"]))
-    if family and mpi_family(library or "") not in (family, None):
-        text = f"built for {info['mpi_library']}, but mpi4py loads {library_title(library or '')}"
+    family = detect_mpi_family(str(info["mpi_library"]))
+    if family and detect_mpi_family(library or "") not in (family, None):
+        text = (
+            f"built for {info['mpi_library']}, but mpi4py loads {format_mpi_version(library or '')}"
+        )
         fix = "build Horovod with the mpicxx of that MPI: hpctrain horovod"
         yield Finding("horovod", "fault", text, fix, dict(info))
     else:
         yield Finding("horovod", "ok", text, values=dict(info))
 
 
-def numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that numba imports on one rank of every node."""
     broken = [
-        f"{name_ranks([rank.rank])} on {rank.host}: {problem}"
+        f"{format_ranks([rank.rank])} on {rank.host}: {problem}"
         for rank in ranks
         if rank.probe
         if (problem := rank.probe.problems.get("numba") or (rank.probe.numba or {}).get("problem"))
@@ -142,7 +142,7 @@ def numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("numba", "ok", info["version"], values=dict(info))
 
 
-def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that package versions, the MPI library and the CPU model match on all ranks."""
     differing = 0
     rows = [
@@ -153,12 +153,12 @@ def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
     for name, by_rank in rows:
         if len(set(by_rank.values())) > 1:
             differing += 1
-            text = _differences(name, by_rank, ranks)
+            text = _format_mismatch(name, by_rank, ranks)
             fix = "give all nodes the same environment (one shared folder, module or image)"
             yield Finding("versions", "fault", text, fix, {"what": name, "by_rank": by_rank})
     processors = {r.rank: r.processor for r in ranks if r.processor}
     if len(set(processors.values())) > 1:
-        text = _differences("processor", processors, ranks)
+        text = _format_mismatch("processor", processors, ranks)
         fix = "sums may differ in their last bits, and the slowest rank sets the pace: ask the "
         fix += "scheduler for one kind of node if that matters"
         yield Finding("processors", "note", text, fix, {"by_rank": processors})
@@ -174,7 +174,7 @@ def _import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
     return [f"rank {r.rank} on {r.host}: {error}" for r, error in errors if error is not None]
 
 
-def _differences(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
+def _format_mismatch(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
     """Describe which ranks have which value, the rarest first. Local.
 
     Example: "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6".
@@ -184,8 +184,8 @@ def _differences(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[F
     phrases = []
     for value, count in sorted(counts.items(), key=lambda item: item[1]):
         holders = [rank for rank, actual in by_rank.items() if actual == value]
-        where = some(list(dict.fromkeys(hosts[rank] for rank in holders)), shown=2)
+        where = join_truncated(list(dict.fromkeys(hosts[rank] for rank in holders)), shown=2)
         on = f" on {where}" if count * 2 <= len(by_rank) or len(holders) == 1 else ""
         has = "has" if count == 1 else "have"
-        phrases.append(f"{name_ranks(holders)}{on} {has} {value or 'none'}")
+        phrases.append(f"{format_ranks(holders)}{on} {has} {value or 'none'}")
     return f"{name}: {'; '.join(phrases)}"

@@ -11,10 +11,10 @@ from contextlib import contextmanager
 
 from hpctrain.errors import EXIT_BACKEND
 
-_LATER_S = 5.0
+_NONZERO_RANK_DELAY_S = 5.0
 
 
-class Deadline:
+class DoctorTimeout:
     """Timer that prints the current stage and aborts all ranks if doctor takes too long.
 
     It runs on every rank, and expires first on rank 0.
@@ -25,14 +25,14 @@ class Deadline:
     """
 
     def __init__(self, rank: int, limit_s: float) -> None:
-        self.doing = "local checks"
+        self.stage = "local checks"
         """The stage that this rank is in, for the timeout message."""
         self.abort: Callable[[int], object] = os._exit
         """Aborts all ranks, or only this process as long as MPI is not initialized."""
         self._rank, self._limit_s = rank, limit_s
         # The other ranks wait longer, so that usually only rank 0 prints the message.
-        self._own_limit_s = limit_s + _LATER_S * (rank > 0)
-        self._timer = threading.Timer(self._own_limit_s, self._end)
+        self._local_limit_s = limit_s + _NONZERO_RANK_DELAY_S * (rank > 0)
+        self._timer = threading.Timer(self._local_limit_s, self._report_and_abort)
         self._timer.daemon = True
         self._timer.start()
 
@@ -41,27 +41,27 @@ class Deadline:
         self._timer.cancel()
 
     @contextmanager
-    def starting_mpi(self) -> Iterator[None]:
+    def guard_mpi_init(self) -> Iterator[None]:
         """Return a context manager that applies the timeout to MPI_Init. Local.
 
         No Python thread runs during MPI_Init, not even the timer. So a process that hangs there is
         ended by faulthandler, with exit code 1 and a stack trace.
         """
-        self.doing = "starting MPI"
+        self.stage = "starting MPI"
         stream = sys.__stderr__
         if stream is None:
             yield
             return
-        faulthandler.dump_traceback_later(self._own_limit_s + 1, exit=True, file=stream)
+        faulthandler.dump_traceback_later(self._local_limit_s + 1, exit=True, file=stream)
         try:
             yield
         finally:
             faulthandler.cancel_dump_traceback_later()
 
-    def _end(self) -> None:
+    def _report_and_abort(self) -> None:
         text = (
             f"hpctrain: doctor was not done after {self._limit_s:.0f} s: rank {self._rank} was at "
-            f"{self.doing}; the ranks cannot reach each other, or a file system hangs. --limit "
+            f"{self.stage}; the ranks cannot reach each other, or a file system hangs. --limit "
             "gives it more time\n"
         )
         if sys.__stderr__ is not None:

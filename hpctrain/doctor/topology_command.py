@@ -9,31 +9,31 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from hpctrain.doctor.run_doctor import start, tell
+from hpctrain.doctor.run_doctor import init_mpi, print_on_rank0
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.hierarchy import Address, Levels, find_switches
+from hpctrain.transport.hierarchy import Hierarchy, SlurmTopologyAddress, find_switches
 from hpctrain.transport.launcher_env import launch_from_environment
-from hpctrain.transport.numa import own_domain
+from hpctrain.transport.numa import current_numa_domain
 from hpctrain.transport.topology import Topology
 
 
 @dataclass(frozen=True)
-class Survey:
+class TopologyReport:
     """The switches, nodes and NUMA domains of a launch, and the grouping of its ranks."""
 
-    levels: Levels
+    hierarchy: Hierarchy
     groups: tuple[int, ...]
     """The group number of each rank."""
 
     def to_json(self) -> str:
         """Serialize the nodes (ranks, switches, NUMA domains) and the groups as JSON. Local."""
-        topology, paths = self.levels.topology, self.levels.switches.above
+        topology, paths = self.hierarchy.topology, self.hierarchy.switches.paths
         nodes = [
             {
                 "host": topology.hosts[ranks[0]],
                 "ranks": list(ranks),
                 "switches": None if paths is None else list(paths[ranks[0]]),
-                "numa": [self.levels.domains[rank] for rank in ranks],
+                "numa": [self.hierarchy.domains[rank] for rank in ranks],
             }
             for ranks in topology.ranks_by_node
         ]
@@ -44,13 +44,15 @@ class Survey:
             "format": 1,
             "ranks": topology.size,
             "nodes": nodes,
-            "switches_unknown": self.levels.switches.reason if paths is None else None,
+            "switches_unknown": self.hierarchy.switches.reason if paths is None else None,
             "groups": groups,
         }
         return json.dumps(content, indent=1)
 
 
-def survey(comm: Communicator, environment: Mapping[str, str], rule: str) -> Survey:
+def gather_topology(
+    comm: Communicator, environment: Mapping[str, str], rule: str
+) -> TopologyReport:
     """Gather the hardware hierarchy and group the ranks, identically on all ranks. Collective.
 
     Args:
@@ -61,18 +63,18 @@ def survey(comm: Communicator, environment: Mapping[str, str], rule: str) -> Sur
     Raises:
         UsageError: On all ranks, if the rule cannot be applied.
     """
-    hierarchy = Levels.of(comm, environment)
-    return Survey(hierarchy, hierarchy.groups(rule))
+    hierarchy = Hierarchy.discover(comm, environment)
+    return TopologyReport(hierarchy, hierarchy.group_ranks(rule))
 
 
-def alone() -> Levels:
+def single_process_hierarchy() -> Hierarchy:
     """Return the hardware hierarchy of a single process that has no launcher. Local."""
     topology = Topology.from_labels([0], [socket.gethostname()])
-    address = Address.of(topology.hosts[0], os.environ)
-    return Levels(topology, find_switches([address], topology), (own_domain(),))
+    address = SlurmTopologyAddress.from_env(topology.hosts[0], os.environ)
+    return Hierarchy(topology, find_switches([address], topology), (current_numa_domain(),))
 
 
-def run(rule: str, show: Callable[[Survey], int]) -> int:
+def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> int:
     """Gather this launch's topology, print it on one rank, and return the exit code. Collective.
 
     Args:
@@ -85,9 +87,9 @@ def run(rule: str, show: Callable[[Survey], int]) -> int:
     """
     launch = launch_from_environment()
     if launch.family == "none":
-        hierarchy = alone()
-        return show(Survey(hierarchy, hierarchy.groups(rule)))
-    context = start(launch)
-    with context.guard.guarded():
-        report = survey(context.comm, os.environ, rule)
-        return tell(context.comm, report if context.comm.rank == 0 else None, show)
+        hierarchy = single_process_hierarchy()
+        return show(TopologyReport(hierarchy, hierarchy.group_ranks(rule)))
+    context = init_mpi(launch)
+    with context.guard.abort_on_error():
+        report = gather_topology(context.comm, os.environ, rule)
+        return print_on_rank0(context.comm, report if context.comm.rank == 0 else None, show)

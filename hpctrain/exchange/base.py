@@ -36,7 +36,7 @@ class Exchange:
     """The part of the gradient whose sum this rank holds; None if it holds all of it."""
     bucket_names: Sequence[str] = ()
     """The name of each gradient bucket, for the watchdog's messages about a hang."""
-    _remembered: State | None = None
+    _snapshot: State | None = None
 
     @property
     def current(self) -> int:
@@ -109,25 +109,25 @@ class Exchange:
 
         If the gradients of the following steps are discarded, `undo` rolls back to it.
         """
-        if self._remembered is None:
-            self._remembered = self.state().times(1.0)
+        if self._snapshot is None:
+            self._snapshot = self.state().times(1.0)
 
     def undo(self) -> None:
         """Roll the error-feedback state back to the last `remember()`. Local.
 
         This also drops the snapshot, and does nothing without one.
         """
-        if self._remembered is not None:
-            self.load_state(self._remembered)
+        if self._snapshot is not None:
+            self.load_state(self._snapshot)
         self.forget()
 
     def forget(self) -> None:
         """Drop the snapshot taken by `remember`, which makes the steps since then final. Local."""
-        self._remembered = None
+        self._snapshot = None
 
     def owed(self) -> State:
         """Return the state that `undo` would restore: the snapshot, or else `state()`. Local."""
-        return self._remembered or self.state()
+        return self._snapshot or self.state()
 
     def load_state(self, state: State) -> None:
         """Restore the state from a checkpoint; an exchange with state overrides this. Local.

@@ -34,13 +34,13 @@ class ReadyBuckets:
         self._start = start
         self.armed = False
         """True if the next backward pass is the step's last, and so starts the buckets."""
-        self._next = 0
+        self._next_bucket = 0
         self._missing = [0] * len(buckets)
         pairs = [(bucket.index, position) for bucket in buckets for position in bucket.parameters]
-        self._arrived = bytearray(len(pairs))
+        self._has_gradient = bytearray(len(pairs))
         self._hooks = [
             flat.parameters[position].register_post_accumulate_grad_hook(
-                self._make_hook(number, index)
+                self._make_gradient_hook(number, index)
             )
             for number, (index, position) in enumerate(pairs)
         ]
@@ -48,9 +48,9 @@ class ReadyBuckets:
     def arm(self) -> None:
         """Make the next backward pass start each bucket as its gradients become ready."""
         self.armed = True
-        self._next = 0
+        self._next_bucket = 0
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
-        self._arrived = bytearray(len(self._arrived))
+        self._has_gradient = bytearray(len(self._has_gradient))
 
     def disarm(self) -> None:
         """Cancel `arm`, so that the next backward pass only accumulates gradients."""
@@ -61,18 +61,18 @@ class ReadyBuckets:
         if not self.armed:
             self.arm()
         self.armed = False
-        for bucket in self._buckets[self._next :]:
+        for bucket in self._buckets[self._next_bucket :]:
             for position in bucket.parameters:
                 if not self._flat.owns_gradient(self._flat.parameters[position]):
                     self._flat.adopt_gradient(self._flat.parameters[position])
-        self._start_through(len(self._buckets))
+        self._start_buckets_until(len(self._buckets))
 
     def close(self) -> None:
         """Remove the gradient hooks from the model's parameters."""
         for hook in self._hooks:
             hook.remove()
 
-    def _make_hook(self, number: int, index: int) -> Callable[[torch.Tensor], None]:
+    def _make_gradient_hook(self, number: int, index: int) -> Callable[[torch.Tensor], None]:
         """Create the hook that marks a gradient of bucket `index` ready and starts buckets."""
 
         def on_gradient(parameter: torch.Tensor) -> None:
@@ -81,28 +81,28 @@ class ReadyBuckets:
                 self._flat.adopt_gradient(parameter)
             if not self.armed:
                 return
-            if index < self._next:
+            if index < self._next_bucket:
                 raise UsageError(
                     f"a gradient of {self._buckets[index].name} arrived after its all-reduce "
                     "had started: a layer is used in several reentrant checkpoints. Call "
                     "torch.utils.checkpoint.checkpoint with use_reentrant=False"
                 )
-            if self._arrived[number]:
+            if self._has_gradient[number]:
                 return
-            self._arrived[number] = 1
+            self._has_gradient[number] = 1
             self._missing[index] -= 1
-            ready = self._next
+            ready = self._next_bucket
             while ready < len(self._buckets) and self._missing[ready] == 0:
                 ready += 1
-            self._start_through(ready)
+            self._start_buckets_until(ready)
 
         return on_gradient
 
-    def _start_through(self, end: int) -> None:
+    def _start_buckets_until(self, end: int) -> None:
         """Start, in order, all buckets below index `end` that have not started yet."""
-        while self._next < end:
+        while self._next_bucket < end:
             if self._flat.on_ready is not None:
-                bucket = self._buckets[self._next]
+                bucket = self._buckets[self._next_bucket]
                 self._flat.on_ready(bucket.start, bucket.stop)
-            self._start(self._next)
-            self._next += 1
+            self._start(self._next_bucket)
+            self._next_bucket += 1

@@ -60,7 +60,9 @@ def make_buckets(
     return buckets
 
 
-def cut_large(buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int) -> list[Bucket]:
+def split_large_buckets(
+    buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int
+) -> list[Bucket]:
     """Split every bucket that exceeds `bucket_bytes` into equal parts. Local.
 
     The parts of one parameter start together, but each is all-reduced separately.
@@ -82,7 +84,7 @@ def cut_large(buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int) -> li
     return parts
 
 
-def buckets_with_small(
+def make_topk_buckets(
     names: Sequence[str],
     sizes: Sequence[int],
     small: Sequence[bool],

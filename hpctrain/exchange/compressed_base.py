@@ -9,9 +9,9 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.constraints import require_float32
+from hpctrain.exchange.constraints import check_float32
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.state import Pieces, Placed, Span, State
+from hpctrain.state import PieceLayout, Placed, State, StridedRange
 from hpctrain.transport.communicator import Communicator
 
 HEADER = 2
@@ -37,7 +37,7 @@ class CompressedExchange(Exchange):
     current = -1
 
     def __init__(self, kind: str, flat: FlatModel, comm: Communicator) -> None:
-        require_float32_model(kind, flat)
+        check_float32_model(kind, flat)
         self._kind, self._flat, self._comm = kind, flat, comm.duplicate()
         self._steps, self._residual_norm = 0, 0.0
 
@@ -51,15 +51,15 @@ class CompressedExchange(Exchange):
         Raises:
             ConfigError: the state was saved with other settings or another model.
         """
-        take_back(self._kind, self.state(), state)
+        copy_state_into(self._kind, self.state(), state)
         self._steps = int(state.counters["steps"] or 0)
 
-    def _waiting(self, residual_N: Tensor, segments: Parts) -> Placed:
+    def _residual_state(self, residual_N: Tensor, segments: FlatSegments) -> Placed:
         """Wrap this rank's residual of the given gradient segments for a checkpoint. Local."""
-        pieces = Pieces(self._comm.rank, self._comm.size, segments.spans)
+        pieces = PieceLayout(self._comm.rank, self._comm.size, segments.spans)
         return Placed(residual_N, "pieces", "sum", pieces)
 
-    def _take_header(self, sum_N: Tensor) -> bool:
+    def _read_header(self, sum_N: Tensor) -> bool:
         """Read an all-reduced buffer's header; return False on inf or NaN on any rank. Local."""
         if not all_finite(sum_N) or float(sum_N[0]):
             return False
@@ -67,7 +67,7 @@ class CompressedExchange(Exchange):
         return True
 
 
-class Parts:
+class FlatSegments:
     """Segments of a flat vector that can be packed into one contiguous buffer. Local.
 
     Args:
@@ -81,14 +81,16 @@ class Parts:
                 piece = slice(self._slices.pop().start, piece.stop)
             self._slices.append(piece)
         self.n = sum(piece.stop - piece.start for piece in self._slices)
-        self.spans = tuple(Span.whole(piece.start, piece.stop) for piece in self._slices)
+        self.spans = tuple(
+            StridedRange.contiguous(piece.start, piece.stop) for piece in self._slices
+        )
 
-    def gather(self, vector_P: Tensor, out_N: Tensor) -> None:
+    def pack(self, vector_P: Tensor, out_N: Tensor) -> None:
         """Copy the segments of a flat vector into `out_N`, which may be on another device."""
         for piece, packed in zip(self._slices, self._split_packed(out_N), strict=True):
             packed.copy_(vector_P[piece])
 
-    def scatter(self, values_N: Tensor, vector_P: Tensor) -> None:
+    def unpack(self, values_N: Tensor, vector_P: Tensor) -> None:
         """Copy a packed buffer back into the segments of a flat vector."""
         for piece, packed in zip(self._slices, self._split_packed(values_N), strict=True):
             vector_P[piece].copy_(packed)
@@ -98,19 +100,19 @@ class Parts:
         return packed_N[: self.n].split_with_sizes([s.stop - s.start for s in self._slices])
 
 
-def require_float32_model(kind: str, flat: FlatModel) -> None:
+def check_float32_model(kind: str, flat: FlatModel) -> None:
     """Check that the model's parameters are float32, which the exchange `kind` requires. Local.
 
     Raises:
         ConfigError: the parameters have another dtype.
     """
     try:
-        require_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
+        check_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
 
-def take_back(kind: str, live: State, saved: State) -> None:
+def copy_state_into(kind: str, live: State, saved: State) -> None:
     """Copy the tensors of a checkpointed state into those of the live state. Local.
 
     Raises:

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import PydanticKnownError
 
-from hpctrain.config_base import Kinds, Method, Table, Train
-from hpctrain.exchange.constraints import FIRST_STAGE, require_float32
+from hpctrain.config_base import KindConfig, KindUnion, Table, Train
+from hpctrain.exchange.constraints import WARMUP_STAGE_RATIO, check_float32
 from hpctrain.optimiser import AdamW, Sgd
 
 if TYPE_CHECKING:
@@ -24,28 +24,30 @@ if TYPE_CHECKING:
 
     import torch
 
-    from hpctrain.compress.sparse_codec import Coding
+    from hpctrain.compress.sparse_codec import SparseEncoding
     from hpctrain.exchange.base import Exchange
     from hpctrain.exchange.context import ExchangeContext
-    from hpctrain.exchange.topk.dense_fallback import Switch
-    from hpctrain.exchange.topk.density_cost import Cost, SecondCost
+    from hpctrain.exchange.topk.dense_fallback import DenseFallback
+    from hpctrain.exchange.topk.density_cost import CostModel, TimeCost
     from hpctrain.optimiser import OptimiserConfig
     from hpctrain.transport.communicator import Communicator
 
 
-_Level = Literal["world", "switch", "group", "node", "numa"]
-_SIZE = r"^size:[1-9]\d{0,8}$"
+_ScopeLevel = Literal["world", "switch", "group", "node", "numa"]
+_SCOPE_SIZE_PATTERN = r"^size:[1-9]\d{0,8}$"
 
 
-def _known_scope(scope: object) -> object:
+def _validate_scope(scope: object) -> object:
     """Validate `exchange.scope`, with one error that lists both of its forms. Local."""
-    if scope in get_args(_Level) or (isinstance(scope, str) and re.fullmatch(_SIZE, scope)):
+    if scope in get_args(_ScopeLevel) or (
+        isinstance(scope, str) and re.fullmatch(_SCOPE_SIZE_PATTERN, scope)
+    ):
         return scope
-    expected = ", ".join([*get_args(_Level), "size:N"])
+    expected = ", ".join([*get_args(_ScopeLevel), "size:N"])
     raise PydanticKnownError("literal_error", {"expected": expected})
 
 
-class ExchangeSettings(Method):
+class ExchangeSettings(KindConfig):
     """Base class of all [exchange] configurations, with the properties that the trainer reads."""
 
     @property
@@ -90,7 +92,8 @@ class Scoped(ExchangeSettings):
     """Base configuration of the exchanges that communicate; it adds the key `scope`."""
 
     scope: Annotated[
-        _Level | Annotated[str, Field(pattern=_SIZE)], BeforeValidator(_known_scope)
+        _ScopeLevel | Annotated[str, Field(pattern=_SCOPE_SIZE_PATTERN)],
+        BeforeValidator(_validate_scope),
     ] = "world"
     """The ranks over which gradients are summed: all, those under one switch, a group of
     [topology], a node, a NUMA domain, or "size:N" for N consecutive ranks. With a scope narrower
@@ -145,7 +148,7 @@ class Dense(ExchangeTable):
         return replica_of if named else ()
 
     @model_validator(mode="after")
-    def _bucket_holds_something(self) -> Dense:
+    def _check_bucket_size(self) -> Dense:
         if self.bucket_mib is not None and self.bucket_mib <= 0.0:
             raise ValueError(
                 f"bucket_mib = {self.bucket_mib:g} is not positive; leave it out, or "
@@ -182,9 +185,9 @@ class Dense(ExchangeTable):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the dense all-reduce exchange. Collective."""
-        from hpctrain.exchange.dense import make_exchange
+        from hpctrain.exchange.dense import build_dense_exchange
 
-        return make_exchange(self, context)
+        return build_dense_exchange(self, context)
 
 
 class Tuned(Table):
@@ -202,14 +205,14 @@ class Tuned(Table):
     """Payload of one packet in bytes."""
 
     @model_validator(mode="after")
-    def _range(self) -> Tuned:
+    def _check_density_range(self) -> Tuned:
         if self.lowest > self.highest:
             raise ValueError(
                 f"lowest = {self.lowest:g} is above highest = {self.highest:g}; swap them"
             )
         return self
 
-    def cost_of(self, seconds: SecondCost) -> Cost:
+    def build_cost_model(self, seconds: TimeCost) -> CostModel:
         """Return the cost model that the key `cost` selects; `seconds` is the timed one. Local."""
         from hpctrain.exchange.topk.density_cost import BitCost, PacketCost
 
@@ -274,10 +277,10 @@ class TopkSettings(Scoped):
     """Maximum bucket size in MiB. Small buckets start earlier; large ones need fewer messages."""
 
     @model_validator(mode="after")
-    def _what_goes_together(self) -> TopkSettings:
-        if self.warmup_steps and self.density >= FIRST_STAGE:
+    def _check_key_combinations(self) -> TopkSettings:
+        if self.warmup_steps and self.density >= WARMUP_STAGE_RATIO:
             raise ValueError(
-                f"warmup_steps = {self.warmup_steps} starts at {FIRST_STAGE:.0%}, but density "
+                f"warmup_steps = {self.warmup_steps} starts at {WARMUP_STAGE_RATIO:.0%}, but density "
                 f"is {self.density:g}; set warmup_steps = 0"
             )
         if not self.feedback and self.values != "float32":
@@ -303,7 +306,7 @@ class TopkSettings(Scoped):
         """Reject Horovod for gradients on GPUs, where top-k does not sum within nodes. Local.
 
         Raises:
-            ValueError: Horovod is selected and `on_host` is False.
+            ValueError: Horovod is selected and `to_host` is False.
         """
         if self.dense_backend == "horovod" and not on_host:
             raise ValueError(
@@ -358,13 +361,13 @@ class TopkSettings(Scoped):
             )
 
     @property
-    def coding(self) -> Coding:
+    def coding(self) -> SparseEncoding:
         """The wire formats of the selected indices and values."""
-        from hpctrain.compress.sparse_codec import Coding
+        from hpctrain.compress.sparse_codec import SparseEncoding
 
-        return Coding(self.index, self.values)
+        return SparseEncoding(self.index, self.values)
 
-    def make_switch(self, n_buckets: int, comm: Communicator) -> Switch | None:
+    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback | None:
         """Create the per-bucket choice between sparse and dense; None if always sparse. Local."""
         return None
 
@@ -401,22 +404,22 @@ class Auto(TopkSettings):
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError if [train] or [optimiser] is incompatible with these keys. Local."""
-        if not self._chooses_bits(optimiser):
+        if not self._uses_dense_exchange(optimiser):
             super().require_fit(train, optimiser)
             return
-        require_float32(self.kind, train.dtype)
-        self._choosing_bits(f'optimiser.kind = "{optimiser.kind}"')
+        check_float32(self.kind, train.dtype)
+        self._to_dense_config(f'optimiser.kind = "{optimiser.kind}"')
 
-    def make_switch(self, n_buckets: int, comm: Communicator) -> Switch:
+    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback:
         """Create the timer that chooses between sparse and dense for each bucket. Local."""
-        from hpctrain.exchange.topk.dense_fallback import Switch
+        from hpctrain.exchange.topk.dense_fallback import DenseFallback
 
-        return Switch(self.hysteresis, self.retry_share, n_buckets, comm)
+        return DenseFallback(self.hysteresis, self.retry_share, n_buckets, comm)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the top-k exchange, or the dense one with a tuned wire format. Collective."""
-        if context.optimiser and self._chooses_bits(context.optimiser):
-            return self._choosing_bits(context.optimiser.kind).build(context)
+        if context.optimiser and self._uses_dense_exchange(context.optimiser):
+            return self._to_dense_config(context.optimiser.kind).build(context)
         from hpctrain.exchange.topk.exchange import TopkExchange
 
         return TopkExchange(self, context)
@@ -431,13 +434,13 @@ class Auto(TopkSettings):
             return self
         if optimiser == "SGD":
             return self.model_copy(update={"gives": "gradient"})
-        return self._choosing_bits(optimiser)
+        return self._to_dense_config(optimiser)
 
-    def _chooses_bits(self, optimiser: OptimiserConfig) -> bool:
+    def _uses_dense_exchange(self, optimiser: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimiser, Sgd)
 
-    def _choosing_bits(self, optimiser: str) -> Dense:
+    def _to_dense_config(self, optimiser: str) -> Dense:
         """Convert to `Dense(wire_dtype="auto")`; raise ValueError if a top-k key is set."""
         keys = self.model_dump(exclude_defaults=True)
         changed = keys.keys() - {"kind", "scope", "bucket_mib"}
@@ -466,7 +469,7 @@ class PowerSgd(ExchangeTable):
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
-        require_float32(self.kind, train.dtype)
+        check_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the PowerSGD exchange; raise ConfigError unless it is float32. Collective."""
@@ -492,7 +495,7 @@ class Quantise(ExchangeTable):
     """Keep the rounding error for later steps (error feedback); otherwise it is lost."""
 
     @model_validator(mode="after")
-    def _bits_of_scheme(self) -> Quantise:
+    def _check_bits_match_scheme(self) -> Quantise:
         if (self.scheme == "sign") != (self.bits == 1):
             allowed = "bits = 1" if self.scheme == "sign" else "bits = 2, 4 or 8"
             raise ValueError(f'scheme = "{self.scheme}" takes {allowed}; got bits = {self.bits}')
@@ -500,7 +503,7 @@ class Quantise(ExchangeTable):
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
-        require_float32(self.kind, train.dtype)
+        check_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the quantized exchange; raise ConfigError unless it is float32. Collective."""
@@ -540,13 +543,13 @@ class NoExchange(ExchangeSettings):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the exchange that leaves each gradient on its rank. Local."""
-        from hpctrain.exchange.no_exchange import OwnGradient
+        from hpctrain.exchange.no_exchange import LocalGradient
 
-        return OwnGradient(context.flat)
+        return LocalGradient(context.flat)
 
 
 ExchangeConfig = Annotated[
     Dense | Topk | Auto | PowerSgd | Quantise | Delayed | NoExchange | ExchangeTable,
-    Kinds("exchange", default="dense"),
+    KindUnion("exchange", default="dense"),
 ]
 """The [exchange] section: the union of all configuration classes, selected by `kind`."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-FIRST_STAGE = 0.25
+WARMUP_STAGE_RATIO = 0.25
 """Top-k density of the first warm-up stage, and the ratio of each stage to the previous one."""
 
 
-def require_float32(kind: str, dtype: str) -> None:
+def check_float32(kind: str, dtype: str) -> None:
     """Check that the model is float32, which the exchange `kind` requires. Local.
 
     Raises:

@@ -11,7 +11,7 @@ from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
 from hpctrain.transport.communicator import Communicator, DenseReducer, Handle
 
 if TYPE_CHECKING:
-    from hpctrain.compress.error_feedback import LocalRule
+    from hpctrain.compress.error_feedback import LocalUpdateRule
 
 
 @dataclass(frozen=True)
@@ -44,20 +44,20 @@ class ExchangeContext:
 
     def local_rule(
         self, gives: Literal["update", "gradient"], parties: int, *, feedback: bool, masking: bool
-    ) -> LocalRule:
+    ) -> LocalUpdateRule:
         """Return the part of the optimizer's rule that is applied before top-k selection. Local.
 
         That is all of SGD. For AdamW it is the first moment, never masked; `AdamSecondMoment` holds
         the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is
         only error feedback. `parties` is the number of compression groups.
         """
-        from hpctrain.compress.error_feedback import LocalRule
+        from hpctrain.compress.error_feedback import LocalUpdateRule
 
         if gives == "gradient":
-            return LocalRule(feedback=feedback)
+            return LocalUpdateRule(feedback=feedback)
         if isinstance(self.optimiser, AdamW):
-            return LocalRule(self.optimiser.betas[0], feedback=feedback)
+            return LocalUpdateRule(self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
         weight_decay, masking = sgd.weight_decay / parties, masking and sgd.momentum > 0.0
-        return LocalRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)
+        return LocalUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

@@ -29,7 +29,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator, Handle
-from hpctrain.transport.pinned_memory import host_buffer
+from hpctrain.transport.pinned_memory import empty_host_buffer
 
 
 class DelayedExchange(Exchange):
@@ -45,11 +45,11 @@ class DelayedExchange(Exchange):
 
     def __init__(self, flat: FlatModel, comm: Communicator, delay: int) -> None:
         self._flat, self._comm, self._delay = flat, comm, delay
-        self._under_way: deque[tuple[Tensor, Handle | None]] = deque()
-        self._unreached: deque[Sequence[int]] = deque()
+        self._in_flight: deque[tuple[Tensor, Handle | None]] = deque()
+        self._unused: deque[Sequence[int]] = deque()
         """For each in-flight sum, the indices of the parameters that received no gradient."""
-        self._spare: list[Tensor] = []
-        self._arrives = False
+        self._free_buffers: list[Tensor] = []
+        self._sum_is_due = False
         """True if an earlier step's sum is applied in this step."""
         self.algorithm = f"{comm.algorithm}, applied {delay} step(s) later"
         self.bucket_names = ["gradient"]
@@ -61,13 +61,13 @@ class DelayedExchange(Exchange):
             True if the sum of this step's gradients will be finite.
         """
         self._flat.adopt_gradients()
-        self._arrives = len(self._under_way) == self._delay
+        self._sum_is_due = len(self._in_flight) == self._delay
         self.current = 0
-        largest = np.array([_largest(self._flat.grads_P)])
+        largest = np.array([_max_magnitude(self._flat.grads_P)])
         self._comm.allreduce(largest)
         finite = bool(largest[0] < torch.finfo(self._flat.grads_P.dtype).max)
-        if finite and self._arrives:
-            _, handle = self._under_way[0]
+        if finite and self._sum_is_due:
+            _, handle = self._in_flight[0]
             if handle is not None:
                 handle.wait()
         self.current = -1
@@ -85,31 +85,33 @@ class DelayedExchange(Exchange):
         if not keep:
             return ()
         grads_P = self._flat.grads_P
-        arrived = self._under_way.popleft()[0] if self._arrives else None
-        if not self._spare:
-            self._spare.append(host_buffer(grads_P.shape, grads_P.dtype, grads_P.device))
-        sum_P = self._spare.pop()
+        arrived = self._in_flight.popleft()[0] if self._sum_is_due else None
+        if not self._free_buffers:
+            self._free_buffers.append(
+                empty_host_buffer(grads_P.shape, grads_P.dtype, grads_P.device)
+            )
+        sum_P = self._free_buffers.pop()
         sum_P.copy_(grads_P)
-        self._under_way.append((sum_P, self._comm.iallreduce(sum_P.numpy())))
-        self._unreached.append(unreached)
+        self._in_flight.append((sum_P, self._comm.iallreduce(sum_P.numpy())))
+        self._unused.append(unreached)
         if arrived is None:
             return range(len(self._flat.parameters))
         grads_P.copy_(arrived)
-        self._spare.append(arrived)
-        return self._unreached.popleft()
+        self._free_buffers.append(arrived)
+        return self._unused.popleft()
 
     def close(self) -> None:
         """Wait for all in-flight all-reduces. Collective."""
-        self._complete()
+        self._wait_for_in_flight()
 
     def state(self) -> State:
         """Wait for the in-flight sums and return them for a checkpoint. Collective.
 
         They are ordered oldest first, and are identical on all ranks.
         """
-        self._complete()
-        sums = {f"sum.{i}": Placed(grads_P) for i, (grads_P, _) in enumerate(self._under_way)}
-        for index, unreached in enumerate(self._unreached):
+        self._wait_for_in_flight()
+        sums = {f"sum.{i}": Placed(grads_P) for i, (grads_P, _) in enumerate(self._in_flight)}
+        for index, unreached in enumerate(self._unused):
             if unreached:
                 unused_mask = torch.zeros(len(self._flat.parameters), device="cpu")
                 unused_mask[list(unreached)] = 1.0
@@ -128,26 +130,26 @@ class DelayedExchange(Exchange):
                 f"{state.counters.get('delay')}; this run has {self._delay}. Resume with the "
                 "[exchange] table the run was started with"
             )
-        self._under_way.clear()
-        self._unreached.clear()
+        self._in_flight.clear()
+        self._unused.clear()
         for index in range(sum(name.startswith("sum.") for name in state.tensors)):
             mask = state.tensors.get(f"unreached.{index}")
             unused = (
                 torch.nonzero(mask.tensor == 1.0).flatten().tolist() if mask is not None else []
             )
-            self._unreached.append(unused)
+            self._unused.append(unused)
             sum_P = state.tensors[f"sum.{index}"].tensor.clone()
             if not all_finite(sum_P):  # hpctrain 0.1 saved such sums; they can never be applied
                 sum_P.zero_()
-            self._under_way.append((sum_P, None))
+            self._in_flight.append((sum_P, None))
 
-    def _complete(self) -> None:
-        for _, handle in self._under_way:
+    def _wait_for_in_flight(self) -> None:
+        for _, handle in self._in_flight:
             if handle is not None:
                 handle.wait()
 
 
-def _largest(values: Tensor) -> float:
+def _max_magnitude(values: Tensor) -> float:
     """Return the largest absolute value, or inf or NaN if there is one. Local."""
     if not values.numel():
         return 0.0

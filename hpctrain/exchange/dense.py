@@ -24,7 +24,7 @@ import torch
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
-from hpctrain.exchange.buckets import Bucket, cut_large, make_buckets
+from hpctrain.exchange.buckets import Bucket, make_buckets, split_large_buckets
 from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.param_shard import ParameterShard
@@ -33,19 +33,19 @@ from hpctrain.transport.communicator import (
     Communicator,
     DenseReducer,
     GpuReducer,
-    ScatteringReducer,
+    ReduceScatterReducer,
 )
-from hpctrain.transport.dense_reducer import reducer_tally
+from hpctrain.transport.dense_reducer import reducer_metrics
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Dense
-    from hpctrain.exchange.int4_allreduce import FewBitSums, Rounding
-    from hpctrain.exchange.int4_allreduce_gpu import GpuFewBitSums
+    from hpctrain.exchange.int4_allreduce import QuantizationResidual, QuantizedReducer
+    from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
 
-def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
+def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     """Create the dense exchange with its buckets and its all-reduce backend. Collective."""
-    buckets = buckets_of(config, context.flat)
+    buckets = make_dense_buckets(config, context.flat)
     names = [bucket.name for bucket in buckets]
     flat, optimizer = context.flat, context.optimiser
     scatter = optimizer is not None and optimizer.sharded
@@ -53,7 +53,7 @@ def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     reducer: DenseReducer | None
     residual = None
     if config.wire_bits:
-        reducer = residual = _make_few_bits(config, buckets, context, scatter=scatter)
+        reducer = residual = _build_quantized_reducer(config, buckets, context, scatter=scatter)
     else:
         wire = config.wire_dtype
         reducer = context.make_reducer(config.dense_backend, wire, names, scatter=scatter)
@@ -71,15 +71,15 @@ def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     return exchange
 
 
-def _make_few_bits(
+def _build_quantized_reducer(
     config: Dense, buckets: Sequence[Bucket], context: ExchangeContext, *, scatter: bool
-) -> FewBitSums | GpuFewBitSums:
+) -> QuantizedReducer | GpuQuantizedReducer:
     """Create the 4- or 16-bit reducer with error feedback, on NCCL or MPI. Collective.
 
     NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
     Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
     """
-    from hpctrain.exchange.int4_allreduce import FewBitSums
+    from hpctrain.exchange.int4_allreduce import QuantizedReducer
 
     formats, topology = config.wire_bits, context.comm.topology
     names = [bucket.name for bucket in buckets]
@@ -89,12 +89,14 @@ def _make_few_bits(
     if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
         reducer = context.make_reducer(config.dense_backend, "native", names, scatter=False)
         if reducer and reducer.name == "nccl":
-            from hpctrain.exchange.int4_allreduce_gpu import GpuFewBitSums
+            from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
-            return GpuFewBitSums(formats, buckets, context, cast("GpuReducer", reducer), nodes)
+            return GpuQuantizedReducer(
+                formats, buckets, context, cast("GpuReducer", reducer), nodes
+            )
         if reducer:
             reducer.close()
-    return FewBitSums(formats, buckets, context, scatter=scatter)
+    return QuantizedReducer(formats, buckets, context, scatter=scatter)
 
 
 class DenseExchange(Exchange):
@@ -117,13 +119,13 @@ class DenseExchange(Exchange):
         flat: FlatModel,
         buckets: list[Bucket],
         reducer: DenseReducer | None,
-        looks: bool = True,
-        rounding: Rounding | None = None,
+        check_finite: bool = True,
+        residual: QuantizationResidual | None = None,
     ) -> None:
-        self._flat, self._reducer, self._rounding = flat, reducer, rounding
-        self._looks = looks or rounding is not None
-        self._views = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
-        self._ready = ReadyBuckets(flat, buckets, self._start)
+        self._flat, self._reducer, self._residual = flat, reducer, residual
+        self._check_finite = check_finite or residual is not None
+        self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
+        self._bucket_hooks = ReadyBuckets(flat, buckets, self._start_bucket)
         self.bucket_names = [bucket.name for bucket in buckets]
         self.algorithm = f"{reducer.name}: {reducer.algorithm}" if reducer else "none: one rank"
 
@@ -134,11 +136,11 @@ class DenseExchange(Exchange):
 
     def arm(self, lr: float = 1.0) -> None:
         """Make the next backward pass start the buckets' all-reduces; `lr` is unused. Local."""
-        self._ready.arm()
+        self._bucket_hooks.arm()
 
     def disarm(self) -> None:
         """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
-        self._ready.disarm()
+        self._bucket_hooks.disarm()
 
     def finish(self) -> bool:
         """Start any remaining buckets, and wait for all all-reduces. Collective.
@@ -146,69 +148,69 @@ class DenseExchange(Exchange):
         Returns:
             True if the sum is finite or is not checked; identical on all ranks.
         """
-        self._ready.finish()
+        self._bucket_hooks.finish()
         if self._reducer is not None:
             self._reducer.finish()
-        finite = not self._looks or self._is_finite()  # may wait for the GPU
-        if self._rounding is not None:
-            self._rounding.end_step()
+        finite = not self._check_finite or self._is_sum_finite()  # may wait for the GPU
+        if self._residual is not None:
+            self._residual.end_step()
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
         """Commit this step's quantization residual, if the wire format has one. Local."""
-        if keep and self._rounding is not None:
-            self._rounding.commit([self._flat.slices[position] for position in unreached])
+        if keep and self._residual is not None:
+            self._residual.commit_step([self._flat.slices[position] for position in unreached])
         return unreached
 
     def scale_residual(self, factor: float) -> None:
         """Scale the residual in place, without restarting a trial of wire formats. Local."""
-        if self._rounding is not None:
-            self._rounding.residual_N.mul_(factor)
+        if self._residual is not None:
+            self._residual.residual_N.mul_(factor)
 
     def remember(self) -> None:
         """Snapshot the quantization residual for `undo`, without copying it. Local."""
-        if self._rounding is not None:
-            self._rounding.remember()
+        if self._residual is not None:
+            self._residual.remember()
 
     def undo(self) -> None:
         """Roll the quantization residual back to its snapshot, and drop the snapshot. Local."""
-        if self._rounding is not None:
-            self._rounding.undo()
-            self._rounding.forget()
+        if self._residual is not None:
+            self._residual.undo()
+            self._residual.forget()
 
     def forget(self) -> None:
         """Drop the snapshot of the quantization residual. Local."""
-        if self._rounding is not None:
-            self._rounding.forget()
+        if self._residual is not None:
+            self._residual.forget()
 
     def state(self) -> State:
         """Return the quantization residual for a checkpoint, as `undo` would leave it. Local."""
-        return super().state() if self._rounding is None else self._rounding.state()
+        return super().state() if self._residual is None else self._residual.state()
 
     def load_state(self, state: State) -> None:
         """Restore the quantization residual from a checkpoint, if there is one. Local."""
-        if self._rounding is None:
+        if self._residual is None:
             super().load_state(state)
         else:
-            self._rounding.load_state(state)
+            self._residual.load_state(state)
 
     def tally(self) -> dict[str, float]:
         """Return the reducer's metrics of the last step, for metrics.jsonl. Local."""
-        return reducer_tally(self._reducer)
+        return reducer_metrics(self._reducer)
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the reducer's threads. Collective."""
-        self._ready.close()
+        self._bucket_hooks.close()
         if self._reducer is not None:
             self._reducer.close()
 
-    def _is_finite(self) -> bool:
+    def _is_sum_finite(self) -> bool:
         """Return True if the all-reduced gradient contains no inf or NaN."""
         return all_finite(self._flat.grads_P)
 
-    def _start(self, index: int) -> None:
+    def _start_bucket(self, index: int) -> None:
         if self._reducer is not None:
-            self._reducer.start(index, self._views[index])
+            self._reducer.start(index, self._bucket_grads[index])
 
 
 class ShardedExchange(DenseExchange):
@@ -226,30 +228,30 @@ class ShardedExchange(DenseExchange):
         self,
         flat: FlatModel,
         buckets: list[Bucket],
-        reducer: ScatteringReducer | None,
+        reducer: ReduceScatterReducer | None,
         comm: Communicator,
-        looks: bool,
-        rounding: Rounding | None,
+        check_finite: bool,
+        residual: QuantizationResidual | None,
     ) -> None:
-        super().__init__(flat, buckets, reducer, looks, rounding)
-        self._scattering, self._comm = reducer, comm
+        super().__init__(flat, buckets, reducer, check_finite, residual)
+        self._scatter_reducer, self._comm = reducer, comm
         self._params = [flat.params_P[bucket.start : bucket.stop] for bucket in buckets]
         local = []
         for bucket in buckets:
             start, stop = shard_bounds(bucket.stop - bucket.start, comm.rank, comm.size)
             if start < stop:
                 local.append(slice(bucket.start + start, bucket.start + stop))
-        self._mine = sorted(local, key=lambda region: region.start)
-        self.shard = ParameterShard(self._mine, comm)
+        self._local_slices = sorted(local, key=lambda region: region.start)
+        self.shard = ParameterShard(self._local_slices, comm)
 
     def spread(self) -> None:
         """All-gather every rank's shard of the updated parameters. Collective."""
-        if self._scattering is not None:
-            self._scattering.spread(self._params)
+        if self._scatter_reducer is not None:
+            self._scatter_reducer.all_gather(self._params)
 
-    def _is_finite(self) -> bool:
+    def _is_sum_finite(self) -> bool:
         """Return True if every rank's shard of the summed gradient is finite. Collective."""
-        parts = [self._flat.grads_P[region] for region in self._mine]
+        parts = [self._flat.grads_P[region] for region in self._local_slices]
         sums = [part.sum() for part in parts]  # read together, in one host sync
         local_finite = not sums or all_finite(torch.stack(sums)) or all(map(all_finite, parts))
         finite = np.array([local_finite], np.uint8)
@@ -257,7 +259,7 @@ class ShardedExchange(DenseExchange):
         return bool(finite[0])
 
 
-def buckets_of(config: Dense, flat: FlatModel) -> list[Bucket]:
+def make_dense_buckets(config: Dense, flat: FlatModel) -> list[Bucket]:
     """Split the model's gradient into the buckets of the dense exchange. Local.
 
     The result is identical on all ranks.
@@ -267,4 +269,4 @@ def buckets_of(config: Dense, flat: FlatModel) -> list[Bucket]:
     default_mib = 25.0 if on_gpu else 4.0
     bucket_mib = default_mib if config.bucket_mib is None else config.bucket_mib
     itemsize, limit = flat.grads_P.element_size(), int(bucket_mib * 2**20)
-    return cut_large(make_buckets(flat.names, sizes, itemsize, limit), itemsize, limit)
+    return split_large_buckets(make_buckets(flat.names, sizes, itemsize, limit), itemsize, limit)

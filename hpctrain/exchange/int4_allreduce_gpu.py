@@ -14,21 +14,21 @@ from collections.abc import Generator, Sequence
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import entries, round_off
+from hpctrain.compress.int4 import dequantize_chunks, quantize_chunks
 from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.exchange.buckets import Bucket
-from hpctrain.exchange.compressed_base import require_float32_model
+from hpctrain.exchange.compressed_base import check_float32_model
 from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.int4_allreduce import Rounding
+from hpctrain.exchange.int4_allreduce import QuantizationResidual
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import GpuReducer, Handle
-from hpctrain.transport.communicator_base import timed
+from hpctrain.transport.communicator_base import time_communication
 
-_PATIENCE_S = 0.002
+_DIVISOR_TIMEOUT_S = 0.002
 """Seconds that starting a bucket waits for the divisor before it lets backward continue."""
 
 
-class GpuFewBitSums(Rounding):
+class GpuQuantizedReducer(QuantizationResidual):
     """All-reduces gradient buckets in 4 or 16 bits over NCCL during backward, with error feedback.
 
     It implements `DenseReducer`. Construction is collective.
@@ -53,29 +53,31 @@ class GpuFewBitSums(Rounding):
         groups: Sequence[Sequence[int]],
     ) -> None:
         flat, self._comm = context.flat, context.comm
-        require_float32_model("dense", flat)
+        check_float32_model("dense", flat)
         self._reducer, self._divisor, self._divided_by = reducer, context.divisor, 1
-        self._links = links = reducer.between(groups)
-        self._held: list[slice] = []
+        self._links = links = reducer.make_collectives(groups)
+        self._padded_slices: list[slice] = []
         """This rank's shard of each bucket in the residual, including the padding to full chunks.
         """
         regions, size = [], 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
-            part = -(-n // (links.places * links.count * CHUNK)) * links.count * CHUNK
-            start, stop = (min(n, place * part) for place in (links.place, links.place + 1))
+            part = -(-n // (links.group_size * links.n_groups * CHUNK)) * links.n_groups * CHUNK
+            start, stop = (
+                min(n, place * part) for place in (links.local_rank, links.local_rank + 1)
+            )
             packed = slice(size, size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
-            self._held.append(slice(size, size := size + part))
-        group = links.party, links.count
+            self._padded_slices.append(slice(size, size := size + part))
+        group = links.group_index, links.n_groups
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
-        self._under_way = False
+        self._in_flight = False
         bits = " or ".join(map(str, formats))
         self.algorithm = f"{bits} an entry, to owners, and their sums to all, by {reducer.name}"
-        self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
+        self.algorithm += nccl_network.format_network_suffix(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
-        self._agreeing: Generator[Handle, None, int] | None = None
+        self._divisor_task: Generator[Handle, None, int] | None = None
         """The all-reduce that gives this step's divisor, until it is complete."""
         self._handle: Handle | None = None
         self._warm_up(formats, buckets)
@@ -88,23 +90,23 @@ class GpuFewBitSums(Rounding):
         """
         if index == 0:
             self._begin_step()
-            self._under_way = True
-            self._agreeing = self._divisor() if self._divisor else None
+            self._in_flight = True
+            self._divisor_task = self._divisor() if self._divisor else None
         self._deferred.append((index, bucket))
-        if self._has_divisor(wait=False):
-            self._queue_deferred()
+        if self._poll_divisor(wait=False):
+            self._queue_deferred_buckets()
 
     def finish(self) -> None:
         """Queue the remaining sums, and make the GPU's later work wait for all. Collective."""
-        self._has_divisor(wait=True)
-        self._queue_deferred()
-        with timed(self._comm.ledger):
+        self._poll_divisor(wait=True)
+        self._queue_deferred_buckets()
+        with time_communication(self._comm.ledger):
             self._links.wait_stream()
-        self._under_way = False
+        self._in_flight = False
 
     def close(self) -> None:
         """Close the NCCL reducer, unless an exception left all-reduces in flight. Collective."""
-        if not self._under_way:
+        if not self._in_flight:
             self._reducer.close()
 
     def _warm_up(self, formats: Sequence[int], buckets: Sequence[Bucket]) -> None:
@@ -114,17 +116,17 @@ class GpuFewBitSums(Rounding):
         until all ranks have come. That must not happen inside backward.
         """
         by_size = {bucket.stop - bucket.start: index for index, bucket in enumerate(buckets)}
-        with self._links.beside():
+        with self._links.side_stream():
             for self._bits in formats:
                 for size, index in by_size.items():
-                    self._sum(index, self.residual_N.new_zeros(size))
+                    self._reduce_bucket(index, self.residual_N.new_zeros(size))
         self._links.wait_stream()
         self._bits = formats[0]
 
-    def _has_divisor(self, *, wait: bool) -> bool:
+    def _poll_divisor(self, *, wait: bool) -> bool:
         """Advance the all-reduce of the gradient divisor; return True once known. Collective."""
-        deadline = time.perf_counter() + _PATIENCE_S
-        while self._agreeing is not None:
+        deadline = time.perf_counter() + _DIVISOR_TIMEOUT_S
+        while self._divisor_task is not None:
             if self._handle is not None and wait:
                 self._handle.wait()
             elif self._handle is not None and not self._handle.test():
@@ -132,39 +134,39 @@ class GpuFewBitSums(Rounding):
                     return False
                 continue
             try:
-                self._handle = next(self._agreeing)
+                self._handle = next(self._divisor_task)
             except StopIteration as end:
-                self._divided_by, self._agreeing, self._handle = int(end.value), None, None
+                self._divided_by, self._divisor_task, self._handle = int(end.value), None, None
         return True
 
-    def _queue_deferred(self) -> None:
+    def _queue_deferred_buckets(self) -> None:
         """Queue the sums of all buckets that are ready, in order. Collective."""
         for index, bucket in self._deferred:
-            with self._links.beside():
-                self._count(*self._sum(index, bucket))
+            with self._links.side_stream():
+                self._count_bytes(*self._reduce_bucket(index, bucket))
         self._deferred.clear()
 
-    def _sum(self, index: int, bucket: Tensor) -> tuple[int, int]:
+    def _reduce_bucket(self, index: int, bucket: Tensor) -> tuple[int, int]:
         """All-reduce one bucket in place; return the byte counts for `_count_bytes`. Collective."""
-        links, packed, (_, real) = self._links, self._held[index], self._mine[index]
-        padded = bucket.new_zeros(links.places * (packed.stop - packed.start))
+        links, packed, (_, real) = self._links, self._padded_slices[index], self._regions[index]
+        padded = bucket.new_zeros(links.group_size * (packed.stop - packed.start))
         padded[: len(bucket)] = bucket
-        part = links.part_of_sum(padded)
+        part = links.reduce_scatter(padded)
         acc = self._next_N[packed]
         torch.add(self.residual_N[packed], part, alpha=1 / self._divided_by, out=acc)
-        slices = acc.view(links.count, -1)
-        local = slices[links.party].clone()
-        outgoing = self._written(slices)
-        received = self._read(links.swap(outgoing))
-        received[links.party] = local
-        owned = slices[links.party : links.party + 1]
+        slices = acc.view(links.n_groups, -1)
+        local = slices[links.group_index].clone()
+        outgoing = self._encode(slices)
+        received = self._decode(links.all_to_all(outgoing))
+        received[links.group_index] = local
+        owned = slices[links.group_index : links.group_index + 1]
         owned[0] = received.sum(0)
-        gathered = links.gather(self._written(owned), inside=False)
+        gathered = links.all_gather(self._encode(owned), inside=False)
         acc[real.stop - packed.start :] = 0
-        bucket.copy_(self._read(links.gather(gathered, inside=True)).view(-1)[: len(bucket)])
+        bucket.copy_(self._decode(links.all_gather(gathered, inside=True)).view(-1)[: len(bucket)])
         return outgoing.shape[1], 4 * len(part)
 
-    def _written(self, x_PN: Tensor) -> Tensor:
+    def _encode(self, x_PN: Tensor) -> Tensor:
         """Quantize (slices, elements) to (slices, bytes); leave the rounding error in `x_PN`.
 
         Each row of the result holds the scales, then the codes.
@@ -173,24 +175,24 @@ class GpuFewBitSums(Rounding):
             half_PN = x_PN.bfloat16()
             x_PN.sub_(half_PN)
             return half_PN.view(torch.uint8)
-        scales_C, codes_CB = round_off(x_PN.view(-1, CHUNK))
+        scales_C, codes_CB = quantize_chunks(x_PN.view(-1, CHUNK))
         scales = scales_C.contiguous().view(torch.uint8).view(len(x_PN), -1)
         return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
 
-    def _read(self, message_PB: Tensor) -> Tensor:
+    def _decode(self, message_PB: Tensor) -> Tensor:
         """Dequantize messages of shape (slices, bytes) to float32 (slices, elements)."""
         if self._bits == 16:
             return message_PB.view(torch.bfloat16).float()
         n_chunks = message_PB.shape[1] // (SCALE_BYTES + CODE_BYTES)
         scales, codes = message_PB.split([SCALE_BYTES * n_chunks, CODE_BYTES * n_chunks], 1)
         scales_C = scales.contiguous().view(torch.bfloat16).view(-1)
-        return entries(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
+        return dequantize_chunks(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
 
-    def _count(self, message_bytes: int, part_bytes: int) -> None:
+    def _count_bytes(self, message_bytes: int, part_bytes: int) -> None:
         """Add the bytes that this rank sent for one bucket, within and between nodes."""
         links = self._links
-        between = 2 * (links.count - 1) * message_bytes
-        inside = (links.places - 1) * (part_bytes + links.count * message_bytes)
+        between = 2 * (links.n_groups - 1) * message_bytes
+        inside = (links.group_size - 1) * (part_bytes + links.n_groups * message_bytes)
         if self._comm.topology.n_nodes == 1:
             between, inside = 0, between + inside
         self._comm.ledger.add(intra=inside, inter=between, source="formula")

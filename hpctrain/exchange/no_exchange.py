@@ -6,7 +6,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel, all_finite
 
 
-class OwnGradient(Exchange):
+class LocalGradient(Exchange):
     """An exchange that communicates nothing and only checks for inf and NaN. Local."""
 
     def __init__(self, flat: FlatModel) -> None:

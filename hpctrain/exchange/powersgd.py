@@ -42,11 +42,11 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from hpctrain.compress.lowrank import LowRank, factor_columns
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, Parts
+from hpctrain.compress.lowrank import LowRankFactors, choose_factor_rank
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, FlatSegments
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.models.memory_format import as_matrix
+from hpctrain.models.memory_format import view_as_matrix
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -62,19 +62,19 @@ class PowerSgdExchange(CompressedExchange):
         super().__init__(config.kind, flat, comm)
         self._start_step = config.start_step
         max_rank, rate = config.matrix_rank, config.min_compression_rate
-        columns = [factor_columns(shape, max_rank, rate) for shape in flat.shapes]
+        columns = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
-        grads = [as_matrix(grad) for grad, k in pairs if k]
+        grads = [view_as_matrix(grad) for grad, k in pairs if k]
         ks = [k for k in columns if k]
         compressed = (position for position, k in enumerate(columns) if k)
-        self._matrix_of = {position: matrix for matrix, position in enumerate(compressed)}
+        self._matrix_index = {position: matrix for matrix, position in enumerate(compressed)}
         regions = list(zip(flat.slices, columns, strict=True))
-        self._dense = Parts(part for part, k in regions if not k)
-        self._matrices = Parts(part for part, k in regions if k)
+        self._dense = FlatSegments(part for part, k in regions if not k)
+        self._matrices = FlatSegments(part for part, k in regions if k)
         n_p = sum(grad.shape[0] * k for grad, k in zip(grads, ks, strict=True))
-        self._first = flat.grads_P.new_zeros(HEADER + self._dense.n + n_p)
-        self._dense_N, p_N = self._first[HEADER:].split([self._dense.n, n_p])
-        self._factors = LowRank(grads, ks, p_N)
+        self._p_buffer = flat.grads_P.new_zeros(HEADER + self._dense.n + n_p)
+        self._dense_N, p_N = self._p_buffer[HEADER:].split([self._dense.n, n_p])
+        self._factors = LowRankFactors(grads, ks, p_N)
         self.algorithm = (
             f"factors of rank {max_rank} for {len(ks)} matrices, {self._dense.n:,} entries dense, "
             f"after {self._start_step} dense steps; {comm.algorithm}"
@@ -88,19 +88,19 @@ class PowerSgdExchange(CompressedExchange):
         self._flat.adopt_gradients()
         grads_P, factors = self._flat.grads_P, self._factors
         residual_sq = vector_ops.dot(factors.residual_N, factors.residual_N)
-        factors.begin()
-        if self._whole:
-            self._sum(0, grads_P)
+        factors.add_residual()
+        if self._is_dense_step:
+            self._allreduce(0, grads_P)
             return all_finite(grads_P)
-        self._dense.gather(grads_P, self._dense_N)
-        factors.project()
+        self._dense.pack(grads_P, self._dense_N)
+        factors.compute_p()
         # Check explicitly: a matrix product may skip an inf where Q is zero.
-        self._first[0], self._first[1] = float(not all_finite(grads_P)), residual_sq
-        self._sum(0, self._first)
-        if not self._take_header(self._first):
+        self._p_buffer[0], self._p_buffer[1] = float(not all_finite(grads_P)), residual_sq
+        self._allreduce(0, self._p_buffer)
+        if not self._read_header(self._p_buffer):
             return False
-        factors.iterate()
-        self._sum(1, factors.q_sum_N)
+        factors.compute_q()
+        self._allreduce(1, factors.q_sum_N)
         return all_finite(factors.q_sum_N)
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
@@ -110,12 +110,14 @@ class PowerSgdExchange(CompressedExchange):
         """
         if not keep:
             return unreached
-        with self._factors.kept([self._matrix_of[p] for p in unreached if p in self._matrix_of]):
-            if self._whole:
+        with self._factors.preserve_matrices(
+            [self._matrix_index[p] for p in unreached if p in self._matrix_index]
+        ):
+            if self._is_dense_step:
                 self._factors.residual_N.zero_()
             else:
-                self._factors.commit()
-                self._dense.scatter(self._dense_N, self._flat.grads_P)
+                self._factors.commit_step()
+                self._dense.unpack(self._dense_N, self._flat.grads_P)
         self._steps += 1
         return unreached
 
@@ -124,15 +126,15 @@ class PowerSgdExchange(CompressedExchange):
 
         The sum of the residuals is conserved on a resume with another world size.
         """
-        residual = self._waiting(self._factors.residual_N, self._matrices)
+        residual = self._residual_state(self._factors.residual_N, self._matrices)
         return State({"residual": residual, "q": Placed(self._factors.q_N)}, {"steps": self._steps})
 
     @property
-    def _whole(self) -> bool:
+    def _is_dense_step(self) -> bool:
         """True if this step all-reduces the uncompressed gradient."""
         return self._steps < self._start_step or self._comm.size == 1
 
-    def _sum(self, index: int, vector: Tensor) -> None:
+    def _allreduce(self, index: int, vector: Tensor) -> None:
         """All-reduce a vector in place, through host memory if it is on a GPU. Collective."""
         self.current = index
         host = vector.cpu()

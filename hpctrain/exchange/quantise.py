@@ -39,7 +39,7 @@ import numpy as np
 import torch
 
 from hpctrain.compress.quantiser import Quantiser
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, Parts
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, FlatSegments
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
@@ -58,26 +58,26 @@ class QuantiseExchange(CompressedExchange):
         self._config = config
         is_quantized = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]
         pairs = list(zip(flat.slices, is_quantized, strict=True))
-        self._dense = Parts(region for region, quantised in pairs if not quantised)
-        self._coarse = Parts(region for region, quantised in pairs if quantised)
-        self._place_of: dict[int, slice] = {}
+        self._dense = FlatSegments(region for region, quantised in pairs if not quantised)
+        self._quantized = FlatSegments(region for region, quantised in pairs if quantised)
+        self._packed_slices: dict[int, slice] = {}
         """The slice of each quantized parameter in the packed buffer, by parameter index."""
         offset = 0
         for position, (region, quantised) in enumerate(pairs):
             if quantised:
-                self._place_of[position] = slice(offset, offset + region.stop - region.start)
-                offset = self._place_of[position].stop
+                self._packed_slices[position] = slice(offset, offset + region.stop - region.start)
+                offset = self._packed_slices[position].stop
         self._quantiser = Quantiser(
-            self._coarse.n, config.scheme, config.bits, config.chunk, not config.feedback
+            self._quantized.n, config.scheme, config.bits, config.chunk, not config.feedback
         )
-        padded = self._quantiser.padded
-        self._first = torch.zeros(HEADER + self._dense.n, device="cpu")
+        padded = self._quantiser.padded_length
+        self._dense_buffer = torch.zeros(HEADER + self._dense.n, device="cpu")
         self._acc, self._total = (torch.zeros(padded, device="cpu") for _ in range(2))
         self._residual = torch.zeros(padded if config.feedback else 0, device="cpu")
         self._message = np.zeros(self._quantiser.message_bytes, np.uint8)
         self._messages = np.zeros((comm.size, len(self._message)), np.uint8)
         self.algorithm = (
-            f"{config.scheme}, {config.bits}-bit for {self._coarse.n:,} entries, "
+            f"{config.scheme}, {config.bits}-bit for {self._quantized.n:,} entries, "
             f"{self._dense.n:,} entries dense; all-gather, sum in rank order"
         )
 
@@ -87,29 +87,29 @@ class QuantiseExchange(CompressedExchange):
         The residual does not change until `apply`.
         """
         self._flat.adopt_gradients()
-        self._coarse.gather(self._flat.grads_P, self._acc)
-        self._dense.gather(self._flat.grads_P, self._first[HEADER:])
+        self._quantized.pack(self._flat.grads_P, self._acc)
+        self._dense.pack(self._flat.grads_P, self._dense_buffer[HEADER:])
         if self._config.feedback:
             self._acc += self._residual
         finite = all_finite(self._acc)
-        self._first[0] = float(not finite)
-        self._first[1] = vector_ops.dot(self._residual, self._residual)
+        self._dense_buffer[0] = float(not finite)
+        self._dense_buffer[1] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
             rng = np.random.default_rng((self._comm.rank, self._steps))
-            self._quantiser.write(self._acc.numpy(), self._message, rng)
+            self._quantiser.encode(self._acc.numpy(), self._message, rng)
         handles: list[Handle] = [
-            self._comm.iallreduce(self._first.numpy()),
+            self._comm.iallreduce(self._dense_buffer.numpy()),
             self._comm.iallgather(self._message, self._messages),
         ]
         for self.current, handle in enumerate(handles):
             handle.wait()
         self.current = -1
         # All ranks take the same branch: they read the same header and the same messages.
-        if not self._take_header(self._first):
+        if not self._read_header(self._dense_buffer):
             return False
         total_N, acc_N = self._total.numpy(), self._acc.numpy()
         if self._comm.size > 1:
-            return self._quantiser.add_up(self._messages, total_N, self._comm.rank, acc_N)
+            return self._quantiser.sum_messages(self._messages, total_N, self._comm.rank, acc_N)
         total_N[:] = acc_N
         acc_N[:] = 0.0
         return True
@@ -121,11 +121,11 @@ class QuantiseExchange(CompressedExchange):
         """
         if not keep:
             return unreached
-        self._coarse.scatter(self._total, self._flat.grads_P)
-        self._dense.scatter(self._first[HEADER:], self._flat.grads_P)
+        self._quantized.unpack(self._total, self._flat.grads_P)
+        self._dense.unpack(self._dense_buffer[HEADER:], self._flat.grads_P)
         if self._config.feedback:
             self._acc, self._residual = self._residual, self._acc
-            for region in (self._place_of[p] for p in unreached if p in self._place_of):
+            for region in (self._packed_slices[p] for p in unreached if p in self._packed_slices):
                 self._residual[region] = self._acc[region]
         self._steps += 1
         return unreached
@@ -138,5 +138,5 @@ class QuantiseExchange(CompressedExchange):
         counters: dict[str, Counter] = {"steps": self._steps}
         if not self._config.feedback:
             return State(counters=counters)
-        residual = self._waiting(self._residual[: self._coarse.n], self._coarse)
+        residual = self._residual_state(self._residual[: self._quantized.n], self._quantized)
         return State({"residual": residual}, counters)

@@ -22,13 +22,13 @@ from torch import Tensor
 from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import Placed, State
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-_OUTLIER = 0.5
+_OUTLIER_RATIO = 0.5
 """A step is an outlier if its clipping factor is less than this share of the usual one."""
-_RUNS, _RUN_LENGTH = 4096, 8
+_SAMPLE_RUNS, _RUN_LENGTH = 4096, 8
 """The gradient sample consists of about this many runs of this many adjacent elements."""
-_USUAL, _ENABLED = "usual_clip_factor", "scales_residual"
+_USUAL_KEY, _ENABLED_KEY = "usual_clip_factor", "scales_residual"
 """The names of a tensor and a counter in the exchange's state."""
 
 
@@ -42,11 +42,11 @@ class ResidualClipping:
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
         self.enabled = _has_residual(exchange.state())
-        self._usual = 1.0
-        self._factor: float | HostCopy | None = None
+        self._usual_factor = 1.0
+        self._factor: float | AsyncHostCopy | None = None
         """The clipping factor of the last update, until `scale_if_outlier` has used it."""
 
-    def observe(self, before: float | Tensor | None, limit: float | Tensor | None) -> None:
+    def record_clipping(self, before: float | Tensor | None, limit: float | Tensor | None) -> None:
         """Record that a gradient of norm `before` was clipped to `limit`; None if it was not.
 
         This does not wait for a GPU. Only the last call before `scale_if_outlier` counts.
@@ -55,9 +55,9 @@ class ResidualClipping:
             return
         if isinstance(before, Tensor) or before:
             factor = limit / before
-            self._factor = HostCopy(factor) if isinstance(factor, Tensor) else factor
+            self._factor = AsyncHostCopy(factor) if isinstance(factor, Tensor) else factor
 
-    def apply(self) -> None:
+    def scale_if_outlier(self) -> None:
         """Scale the residual if the last update's gradient was an outlier.
 
         Call it after the next forward pass: by then a GPU has computed the factor.
@@ -65,22 +65,22 @@ class ResidualClipping:
         observed, self._factor = self._factor, None
         if observed is None:
             return
-        factor = float(observed.read()) if isinstance(observed, HostCopy) else observed
-        if factor < _OUTLIER * self._usual:
-            self.exchange.scale_residual(factor / self._usual)
-            self._usual *= _OUTLIER
+        factor = float(observed.read()) if isinstance(observed, AsyncHostCopy) else observed
+        if factor < _OUTLIER_RATIO * self._usual_factor:
+            self.exchange.scale_residual(factor / self._usual_factor)
+            self._usual_factor *= _OUTLIER_RATIO
         else:
-            self._usual = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
+            self._usual_factor = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
 
     def state(self) -> State:
         """Return the exchange's state for a checkpoint, with the usual clipping factor."""
-        self.apply()
+        self.scale_if_outlier()
         state = self.exchange.owed()
         if not self.enabled:
             return state
-        usual = torch.tensor([self._usual], dtype=torch.float64, device="cpu")
-        tensors = state.tensors | {_USUAL: Placed(usual, "per_rank", "reset")}
-        return State(tensors, state.counters | {_ENABLED: True})
+        usual = torch.tensor([self._usual_factor], dtype=torch.float64, device="cpu")
+        tensors = state.tensors | {_USUAL_KEY: Placed(usual, "per_rank", "reset")}
+        return State(tensors, state.counters | {_ENABLED_KEY: True})
 
     def load_state(self, state: State) -> None:
         """Restore the exchange's state and the usual clipping factor from a checkpoint.
@@ -91,31 +91,31 @@ class ResidualClipping:
             ConfigError: the state is of another exchange.
         """
         tensors = dict(state.tensors)
-        usual = tensors.pop(_USUAL, None)
+        usual = tensors.pop(_USUAL_KEY, None)
         self.exchange.load_state(State(tensors, state.counters))
-        self._usual, self._factor = 1.0 if usual is None else float(usual.tensor), None
-        if _has_residual(state) and not state.counters.get(_ENABLED):
+        self._usual_factor, self._factor = 1.0 if usual is None else float(usual.tensor), None
+        if _has_residual(state) and not state.counters.get(_ENABLED_KEY):
             self.enabled = False
 
 
-class LoopClipping(ResidualClipping):
+class CustomLoopResidualClipping(ResidualClipping):
     """Residual clipping for a custom training loop, which clips its gradients itself. Local.
 
     The clipping factor is inferred from the gradient norms after backward and before the update.
     """
 
-    _unclipped: Tensor | None = None
+    _unclipped_norm: Tensor | None = None
     """The sampled norm of the gradient after the last backward pass, without the loss scale."""
 
     def after_backward(self, flat: FlatModel, loss_scale: float) -> None:
         """Record the averaged gradient's norm before the training loop can clip it."""
         if self.enabled:
-            self._unclipped = _sampled_norm(flat.grads_P) / loss_scale
+            self._unclipped_norm = _sampled_norm(flat.grads_P) / loss_scale
 
     @torch.no_grad()
     def before_update(self, flat: FlatModel, optimizer: Any) -> None:
         """Infer the clipping factor from the gradient that `optimizer` is about to use."""
-        if self._unclipped is None:
+        if self._unclipped_norm is None:
             return
         for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
             if parameter.grad is not None and not flat.owns_gradient(parameter):
@@ -124,11 +124,11 @@ class LoopClipping(ResidualClipping):
         # A GradScaler leaves it to a fused optimizer to divide by the loss scale.
         if (loss_scale := getattr(optimizer, "grad_scale", None)) is not None:
             norm = norm / loss_scale
-        self.observe(self._unclipped, norm)
+        self.record_clipping(self._unclipped_norm, norm)
 
     def replace_exchange(self, exchange: Exchange) -> None:
         """Switch to an exchange that was rebuilt because parameters were added."""
-        self.exchange, self._unclipped = exchange, None
+        self.exchange, self._unclipped_norm = exchange, None
 
 
 def _has_residual(state: State) -> bool:
@@ -141,7 +141,7 @@ def _sampled_norm(gradient_P: Tensor) -> Tensor:
     Clipping by norm scales all elements alike, so a sample shows the factor at almost no cost.
     """
     sample = gradient_P
-    if len(gradient_P) > _RUNS * _RUN_LENGTH:
-        sample = gradient_P.unfold(0, _RUN_LENGTH, len(gradient_P) // _RUNS | 1)
+    if len(gradient_P) > _SAMPLE_RUNS * _RUN_LENGTH:
+        sample = gradient_P.unfold(0, _RUN_LENGTH, len(gradient_P) // _SAMPLE_RUNS | 1)
     norm: Tensor = torch.linalg.vector_norm(sample, dtype=torch.float64)
     return norm

@@ -25,17 +25,17 @@ import numpy as np
 from hpctrain.transport.communicator import Communicator
 
 _SETTLING_STEPS = 5
-_ROUNDS = 20
-_SLOWER = 1.02
+_MAX_ROUNDS = 20
+_MAX_SLOWDOWN = 1.02
 """The slowdown accepted for a format with more bits. With 4 bits a small `gpt` needed as many steps
 (to within 3 %), and one four times as large needed 5 % more (one seed).
 """
-_SHARE = 0.01
-_LEAST_STEPS = 200
+_TRIAL_TIME_SHARE = 0.01
+_MIN_TRIAL_GAP = 200
 """Minimum number of steps between two trials."""
 
 
-class WireChoice:
+class WireDtypeTuner:
     """Times the wire formats and chooses each step's bits per element, the same on all ranks.
 
     Construction is collective.
@@ -54,44 +54,49 @@ class WireChoice:
     ) -> None:
         self._clock = clock
         self._formats, self._comm = tuple(formats), comm.duplicate()
-        self.chosen = self._formats[0]
+        self.chosen_bits = self._formats[0]
         """Bits per element for the steps between trials."""
-        self._steps = self._run(_SETTLING_STEPS)
-        self._began: float | None = None
+        self._schedule = self._generate_schedule(_SETTLING_STEPS)
+        self._step_start: float | None = None
 
-    def go_on_with(self, bits: int) -> None:
+    def resume_with_bits(self, bits: int) -> None:
         """Restart with the format chosen before a resume, if it is a candidate. Local."""
         known = bits in self._formats
         if known:
-            self.chosen = bits
-        self._steps, self._began = self._run(_LEAST_STEPS if known else _SETTLING_STEPS), None
+            self.chosen_bits = bits
+        self._schedule, self._step_start = (
+            self._generate_schedule(_MIN_TRIAL_GAP if known else _SETTLING_STEPS),
+            None,
+        )
 
-    def next(self) -> int:
+    def next_step_bits(self) -> int:
         """Time the step that just ended, and return the next step's bits per element.
 
         Collective at the end of each round of a trial, otherwise local.
         """
-        before, self._began = self._began, self._clock()
+        before, self._step_start = self._step_start, self._clock()
         if before is None:
-            return next(self._steps)
-        return self._steps.send(self._began - before)
+            return next(self._schedule)
+        return self._schedule.send(self._step_start - before)
 
-    def _run(self, wait: int) -> Generator[int, float, None]:
+    def _generate_schedule(self, wait: int) -> Generator[int, float, None]:
         """Yield each step's bits and receive its duration; the first trial follows `wait` steps."""
         while True:
             for _ in range(wait):
-                yield self.chosen
-            seconds, steps = yield from self._try()
+                yield self.chosen_bits
+            seconds, steps = yield from self._run_trial()
             fastest_s = min(seconds.values())
-            self.chosen = next(bits for bits in seconds if seconds[bits] <= _SLOWER * fastest_s)
+            self.chosen_bits = next(
+                bits for bits in seconds if seconds[bits] <= _MAX_SLOWDOWN * fastest_s
+            )
             lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
-            wait = max(_LEAST_STEPS, math.ceil(lost_s / fastest_s / _SHARE))
+            wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
 
-    def _try(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
+    def _run_trial(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
         """Yield the bits of each trial step; return each format's step time and step count."""
         active, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
         timings: dict[int, list[float]] = {bits: [] for bits in active}
-        for done in range(_ROUNDS):
+        for done in range(_MAX_ROUNDS):
             for bits in active:
                 timings[bits].append((yield bits))
             medians = np.array([median_low(timings[bits]) for bits in active])

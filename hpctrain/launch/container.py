@@ -13,15 +13,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, ask
-from hpctrain.transport.private_tmpdir import private_folder
+from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, run_command
+from hpctrain.transport.private_tmpdir import make_private_dir
 
-PROGRAMS = ("apptainer", "singularity")
-SHARENS_SINCE = (1, 3)
+CONTAINER_RUNTIMES = ("apptainer", "singularity")
+MIN_SHARENS_VERSION = (1, 3)
 """Apptainer's first version with --sharens; Singularity has none."""
 
 
-def exec_words(
+def apptainer_exec_argv(
     image: str,
     *,
     program: str = "apptainer",
@@ -39,7 +39,7 @@ def exec_words(
         program: "apptainer" or "singularity", or a path of one.
         binds: Folders to bind-mount, each SRC[:DST[:OPTS]].
         flags: More flags of `exec`, passed on unchanged.
-        gpu: "--nv", "--rocm" or None, see `gpu_flag`.
+        gpu: "--nv", "--rocm" or None, see `detect_gpu_flag`.
         sharens: Let the ranks of a node share one user namespace, so that shared memory between
             them works. None: enable it if the program is apptainer; see `supports_sharens`.
     """
@@ -53,7 +53,7 @@ def exec_words(
     return [*argv, *flags, image]
 
 
-def build_words(
+def apptainer_build_argv(
     definition: str,
     image: str,
     *,
@@ -84,7 +84,7 @@ def build_words(
     return [*argv, *flags, image, definition]
 
 
-def gpu_flag(devices: Path = Path("/dev")) -> str | None:
+def detect_gpu_flag(devices: Path = Path("/dev")) -> str | None:
     """Return Apptainer's flag for this machine's GPUs (--nv or --rocm), or None without GPUs.
 
     Local.
@@ -96,7 +96,7 @@ def gpu_flag(devices: Path = Path("/dev")) -> str | None:
     return None
 
 
-def find_program(preferred: str | None = None, *, required: bool = True) -> str:
+def find_container_runtime(preferred: str | None = None, *, required: bool = True) -> str:
     """Return the container runtime to use: `preferred`, else apptainer or singularity on PATH.
 
     Local.
@@ -108,7 +108,7 @@ def find_program(preferred: str | None = None, *, required: bool = True) -> str:
     Raises:
         BackendError: No runtime is found, and one is required.
     """
-    names = (preferred,) if preferred else PROGRAMS
+    names = (preferred,) if preferred else CONTAINER_RUNTIMES
     runtime = next((name for name in names if shutil.which(name)), None)
     if runtime is None and required:
         raise BackendError(
@@ -119,7 +119,7 @@ def find_program(preferred: str | None = None, *, required: bool = True) -> str:
     return runtime or names[0]
 
 
-def can_share(program: str) -> bool:
+def supports_sharens(program: str) -> bool:
     """Return True if the runtime is an Apptainer that has --sharens.
 
     Local; runs `PROGRAM --version`.
@@ -127,12 +127,12 @@ def can_share(program: str) -> bool:
     Raises:
         BackendError: The runtime cannot be started, or hangs.
     """
-    result = ask([program, "--version"], LOAD_APPTAINER_HINT)
+    result = run_command([program, "--version"], LOAD_APPTAINER_HINT)
     version = re.match(r"apptainer version (\d+)\.(\d+)", result.stdout)
-    return version is not None and (int(version[1]), int(version[2])) >= SHARENS_SINCE
+    return version is not None and (int(version[1]), int(version[2])) >= MIN_SHARENS_VERSION
 
 
-def cache_settings(program: str, environ: Mapping[str, str] | None = None) -> dict[str, str]:
+def runtime_cache_env(program: str, environ: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return environment variables that move the container runtime's cache out of $HOME. Local.
 
     The result is empty if the user has set the cache folder already. Otherwise the folder is
@@ -144,6 +144,6 @@ def cache_settings(program: str, environ: Mapping[str, str] | None = None) -> di
         return {}
     temp_root = Path(env.get("TMPDIR") or "/var/tmp")
     try:
-        return {name: str(private_folder(temp_root, f"{Path(program).name}-cache-{os.getuid()}"))}
+        return {name: str(make_private_dir(temp_root, f"{Path(program).name}-cache-{os.getuid()}"))}
     except OSError:  # the folder cannot be created: fall back to the default cache in $HOME
         return {}

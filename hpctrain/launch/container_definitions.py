@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.schedulers.base import Family
+from hpctrain.runs.schedulers.base import MpiFamily
 
-DEFINITIONS: dict[Family, str] = {
+DEFINITION_FILES: dict[MpiFamily, str] = {
     "openmpi": "containers/hpctrain.def",
     "mpich": "containers/hpctrain-mpich.def",
 }
-ARGUMENTS_CUDA = "containers/cuda.args"
+CUDA_ARGS_FILE = "containers/cuda.args"
 
-_PACKAGE = Path(__file__).absolute().parents[1]
-_IN_THE_WHEEL = _PACKAGE / "launch" / "image_source"
+_PACKAGE_DIR = Path(__file__).absolute().parents[1]
+_WHEEL_IMAGE_SOURCE = _PACKAGE_DIR / "launch" / "image_source"
 """A wheel holds copies of the checkout's files here; `tools/fresh_build.py` lists them."""
 
 
@@ -26,7 +26,7 @@ class ImageSource:
     folder: Path
     """Working directory of the build; `DEFINITION_FILES` and `CUDA_ARGS_FILE` are relative to it.
     """
-    arguments: tuple[str, ...] = ()
+    build_args: tuple[str, ...] = ()
     """Build arguments that give the path of the package, if it is not inside `folder`."""
 
 
@@ -36,10 +36,10 @@ def find_image_source(checkout: Path | None = None) -> ImageSource:
     Raises:
         UsageError: the folder is not a checkout, or the installation is incomplete.
     """
-    if checkout is None and _has_definitions(_IN_THE_WHEEL):
-        return ImageSource(_IN_THE_WHEEL, (f"package={_PACKAGE}",))
-    folder = checkout or _PACKAGE.parent
-    if _has_definitions(folder):
+    if checkout is None and _has_definition_files(_WHEEL_IMAGE_SOURCE):
+        return ImageSource(_WHEEL_IMAGE_SOURCE, (f"package={_PACKAGE_DIR}",))
+    folder = checkout or _PACKAGE_DIR.parent
+    if _has_definition_files(folder):
         return ImageSource(folder.absolute())
     if checkout:
         raise UsageError(
@@ -47,10 +47,10 @@ def find_image_source(checkout: Path | None = None) -> ImageSource:
             "pyproject.toml. Without --source the image gets the hpctrain that is installed."
         )
     raise UsageError(
-        f"the installation in {_PACKAGE} lacks its definition files. Install hpctrain again with "
+        f"the installation in {_PACKAGE_DIR} lacks its definition files. Install hpctrain again with "
         "pip, or name a checkout with --source DIR."
     )
 
 
-def _has_definitions(folder: Path) -> bool:
-    return all((folder / name).is_file() for name in (*DEFINITIONS.values(), "pyproject.toml"))
+def _has_definition_files(folder: Path) -> bool:
+    return all((folder / name).is_file() for name in (*DEFINITION_FILES.values(), "pyproject.toml"))

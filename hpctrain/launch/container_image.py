@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.runs.schedulers.base import Family
+from hpctrain.runs.schedulers.base import MpiFamily
 
-TITLES: dict[Family, str] = {"openmpi": "Open MPI", "mpich": "MPICH"}
+MPI_FAMILY_NAMES: dict[MpiFamily, str] = {"openmpi": "Open MPI", "mpich": "MPICH"}
 
-_ANSWERS_S = 60.0
+_COMMAND_TIMEOUT_S = 60.0
 """Timeout for a short query to an external program, such as `mpirun --version`."""
 
 LOAD_APPTAINER_HINT = (
@@ -28,7 +28,7 @@ LABEL_MPI = "org.hpctrain.mpi"
 LABEL_MPI_VERSION = "org.hpctrain.mpi.version"
 
 
-ROWS = (
+_SUMMARY_LABELS = (
     ("hpctrain", "org.opencontainers.image.version"),
     ("MPI family", LABEL_MPI),
     ("MPI version", LABEL_MPI_VERSION),
@@ -36,13 +36,13 @@ ROWS = (
     ("Horovod", "org.hpctrain.horovod"),
     ("CUDA", "org.hpctrain.cuda"),  # that torch and Horovod were built for; "none" in a CPU image
 )
-LAUNCHERS: dict[str, str] = {
+_COMPATIBLE_LAUNCHERS: dict[str, str] = {
     "openmpi": "mpirun of Open MPI, srun --mpi=pmix",
     "mpich": "mpiexec of MPICH, Intel MPI or PALS, srun --mpi=pmi2",
 }
 
 
-def inspect_words(image: Path, program: str = "apptainer") -> list[str]:
+def apptainer_inspect_argv(image: Path, program: str = "apptainer") -> list[str]:
     """Return the `apptainer inspect` command line that prints an image's labels as JSON.
 
     Local, pure.
@@ -50,17 +50,19 @@ def inspect_words(image: Path, program: str = "apptainer") -> list[str]:
     return [program, "inspect", "--labels", "--json", str(image)]
 
 
-def describe(image_labels: dict[str, str]) -> str:
+def format_image_labels(image_labels: dict[str, str]) -> str:
     """Format an image's labels (MPI, torch, Horovod and CUDA versions) as a short table.
 
     Local, pure.
     """
-    rows = [(title, image_labels.get(name, "(no label)")) for title, name in ROWS]
-    rows.append(("starts under", LAUNCHERS.get(image_labels.get(LABEL_MPI, ""), "(unknown)")))
+    rows = [(title, image_labels.get(name, "(no label)")) for title, name in _SUMMARY_LABELS]
+    rows.append(
+        ("starts under", _COMPATIBLE_LAUNCHERS.get(image_labels.get(LABEL_MPI, ""), "(unknown)"))
+    )
     return "\n".join(f"{title:<13} {value}" for title, value in rows)
 
 
-def ask(command: Sequence[str], remedy: str) -> subprocess.CompletedProcess[str]:
+def run_command(command: Sequence[str], remedy: str) -> subprocess.CompletedProcess[str]:
     """Run an external program with a timeout and capture its output, whatever its exit code. Local.
 
     Args:
@@ -72,16 +74,20 @@ def ask(command: Sequence[str], remedy: str) -> subprocess.CompletedProcess[str]
     """
     try:
         return subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_ANSWERS_S
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=_COMMAND_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
-        reason = f"has not answered `{' '.join(command)}` for {_ANSWERS_S:.0f} s"
+        reason = f"has not answered `{' '.join(command)}` for {_COMMAND_TIMEOUT_S:.0f} s"
     except OSError as error:
         reason = f"cannot be started ({error.strerror})"
     raise BackendError(f"{command[0]} {reason}: {remedy}.")
 
 
-def labels(image: Path, program: str = "apptainer") -> dict[str, str]:
+def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]:
     """Read the labels of a container image. Local; runs `apptainer inspect`.
 
     Args:
@@ -97,17 +103,17 @@ def labels(image: Path, program: str = "apptainer") -> dict[str, str]:
             f"{image}: no such image. Build one (hpctrain container build OUT.sif), or give the "
             "path of a SIF file that is there."
         )
-    command = inspect_words(image, program)
-    result = ask(command, LOAD_APPTAINER_HINT)
+    command = apptainer_inspect_argv(image, program)
+    result = run_command(command, LOAD_APPTAINER_HINT)
     if result.returncode != 0:
         raise BackendError(
             f"`{' '.join(command)}` ended with {result.returncode}: {result.stderr.strip()}. "
             "Is it a complete SIF file (apptainer sif list IMAGE)?"
         )
-    return _labels_of(result.stdout)
+    return _parse_labels(result.stdout)
 
 
-def check_family(image: Path, family: Family, program: str = "apptainer") -> str | None:
+def check_image_mpi(image: Path, family: MpiFamily, program: str = "apptainer") -> str | None:
     """Check that the MPI family inside a container image is that of the host's launcher. Local.
 
     Measured on a mismatch: MPICH's mpiexec with an Open MPI image starts N jobs of one rank and
@@ -125,16 +131,16 @@ def check_family(image: Path, family: Family, program: str = "apptainer") -> str
         BackendError: The image has the other MPI family, or cannot be read.
         UsageError: There is no such image.
     """
-    actual = labels(image, program).get(LABEL_MPI)
+    actual = read_image_labels(image, program).get(LABEL_MPI)
     if actual is None:
         return (
             f"{image} has no label {LABEL_MPI}, so its MPI cannot be compared with the "
-            f"launcher ({TITLES[family]}). hpctrain itself checks again when it starts."
+            f"launcher ({MPI_FAMILY_NAMES[family]}). hpctrain itself checks again when it starts."
         )
     if actual != family:
         raise BackendError(
             f"{image} holds the MPI family {actual!r} (label {LABEL_MPI}), the launcher is of "
-            f"{TITLES[family]} ({family!r}). Together they start N jobs of one rank each, or end "
+            f"{MPI_FAMILY_NAMES[family]} ({family!r}). Together they start N jobs of one rank each, or end "
             "in MPI_Init, instead of one job of N ranks. Use an image of the launcher's family "
             f"(hpctrain container build --mpi {family} OUT.sif), or start with a launcher of the "
             f"image's family ({'mpirun' if actual == 'openmpi' else 'mpiexec'} of {actual})."
@@ -142,7 +148,7 @@ def check_family(image: Path, family: Family, program: str = "apptainer") -> str
     return None
 
 
-def _labels_of(text: str) -> dict[str, str]:
+def _parse_labels(text: str) -> dict[str, str]:
     """Extract the labels from `apptainer inspect --json`, whose nesting varies by version."""
     try:
         node = json.loads(text)

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hpctrain.launch.container import exec_words
-from hpctrain.launch.job_spec import Job, path_word, quoted
-from hpctrain.launch.launcher_args import words
+from hpctrain.launch.container import apptainer_exec_argv
+from hpctrain.launch.job_spec import Job, path_argument, shell_quote
+from hpctrain.launch.launcher_args import shell_join
 from hpctrain.launch.site_profile import Site
 
-_UNPACK = r"""
+_UNPACK_IMAGE_SCRIPT = r"""
 # Preemption sends SIGTERM to every process of the job, which kills Apptainer's shared namespace and
 # its FUSE mount of the image, and the ranks with them. So each node runs from an unpacked image.
 unpack='trap : TERM
@@ -60,7 +60,7 @@ fi
 """
 
 
-def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> list[str]:
+def render_container_launch(job: Job, site: Site, find_preemptible: Sequence[str]) -> list[str]:
     """Return the job script lines that append `apptainer exec` to the bash array `launch`. Local.
 
     Args:
@@ -69,7 +69,7 @@ def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> li
         find_preemptible: Lines that query the scheduler and set `preemptible`; may be empty.
     """
     gpu_placeholder = "gpu"
-    command = exec_words(
+    command = apptainer_exec_argv(
         job.container,
         program=site.container,
         binds=[*site.binds, *job.binds],
@@ -79,16 +79,18 @@ def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> li
     )
     cut = command.index(gpu_placeholder)
     program, options = command[:cut], command[cut + 1 : -1]
-    lines = [f"image={quoted(path_word(job.container))}"]
+    lines = [f"image={shell_quote(path_argument(job.container))}"]
     if site.preemptible is None and find_preemptible:
-        lines += [*find_preemptible, *_UNPACK.strip().splitlines()]
+        lines += [*find_preemptible, *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]
     elif site.preemptible:
-        lines += ["preemptible=yes", *_UNPACK.strip().splitlines()]
+        lines += ["preemptible=yes", *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]
     else:
         lines.append("preemptible=")
-    lines.append(f"launch+=({words(program)})")
+    lines.append(f"launch+=({shell_join(program)})")
     if site.sharens and site.container == "apptainer":
-        sharens_probe = f'{words([*program, "--sharens", *site.container_flags])} "$image" true'
+        sharens_probe = (
+            f'{shell_join([*program, "--sharens", *site.container_flags])} "$image" true'
+        )
         lines += [
             "# Share one user namespace among the ranks of a node, if Apptainer supports it.",
             f'[ -z "$preemptible" ] && {sharens_probe} &>/dev/null && launch+=(--sharens)',
@@ -98,6 +100,6 @@ def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> li
             "[ ! -e /dev/nvidiactl ] || launch+=(--nv)",
             "[ ! -e /dev/kfd ] || launch+=(--rocm)",
         ]
-    if job.staged:
+    if job.stages_data:
         lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
-    return [*lines, f'launch+=({words(options)}{" " if options else ""}"$image")']
+    return [*lines, f'launch+=({shell_join(options)}{" " if options else ""}"$image")']

@@ -10,13 +10,13 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from hpctrain.config.toml_read import parse, text_of
+from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.errors import BackendError, ConfigError
-from hpctrain.launch.container_image import TITLES, ask
-from hpctrain.runs.schedulers.base import Family
-from hpctrain.runs.schedulers.slurm import srun_way
+from hpctrain.launch.container_image import MPI_FAMILY_NAMES, run_command
+from hpctrain.runs.schedulers.base import MpiFamily
+from hpctrain.runs.schedulers.slurm import detect_pmi_plugin
 
-SIGNS: tuple[tuple[str, Family], ...] = (
+_VERSION_SIGNATURES: tuple[tuple[str, MpiFamily], ...] = (
     ("open mpi", "openmpi"),
     ("openrte", "openmpi"),
     ("prrte", "openmpi"),
@@ -29,11 +29,11 @@ SIGNS: tuple[tuple[str, Family], ...] = (
 )
 """Lower-case substrings of `LAUNCHER --version`, and the MPI family that each identifies."""
 
-ALWAYS_BOUND = ("/tmp", "/var/tmp")
+DEFAULT_BINDS = ("/tmp", "/var/tmp")
 """Folders that Apptainer bind-mounts by default, in addition to $HOME."""
 
 
-def family_of(launcher: str) -> Family | None:
+def detect_mpi_family(launcher: str) -> MpiFamily | None:
     """Detect a launcher's MPI family from its --version output; None if unknown, as for srun.
 
     Local.
@@ -44,12 +44,14 @@ def family_of(launcher: str) -> Family | None:
     if Path(launcher).name == "srun":
         return None
     remedy = 'load the site\'s MPI module, or name another launcher (--launcher "mpiexec -n 4")'
-    result = ask([launcher, "--version"], remedy)
+    result = run_command([launcher, "--version"], remedy)
     version_text = (result.stdout + result.stderr).lower()
-    return next((family for signature, family in SIGNS if signature in version_text), None)
+    return next(
+        (family for signature, family in _VERSION_SIGNATURES if signature in version_text), None
+    )
 
 
-def launcher_here(ranks: int, mpi: Family) -> tuple[list[str], Family | None]:
+def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily | None]:
     """Find the host's MPI launcher: mpirun or mpiexec if one is on PATH, else srun. Local.
 
     Args:
@@ -65,17 +67,17 @@ def launcher_here(ranks: int, mpi: Family) -> tuple[list[str], Family | None]:
     launcher = next((name for name in ("mpirun", "mpiexec") if shutil.which(name)), None)
     if launcher or not shutil.which("srun"):
         launcher = launcher or "mpirun"
-        return [launcher, "-n", str(ranks)], family_of(launcher)
-    mpi_plugin = srun_way(mpi)
+        return [launcher, "-n", str(ranks)], detect_mpi_family(launcher)
+    mpi_plugin = detect_pmi_plugin(mpi)
     if mpi_plugin is None:
         raise BackendError(
-            f"neither mpirun nor mpiexec is on PATH, and this srun starts no {TITLES[mpi]} (srun "
+            f"neither mpirun nor mpiexec is on PATH, and this srun starts no {MPI_FAMILY_NAMES[mpi]} (srun "
             "--mpi=list): load the site's MPI module, or take an image of the other family"
         )
     return ["srun", *([f"--mpi={mpi_plugin}"] if mpi_plugin else []), "-n", str(ranks)], mpi
 
 
-def folders_of(
+def find_bind_folders(
     arguments: Sequence[str], environ: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> list[str]:
     """Return the folders that a run reads or writes and that must be bind-mounted explicitly.
@@ -95,14 +97,14 @@ def folders_of(
     env = os.environ if environ is None else environ
     work_dir = cwd or Path.cwd()
     names = [str(work_dir), env.get("HPCTRAIN_DATA", ""), env.get("TMPDIR", "")]
-    names += _named_by(arguments, work_dir)
+    names += _paths_in_arguments(arguments, work_dir)
     folders = []
     for name in filter(None, names):
         path = work_dir / Path(name).expanduser()
         while not path.is_dir() and path != path.parent:
             path = path.parent
         folders += [Path(os.path.normpath(path)), path.resolve()]
-    bound = [Path(name) for name in (env.get("HOME", ""), *ALWAYS_BOUND) if name]
+    bound = [Path(name) for name in (env.get("HOME", ""), *DEFAULT_BINDS) if name]
     binds: list[Path] = []
     # normpath resolves `..` after a symbolic link wrongly, so a folder may not exist.
     for folder in sorted(candidate for candidate in set(folders) if candidate.is_dir()):
@@ -112,7 +114,7 @@ def folders_of(
     return [str(folder) for folder in binds]
 
 
-def _named_by(arguments: Sequence[str], work_dir: Path) -> Iterator[str]:
+def _paths_in_arguments(arguments: Sequence[str], work_dir: Path) -> Iterator[str]:
     """Yield the paths in a command line, and in the configuration files that it refers to."""
     argv = list(arguments)
     for index, argument in enumerate(argv):
@@ -120,14 +122,14 @@ def _named_by(arguments: Sequence[str], work_dir: Path) -> Iterator[str]:
         if not value and index + 1 < len(argv):
             value = argv[index + 1]
         if option in ("--out", "--resume") and value not in ("auto", "never"):
-            yield from _named_in(work_dir / value / "config.toml")
+            yield from _paths_in_config(work_dir / value / "config.toml")
         elif option == "--set" and value.startswith(("data.", "model.start", "batch.plan")):
             yield value.partition("=")[2].strip("\"'")
         elif argument.endswith(".toml"):
-            yield from _named_in(work_dir / argument)
+            yield from _paths_in_config(work_dir / argument)
 
 
-def _named_in(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[str]:
+def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[str]:
     """Yield a configuration file, its base files, and each string in them that may be a path.
 
     A string that is no path resolves to the working directory, which is bound anyway. An invalid
@@ -135,12 +137,14 @@ def _named_in(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[str]:
     """
     yield str(config)
     try:
-        tree = parse(text_of(config), str(config))
+        tree = parse_toml(read_config_text(config), str(config))
     except (FileNotFoundError, ConfigError):
         return
     base = tree.get("base")
     if isinstance(base, str) and config.resolve() not in visited:
-        yield from _named_in(config.parent / Path(base).expanduser(), (*visited, config.resolve()))
+        yield from _paths_in_config(
+            config.parent / Path(base).expanduser(), (*visited, config.resolve())
+        )
     data, model, batch = (
         section if isinstance(section := tree.get(name), dict) else {}
         for name in ("data", "model", "batch")

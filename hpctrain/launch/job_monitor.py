@@ -8,21 +8,21 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
-from hpctrain.runs.metrics.jsonl import parse
-from hpctrain.runs.metrics.metrics_file import checked
-from hpctrain.runs.metrics.reverse_reader import newest_first
+from hpctrain.runs.metrics.jsonl import parse_line
+from hpctrain.runs.metrics.metrics_file import sanitize_line
+from hpctrain.runs.metrics.reverse_reader import read_reversed
 from hpctrain.runs.schedulers.base import Scheduler
-from hpctrain.runs.schedulers.commands import glance
-from hpctrain.runs.schedulers.registry import SCHEDULERS, here
-from hpctrain.runs.status import Status, is_running, read_status
-from hpctrain.runs.text_escaping import one_line
+from hpctrain.runs.schedulers.commands import try_query
+from hpctrain.runs.schedulers.registry import SCHEDULERS, detect_scheduler
+from hpctrain.runs.status import RunStatus, is_running, read_status
+from hpctrain.runs.text_escaping import escape_line
 
-_BARS = "▁▂▃▄▅▆▇█"
-_LOOKED_AT = 2_000
+_SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
+_MAX_SCANNED_ROWS = 2_000
 """Number of recent metrics rows to read, so that a refresh takes no longer on a long run."""
 
 
-def frame(run: Path, *, width: int = 60) -> tuple[str, bool]:
+def render_watch_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
     """Return one screen of `hpctrain watch`, and whether the run or its job is still active. Local.
 
     Args:
@@ -33,16 +33,16 @@ def frame(run: Path, *, width: int = 60) -> tuple[str, bool]:
         UsageError: There is neither such a run nor a pending job for it; lists similar runs.
     """
     status = read_status(run)
-    queue_state = _queued(run, status)
+    queue_state = _query_queue_state(run, status)
     try:
-        lines = [status_text.status(run)]
+        lines = [status_text.format_status(run)]
     except UsageError:
         if not queue_state:
             raise
-        return _not_begun(run, queue_state), True
-    resume_hint = "the same command" if status_text.is_script(run) else "--resume auto"
-    losses, last_warning = _recent(run / "metrics.jsonl")
-    if curve := sparkline(losses, width):
+        return _format_pending_job(run, queue_state), True
+    resume_hint = "the same command" if status_text.is_custom_loop_run(run) else "--resume auto"
+    losses, last_warning = _read_recent_losses(run / "metrics.jsonl")
+    if curve := format_sparkline(losses, width):
         lines.append(f"\nloss  {curve}  {losses[0]:.4g} to {losses[-1]:.4g}")
     if last_warning:
         lines.append(f"last warning: {last_warning}")
@@ -55,7 +55,7 @@ def frame(run: Path, *, width: int = 60) -> tuple[str, bool]:
     return "\n".join(lines), alive is not False or bool(queue_state)
 
 
-def unless_waiting(run: Path, describe: Callable[[], str]) -> str:
+def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
     """Return `describe()`, or the job's queue state if the run has not started yet. Local.
 
     Raises:
@@ -64,17 +64,17 @@ def unless_waiting(run: Path, describe: Callable[[], str]) -> str:
     try:
         return describe()
     except UsageError:
-        queue_state = None if read_status(run) else _queued(run, None)
+        queue_state = None if read_status(run) else _query_queue_state(run, None)
         if not queue_state:
             raise
-        return _not_begun(run, queue_state)
+        return _format_pending_job(run, queue_state)
 
 
-def _not_begun(run: Path, queue_state: str) -> str:
-    return f"run    {one_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
+def _format_pending_job(run: Path, queue_state: str) -> str:
+    return f"run    {escape_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
 
 
-def stop(run: Path) -> str:
+def stop_run(run: Path) -> str:
     """Request a checkpoint and stop of a run, cancel its pending jobs, and return a message. Local.
 
     Raises:
@@ -82,11 +82,11 @@ def stop(run: Path) -> str:
             the
             message then gives the command that cancels it.
     """
-    (scheduler, cluster), name = _scheduler_of(run), job_name(run)
+    (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
     cancelled_ids = []
     if scheduler and name:
-        jobs = [job for job in scheduler.waiting(name, cluster) if job.trains(run)]
-        outputs = (glance(*scheduler.cancel(job.id, job.cluster)) for job in jobs)
+        jobs = [job for job in scheduler.list_pending_jobs(name, cluster) if job.targets_run(run)]
+        outputs = (try_query(*scheduler.cancel_command(job.id, job.cluster)) for job in jobs)
         cancelled_ids = [
             job.id for job, messages in zip(jobs, outputs, strict=True) if messages is not None
         ]
@@ -97,14 +97,16 @@ def stop(run: Path) -> str:
     if cancelled_ids and (not status or status.job_id in cancelled_ids):
         return "\n".join(messages)
     try:
-        return "\n".join([*messages, status_text.stop(run)])
+        return "\n".join([*messages, status_text.request_stop(run)])
     except UsageError as error:
         if messages:
             return "\n".join(messages)
-        queue_state = None if status and status.state == "complete" else _queued(run, status)
+        queue_state = (
+            None if status and status.state == "complete" else _query_queue_state(run, status)
+        )
         if not queue_state or not scheduler:
             raise
-        cancel = " ".join(scheduler.cancel(queue_state.split()[0], cluster))
+        cancel = " ".join(scheduler.cancel_command(queue_state.split()[0], cluster))
         if not status:
             raise UsageError(
                 f"{run}: its job has not begun yet; `{cancel}` takes it out of the queue"
@@ -112,7 +114,7 @@ def stop(run: Path) -> str:
         raise UsageError(f"{error}. But a job waits to train it: `{cancel}` ends that") from None
 
 
-def sparkline(values: Sequence[float], width: int) -> str:
+def format_sparkline(values: Sequence[float], width: int) -> str:
     """Draw values as a sparkline of at most `width` bucket means; "" for fewer than two.
 
     Local, pure.
@@ -123,11 +125,11 @@ def sparkline(values: Sequence[float], width: int) -> str:
     edges = [len(values) * part // count for part in range(count + 1)]
     means = [sum(values[a:b]) / (b - a) for a, b in zip(edges, edges[1:], strict=False)]
     low, high = min(means), max(means)
-    scale = (len(_BARS) - 1) / (high - low) if high > low else 0.0
-    return "".join(_BARS[round((mean - low) * scale)] for mean in means)
+    scale = (len(_SPARKLINE_BARS) - 1) / (high - low) if high > low else 0.0
+    return "".join(_SPARKLINE_BARS[round((mean - low) * scale)] for mean in means)
 
 
-def job_name(run: Path) -> str:
+def find_job_name(run: Path) -> str:
     """Return the job name that `hpctrain submit` used for a run, or "" if it did not submit it.
 
     Local.
@@ -135,20 +137,20 @@ def job_name(run: Path) -> str:
     The name comes from the job folder NAME.job, which is next to the run folder or in ./runs. The
     run folder's name may have a suffix, such as a seed.
     """
-    folder = _job_folder(run)
+    folder = _find_job_folder(run)
     return folder.stem if folder else ""
 
 
-def _job_folder(run: Path) -> Path | None:
+def _find_job_folder(run: Path) -> Path | None:
     """Return the NAME.job folder whose name is the longest prefix of the run's name."""
     folders = [path for parent in (run.parent, Path("runs")) for path in parent.glob("*.job")]
     matches = [path for path in folders if f"{run.name}-".startswith(f"{path.stem}-")]
     return max(matches, key=lambda path: len(path.stem), default=None)
 
 
-def _scheduler_of(run: Path) -> tuple[Scheduler | None, str]:
+def _find_scheduler(run: Path) -> tuple[Scheduler | None, str]:
     """Return the scheduler and the cluster of the run's newest job script, else this machine's."""
-    folder = _job_folder(run)
+    folder = _find_job_folder(run)
     scripts = sorted(folder.glob("job-*.sh")) if folder else []
     try:
         lines = scripts[-1].read_text(errors="replace").splitlines() if scripts else []
@@ -156,38 +158,38 @@ def _scheduler_of(run: Path) -> tuple[Scheduler | None, str]:
         lines = []
     directives = "\n".join(line for line in lines if line.startswith(("#SBATCH", "#PBS")))
     # A login node may have the commands of both schedulers; the detection then prefers SLURM.
-    scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else here()
-    return scheduler, scheduler.cluster(directives) if scheduler else ""
+    scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else detect_scheduler()
+    return scheduler, scheduler.parse_cluster(directives) if scheduler else ""
 
 
-def _queued(run: Path, status: Status | None) -> str | None:
+def _query_queue_state(run: Path, status: RunStatus | None) -> str | None:
     """Query the scheduler for the state of the run's current job, or else of its next job.
 
     Returns "" if no such job is in the queue, and None if the scheduler cannot be queried.
     """
-    (scheduler, cluster), name = _scheduler_of(run), job_name(run)
+    (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
     if not scheduler:
         return None
     job_id = status.job_id if status else None
-    queue_state = scheduler.queued(job_id, cluster=cluster) if job_id else None
+    queue_state = scheduler.describe_job(job_id, cluster=cluster) if job_id else None
     if queue_state or not name or (status and status.state == "complete"):
         return queue_state
     # A follow-up job, or one that is still pending, can only be found by its name.
-    return scheduler.queued(name=name, cluster=cluster) or queue_state
+    return scheduler.describe_job(name=name, cluster=cluster) or queue_state
 
 
-def _recent(metrics_path: Path) -> tuple[list[float], str]:
+def _read_recent_losses(metrics_path: Path) -> tuple[list[float], str]:
     """Read the most recent losses, oldest first, and the last warning from a metrics file."""
     losses: deque[float] = deque()
     last_warning = ""
     try:
-        for index, (_, raw) in enumerate(newest_first(metrics_path)):
-            row = checked(parse(raw)) or {}
+        for index, (_, raw) in enumerate(read_reversed(metrics_path)):
+            row = sanitize_line(parse_line(raw)) or {}
             if row.get("kind") == "step" and row.get("loss") is not None:
                 losses.appendleft(row["loss"])
             elif row.get("kind") == "note" and not last_warning:
-                last_warning = one_line(row.get("text"))
-            if index > _LOOKED_AT:
+                last_warning = escape_line(row.get("text"))
+            if index > _MAX_SCANNED_ROWS:
                 break
     except OSError:
         pass  # the metrics file does not exist yet

@@ -10,34 +10,34 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from hpctrain.config.loader import load, merged
-from hpctrain.config.resume_check import config_of, require_same_settings
+from hpctrain.config.loader import load_config, merge_config_layers
+from hpctrain.config.resume_check import find_run_config, is_run_complete
 from hpctrain.config.toml_write import tree_to_toml
 from hpctrain.errors import UsageError
-from hpctrain.launch.hybrid_container_mpi import folders_of
+from hpctrain.launch.hybrid_container_mpi import find_bind_folders
 from hpctrain.launch.job_spec import (
-    NAME,
+    JOB_NAME_PATTERN,
+    HpctrainExecutable,
     Job,
-    Program,
+    find_hpctrain_executable,
     parse_environment,
     parse_gpus,
-    parse_limit,
     parse_memory,
     parse_seeds,
-    this_program,
+    parse_time_limit,
 )
-from hpctrain.launch.job_validation import find_mismatches
-from hpctrain.launch.site_profile import Site, known_sites, load_site
-from hpctrain.launch.submit import kept_path
-from hpctrain.launch.submit_options import JobOptions, Request
-from hpctrain.launch.sweep_grid import Variant, expand
-from hpctrain.runs.run_names import name_for
-from hpctrain.runs.schedulers.base import Continue
+from hpctrain.launch.job_validation import find_job_warnings
+from hpctrain.launch.site_profile import Site, find_site_profiles, load_site
+from hpctrain.launch.submit import numbered_path
+from hpctrain.launch.submit_options import JobOptions, SubmitRequest
+from hpctrain.launch.sweep_grid import GridPoint, expand_grid
+from hpctrain.runs.run_names import make_run_name
+from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.units import option_seconds
+from hpctrain.units import parse_duration_option
 
 
-def job_for(request: Request) -> tuple[Site, Job]:
+def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
     """Load the site profile and build the `Job` for the given submit options. Local.
 
     Every configuration of the job is loaded and validated. The paths of the script and
@@ -53,23 +53,25 @@ def job_for(request: Request) -> tuple[Site, Job]:
         )
     if request.ddp and not request.program:
         raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
-    site_name, site = _choose_site(request)
+    site_name, site = _resolve_site(request)
     seeds = parse_seeds(request.seeds)
-    runs = expand(request.grid, seeds)
-    name = request.name or _name_of(request.out)
+    runs = expand_grid(request.grid, seeds)
+    name = request.name or _job_name_from_out(request.out)
     if not name:
         argv, path = request.program, request.config
-        name = name_for(script_of(argv) if argv else str(merged(path, request.set)[0]["name"]))
+        name = make_run_name(
+            script_name(argv) if argv else str(merge_config_layers(path, request.set)[0]["name"])
+        )
         name = name if name[:1].isalpha() else f"run-{name}"  # job names start with a letter
     out = request.out or Path("runs", name)
     staged, budgets, configs = False, {}, {}
     for run in () if request.program else runs:  # report mistakes now, not after queueing
-        config = request.config or config_of(run.folder(out))
-        loaded = load(config, [*request.set, *run.settings])
-        require_same_settings(run.folder(out), loaded)
+        config = request.config or find_run_config(run.run_folder(out))
+        loaded = load_config(config, [*request.set, *run.overrides])
+        is_run_complete(run.run_folder(out), loaded)
         configs[loaded.run.model_dump_json(exclude={"seed"})] = loaded.run
         if budget := loaded.run.train.budget:
-            budgets[str(run.folder(out))] = budget
+            budgets[str(run.run_folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
     variables = parse_environment(request.env)
     container = request.container
@@ -80,41 +82,45 @@ def job_for(request: Request) -> tuple[Site, Job]:
         memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # SLURM's default unit is MB
     options = {field.name: getattr(site, field.name) for field in fields(JobOptions)}
     job = Job(
-        **{**options, **request.given},
+        **{**options, **request.job_options},
         name=name,
         out=str(out),
         folder=folder,
-        script=kept_path(folder, "job.sh", 1),
-        limit_s=parse_limit(request.time),
-        after_stop=_choose_ending(request.after_stop, site),
-        config=kept_path(folder, "config.toml", 1) if request.config else "",
-        tables=tree_to_toml(merged(request.config)[0]) if request.config else "",
-        words=request.program,
+        script=numbered_path(folder, "job.sh", 1),
+        limit_s=parse_time_limit(request.time),
+        after_stop=_resolve_after_stop(request.after_stop, site),
+        config=numbered_path(folder, "config.toml", 1) if request.config else "",
+        config_text=tree_to_toml(merge_config_layers(request.config)[0]) if request.config else "",
+        user_argv=request.program,
         ddp=request.ddp,
-        settings=tuple(request.set),
+        overrides=tuple(request.set),
         budgets=budgets,
         ranks_per_node=request.ranks_per_node or max(gpus_per_node, 1),
         gpus_per_node=gpus_per_node,
         gpu_kind=gpu_kind or (site.gpu_kind if gpus_per_node else ""),
         memory=parse_memory(memory) if memory else "",
         container=container,
-        binds=_binds(request, runs, out, site.environment | variables) if container else (),
-        staged=staged,
+        binds=_find_container_binds(request, runs, out, site.environment | variables)
+        if container
+        else (),
+        stages_data=staged,
         environment=variables,
         directives=tuple(request.directive),
         seeds=() if request.grid else seeds,
         grid=runs if request.grid else (),
-        lead_s=int(option_seconds("--signal-lead", request.signal_lead or 0)),
-        program=Program() if container or site.setup else this_program(),
+        signal_lead_s=int(parse_duration_option("--signal-lead", request.signal_lead or 0)),
+        executable=HpctrainExecutable() if container or site.setup else find_hpctrain_executable(),
         site=site_name,
-        command=request.command,
+        submit_argv=request.command,
     )
     environment = {**os.environ, **site.environment, **variables}
-    warnings = (text for run in configs.values() for text in find_mismatches(run, job, environment))
+    warnings = (
+        text for run in configs.values() for text in find_job_warnings(run, job, environment)
+    )
     return site, replace(job, warnings=tuple(dict.fromkeys(warnings)))
 
 
-def script_of(argv: Sequence[str]) -> str:
+def script_name(argv: Sequence[str]) -> str:
     """Return the name of a command's Python script without its suffix, or the module after -m."""
     for previous, argument in zip(("", *argv), argv, strict=False):
         if previous == "-m":
@@ -124,7 +130,7 @@ def script_of(argv: Sequence[str]) -> str:
     return Path(argv[0]).stem
 
 
-def _choose_site(request: Request) -> tuple[str, Site]:
+def _resolve_site(request: SubmitRequest) -> tuple[str, Site]:
     """Return the name and profile of the site chosen by --site, --scheduler and --launcher."""
     name, scheduler, launcher = request.site, request.scheduler, request.launcher
     if scheduler not in (None, *SCHEDULERS):
@@ -132,7 +138,7 @@ def _choose_site(request: Request) -> tuple[str, Site]:
     if name is None and scheduler is None:
         raise UsageError(
             f"give --scheduler {' or '.join(SCHEDULERS)}, or a site profile: --site "
-            + ", ".join(sorted(known_sites()))
+            + ", ".join(sorted(find_site_profiles()))
         )
     name = name or f"generic-{scheduler}"
     site = load_site(name)
@@ -147,26 +153,26 @@ def _choose_site(request: Request) -> tuple[str, Site]:
         raise UsageError(f"--launcher {launcher} at --site {name}: {reason}") from None
 
 
-def _choose_ending(requested: str | None, site: Site) -> Continue:
+def _resolve_after_stop(requested: str | None, site: Site) -> ResumeMode:
     """Validate --after-stop for the site's scheduler, or return the scheduler's default."""
-    allowed = SCHEDULERS[site.scheduler].endings
+    allowed = SCHEDULERS[site.scheduler].resume_modes
     for mode in allowed:
         if requested in (None, mode):
             return mode
     raise UsageError(f"--after-stop {requested}: {site.scheduler} knows {', '.join(allowed)}")
 
 
-def _binds(
-    request: Request, runs: Sequence[Variant], out: Path, variables: Mapping[str, str]
+def _find_container_binds(
+    request: SubmitRequest, runs: Sequence[GridPoint], out: Path, variables: Mapping[str, str]
 ) -> tuple[str, ...]:
     """Return the folders that the job's runs need bind-mounted, as visible from this login node."""
     argv = ["train", *([str(request.config)] if request.config else []), f"--out={out}"]
-    overrides = (*request.set, *(text for run in runs for text in run.settings))
+    overrides = (*request.set, *(text for run in runs for text in run.overrides))
     argv += [f"--set={text}" for text in overrides]
     # The temporary folder of a login node is not that of the job.
-    return tuple(folders_of(argv, {**os.environ, **variables, "TMPDIR": ""}))
+    return tuple(find_bind_folders(argv, {**os.environ, **variables, "TMPDIR": ""}))
 
 
-def _name_of(out: Path | None) -> str | None:
+def _job_name_from_out(out: Path | None) -> str | None:
     """Return the last component of --out if it is a valid job name, else None."""
-    return out.name if out and re.fullmatch(NAME, out.name) else None
+    return out.name if out and re.fullmatch(JOB_NAME_PATTERN, out.name) else None

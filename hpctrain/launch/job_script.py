@@ -20,35 +20,47 @@ from hpctrain.errors import (
     EXIT_STOPPED,
     EXIT_USAGE,
 )
-from hpctrain.launch.container_script import container_lines
-from hpctrain.launch.job_spec import Job, path_word, quoted
-from hpctrain.launch.launcher_args import by_open_mpi, exported, setup, words
+from hpctrain.launch.container_script import render_container_launch
+from hpctrain.launch.job_spec import Job, path_argument, shell_quote
+from hpctrain.launch.launcher_args import (
+    rank_environment,
+    render_site_setup,
+    shell_join,
+    uses_open_mpi_mpirun,
+)
 from hpctrain.launch.site_profile import Site
-from hpctrain.runs.node_hours import ALLOCATION
-from hpctrain.transport.compile_caches import PLACE
+from hpctrain.runs.node_hours import ALLOCATION_ENV
+from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
-_FINAL = (EXIT_USAGE, EXIT_DATA, EXIT_BACKEND, EXIT_INTERNAL, EXIT_CANNOT_WRITE, EXIT_CONFIG)
-_NO_COMMAND = (126, 127)
+_PERMANENT_EXIT_CODES = (
+    EXIT_USAGE,
+    EXIT_DATA,
+    EXIT_BACKEND,
+    EXIT_INTERNAL,
+    EXIT_CANNOT_WRITE,
+    EXIT_CONFIG,
+)
+_SHELL_EXIT_CODES = (126, 127)
 
 
 @dataclass(frozen=True)
-class Parts:
+class SchedulerSnippets:
     """The scheduler-specific bash snippets of a job script; each sequence item is one line."""
 
-    submit: str
+    submit_command: str
     """The command that submits a script: sbatch or qsub."""
     directives: Sequence[str]
-    index: str
+    array_index_var: str
     """Name of the variable that holds the task's index in a job array."""
-    numbers: Sequence[str]
+    editable_settings: Sequence[str]
     """Extra variable assignments for the script's section of editable settings."""
-    start: Sequence[str]
+    signal_traps: Sequence[str]
     """Signal traps, which set `cancelled` on SIGTERM, and other lines that precede the setup."""
-    begin: Sequence[str]
+    identify_attempt: Sequence[str]
     """Lines that set the bash variables `job` and `attempt`."""
     job_id: str
     """Quoted bash expression for the job id, as hpctrain writes it into status.json."""
-    nodes: str
+    node_count: str
     """Bash expression for the number of allocated nodes, including spare ones."""
     threads: str
     """Quoted bash expression for the number of threads per rank."""
@@ -56,13 +68,13 @@ class Parts:
     """Lines that fill the bash array `launch` with the MPI launcher's command line."""
     walltime: Sequence[str]
     """Lines that append --walltime to the bash array `train`."""
-    look: str
+    queue_command: str
     """The command that shows a job in the queue, without the job id."""
-    at_limit: Sequence[str]
+    detect_time_limit: Sequence[str]
     """Lines that clear `cancelled` if the time limit caused the SIGTERM."""
-    again: Sequence[str]
+    restart_in_place: Sequence[str]
     """Lines that restart the script in the same allocation after a failure; may be empty."""
-    unless_asked: str
+    stop_file_condition: str
     """Bash condition, with a leading &&, that this script did not create the STOP file itself."""
     requeue: Sequence[str]
     """Lines that requeue the same job."""
@@ -72,53 +84,55 @@ class Parts:
     """Lines that set `preemptible` to a non-empty value if the job can be preempted."""
 
 
-def assemble(job: Job, site: Site, snippets: Parts) -> str:
+def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> str:
     """Join the shared sections and a scheduler's snippets into a complete job script. Local."""
     blocks: list[Iterable[str]] = [
-        ["#!/bin/bash", *_header(job, site, snippets), *snippets.directives],
-        _numbers(job, snippets),
+        ["#!/bin/bash", *_render_header_comment(job, site, snippets), *snippets.directives],
+        _render_editable_settings(job, snippets),
         [
             "cancelled=  # set when the job receives SIGTERM",
             "launcher_pid=",
             "SECONDS=0  # do not inherit the submitting shell's value",
-            *snippets.start,
+            *snippets.signal_traps,
         ],
-        _setup(job, site),
-        _environment(job, site, snippets),
-        _launch(job, site, snippets),
-        _wait(site),
-        _ending(site, snippets),
-        _after(job, snippets),
+        _render_env_setup(job, site),
+        _render_default_exports(job, site, snippets),
+        _render_launch_command(job, site, snippets),
+        _render_run_and_wait(site),
+        _render_exit_code_lookup(site, snippets),
+        _render_requeue_logic(job, snippets),
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
 
 
-def _header(job: Job, site: Site, snippets: Parts) -> list[str]:
+def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
     """Return the script's opening comment: what it trains, and how to submit and stop it."""
-    subject = f"`{words(job.words)}`" if job.words else quoted(job.config or job.out)
+    subject = (
+        f"`{shell_join(job.user_argv)}`" if job.user_argv else shell_quote(job.config or job.out)
+    )
     seeds = f", one task for each of {len(job.seeds)} seeds" if len(job.seeds) > 1 else ""
     seeds = f", one task for each of {len(job.grid)} settings" if job.grid else seeds
     profile = f" ({site.title})" if site.title else ""
     suffix = f"-seed-{job.seeds[0]}" if job.seeds else f"-{job.grid[0].name}" if job.grid else ""
-    folder = quoted(job.out + suffix)
+    folder = shell_quote(job.out + suffix)
     lines = [
         f"Trains {subject} on {job.nodes} x {job.ranks_per_node} ranks{seeds}. Generated by",
-        f"    {words(job.command)}",
-        f"for the site {quoted(job.site)}{profile}.",
+        f"    {shell_join(job.submit_argv)}",
+        f"for the site {shell_quote(job.site)}{profile}.",
         "You may edit this script. Submit it from the directory in which it was generated:",
-        f"    {snippets.submit} {quoted(job.script)}",
+        f"    {snippets.submit_command} {shell_quote(job.script)}",
         f"Show its progress: hpctrain status {folder}",
         f"Checkpoint and stop without a requeue: hpctrain stop {folder}",
     ]
     return [f"# {line}" for line in lines]
 
 
-def _numbers(job: Job, snippets: Parts) -> list[str]:
+def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str]:
     """Return the variable assignments that a user may edit: limits, seed and run folder."""
     lines = [
         f"limit_s={job.limit_s}  # the time limit above, in seconds",
         f"ranks_per_node={job.ranks_per_node}",
-        *snippets.numbers,
+        *snippets.editable_settings,
     ]
     if job.after_stop != "exit":
         lines += [
@@ -126,17 +140,22 @@ def _numbers(job: Job, snippets: Parts) -> list[str]:
             f"max_failures={job.max_failures}  # limit on retries without a new checkpoint",
         ]
     if job.after_stop == "chain":
-        lines.append(f"script={quoted(job.script)}  # to resubmit; update it if you move this file")
-    out, failures = quoted(path_word(job.out)), quoted(f"{job.script.removesuffix('.sh')}.failures")
+        lines.append(
+            f"script={shell_quote(job.script)}  # to resubmit; update it if you move this file"
+        )
+    out, failures = (
+        shell_quote(path_argument(job.out)),
+        shell_quote(f"{job.script.removesuffix('.sh')}.failures"),
+    )
     if job.seeds:
-        if job.array:
+        if job.is_array:
             lines.append(f"seeds=({' '.join(map(str, job.seeds))})")
-            lines.append(f"seed=${{seeds[${snippets.index}]}}")
+            lines.append(f"seed=${{seeds[${snippets.array_index_var}]}}")
         else:
             lines.append(f"seed={job.seeds[0]}")
         out, failures = f'{out}-seed-"$seed"', f'{failures}-seed-"$seed"'
     if job.grid:
-        lines += _variants(job, snippets)
+        lines += _render_grid_selection(job, snippets)
         out, failures = f'{out}-"$variant"', f'{failures}-"$variant"'
     lines.append(f"out={out}  # the run folder")
     if job.after_stop != "exit":
@@ -144,77 +163,82 @@ def _numbers(job: Job, snippets: Parts) -> list[str]:
     return lines
 
 
-def _variants(job: Job, snippets: Parts) -> list[str]:
+def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that set `variant` and `settings` to this array task's grid point."""
     assignments = [
-        f"variant={quoted(point.name)} settings=({words(point.settings)})" for point in job.grid
+        f"variant={shell_quote(point.name)} settings=({shell_join(point.overrides)})"
+        for point in job.grid
     ]
     if len(assignments) == 1:
         return assignments
     cases = [f"{index}) {line} ;;" for index, line in enumerate(assignments)]
-    return [f'case "${snippets.index}" in', *cases, "esac"]
+    return [f'case "${snippets.array_index_var}" in', *cases, "esac"]
 
 
-def _setup(job: Job, site: Site) -> list[str]:
+def _render_env_setup(job: Job, site: Site) -> list[str]:
     """Return lines that load modules, put hpctrain on PATH and export the user's variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
-    lines += setup(job, site)
-    if not job.container and job.program.path:
-        lines.append(f'export PATH={quoted(job.program.path)}:"$PATH"  # the submitting hpctrain')
-    if not job.container and job.program.python_path:
+    lines += render_site_setup(job, site)
+    if not job.container and job.executable.path:
         lines.append(
-            f"export PYTHONPATH={quoted(job.program.python_path)}"
+            f'export PATH={shell_quote(job.executable.path)}:"$PATH"  # the submitting hpctrain'
+        )
+    if not job.container and job.executable.python_path:
+        lines.append(
+            f"export PYTHONPATH={shell_quote(job.executable.python_path)}"
             '"${PYTHONPATH:+:$PYTHONPATH}"  # hpctrain runs from its source folder'
         )
-    lines += [f"export {name}={quoted(value)}" for name, value in exported(job, site).items()]
+    lines += [
+        f"export {name}={shell_quote(value)}" for name, value in rank_environment(job, site).items()
+    ]
     return [*lines, "set -u"]
 
 
-def _environment(job: Job, site: Site, snippets: Parts) -> list[str]:
+def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that set the job id and export defaults which the user has not overridden."""
     base = "/tmp" if job.container else "${TMPDIR:-/tmp}"
     lines = {
-        PLACE: f'export {PLACE}="{base}"  # keep compiler caches out of $HOME',
+        CACHE_DIR_ENV: f'export {CACHE_DIR_ENV}="{base}"  # keep compiler caches out of $HOME',
         "OMP_NUM_THREADS": f"export OMP_NUM_THREADS={snippets.threads}",
         "PYTHONUNBUFFERED": "export PYTHONUNBUFFERED=1",
     }
     if job.container:
         lines["PYTHONNOUSERSITE"] = "export PYTHONNOUSERSITE=1  # ignore the host's ~/.local"
-    user_env = exported(job, site)
-    allocation = f"{snippets.job_id[1:-1]} {snippets.nodes} $(($(date +%s) - SECONDS))"
+    user_env = rank_environment(job, site)
+    allocation = f"{snippets.job_id[1:-1]} {snippets.node_count} $(($(date +%s) - SECONDS))"
     return [
-        *snippets.begin,
-        f'export {ALLOCATION}="{allocation}"  # to count node-hours',
+        *snippets.identify_attempt,
+        f'export {ALLOCATION_ENV}="{allocation}"  # to count node-hours',
         *(line for name, line in lines.items() if name not in user_env),
     ]
 
 
-def _launch(job: Job, site: Site, snippets: Parts) -> list[str]:
+def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that build the bash arrays `launch` (launcher) and `train` (hpctrain)."""
-    hpctrain_argv = ("hpctrain",) if job.container else job.program.words
+    hpctrain_argv = ("hpctrain",) if job.container else job.executable.argv
     program = site.container if job.container else hpctrain_argv[0]
     lines = [
-        f"for program in {words([site.launcher, program])}; do",
+        f"for program in {shell_join([site.launcher, program])}; do",
         '    if ! command -v "$program" >/dev/null; then',
         '        echo "job $job: no $program on PATH after the setup" >&2',
         f"        exit {EXIT_BACKEND}",
         "    fi",
         "done",
         *snippets.launch,
-        *(container_lines(job, site, snippets.find_preemptible) if job.container else ()),
-        f"train=({words(hpctrain_argv)} {'run' if job.words else 'train'})",
+        *(render_container_launch(job, site, snippets.find_preemptible) if job.container else ()),
+        f"train=({shell_join(hpctrain_argv)} {'run' if job.user_argv else 'train'})",
         *(["train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun"] if job.ddp else ()),
     ]
-    if job.words:
+    if job.user_argv:
         return [
             *lines,
             'train+=(--out="$out")',
             *snippets.walltime,
-            f"train+=(-- {words(job.words)})",
+            f"train+=(-- {shell_join(job.user_argv)})",
         ]
     if job.config:
-        lines.append(f"train+=({quoted(path_word(job.config))})")
-    lines += [f"train+=(--set={quoted(text)})" for text in job.settings]
+        lines.append(f"train+=({shell_quote(path_argument(job.config))})")
+    lines += [f"train+=(--set={shell_quote(text)})" for text in job.overrides]
     if job.seeds:
         lines.append('train+=(--set=seed="$seed")')
     if job.grid:
@@ -223,7 +247,7 @@ def _launch(job: Job, site: Site, snippets: Parts) -> list[str]:
     return lines
 
 
-def _wait(site: Site) -> list[str]:
+def _render_run_and_wait(site: Site) -> list[str]:
     """Return lines that start the ranks, wait for the launcher, and kill it if it hangs."""
     return [
         "status_field() { # print a field of status.json, if this attempt has written the file",
@@ -255,16 +279,18 @@ def _wait(site: Site) -> list[str]:
         'wait "$launcher_pid"  # get its exit code even if a signal has just arrived',
         "rc=$?",
         'kill "$watchdog_pid" 2>/dev/null',
-        *(['rm -rf "$session_dir" "$daemon_wrapper"'] if by_open_mpi(site) else ()),
+        *(['rm -rf "$session_dir" "$daemon_wrapper"'] if uses_open_mpi_mpirun(site) else ()),
     ]
 
 
-def _ending(site: Site, snippets: Parts) -> list[str]:
+def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that set `rc` to the run's exit code, from status.json or the launcher."""
     # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
     # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
     killed = '[ "$rc" -gt 128 ]'
-    if not (by_open_mpi(site) or (site.launcher == "srun" and site.srun_mpi.startswith("pmix"))):
+    if not (
+        uses_open_mpi_mpirun(site) or (site.launcher == "srun" and site.srun_mpi.startswith("pmix"))
+    ):
         killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
     return [
         "# Prefer the exit code in status.json to the launcher's. Some launchers hide the code",
@@ -284,19 +310,19 @@ def _ending(site: Site, snippets: Parts) -> list[str]:
     ]
 
 
-def _after(job: Job, snippets: Parts) -> list[str]:
+def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that decide from the exit code whether to exit, restart or requeue."""
     if job.after_stop == "exit":
         return [
             '[ -z "$cancelled" ] || echo "job $job: received SIGTERM"',
             f'exit "$rc"  # {EXIT_STOPPED}: stopped early; submit this script again to resume',
         ]
-    permanent = " | ".join(map(str, (*_FINAL, *_NO_COMMAND)))
-    restart = [f"    {line}" for line in snippets.again]
+    permanent = " | ".join(map(str, (*_PERMANENT_EXIT_CODES, *_SHELL_EXIT_CODES)))
+    restart = [f"    {line}" for line in snippets.restart_in_place]
     return [
-        *snippets.at_limit,
+        *snippets.detect_time_limit,
         'if [ -n "$cancelled" ]; then',
-        f'    echo "job $job: received SIGTERM. Unless it was requeued ({snippets.look} $job),"',
+        f'    echo "job $job: received SIGTERM. Unless it was requeued ({snippets.queue_command} $job),"',
         '    echo "job $job: submit the script again to resume"',
         '    exit "$rc"',
         "fi",
@@ -318,7 +344,7 @@ def _after(job: Job, snippets: Parts) -> list[str]:
         "        ;;",
         f"    {EXIT_STOPPED}) # stopped early with a good checkpoint",
         '        rm -f "$failure_file"',
-        f'        if [ -e "$out/STOP" ]{snippets.unless_asked}; then',
+        f'        if [ -e "$out/STOP" ]{snippets.stop_file_condition}; then',
         '            echo "job $job: ended by hpctrain stop; submit the script again to resume"',
         '            exit "$rc"',
         "        fi",
@@ -340,7 +366,7 @@ def _after(job: Job, snippets: Parts) -> list[str]:
         '            exit "$rc"',
         "        fi",
         '        echo "$failures" >"$failure_file"',
-        *(["        restart_in_place=yes"] if snippets.again else ()),
+        *(["        restart_in_place=yes"] if snippets.restart_in_place else ()),
         "        ;;",
         "esac",
         'if [ "$attempt" -ge "$max_attempts" ]; then',
@@ -348,12 +374,12 @@ def _after(job: Job, snippets: Parts) -> list[str]:
         '    exit "$rc"',
         "fi",
         *(['if [ -n "${restart_in_place-}" ]; then', *restart, "fi"] if restart else ()),
-        *_go_on(snippets.requeue if job.after_stop == "requeue" else snippets.chain),
+        *_render_resubmission(snippets.requeue if job.after_stop == "requeue" else snippets.chain),
         'exit "$rc"',
     ]
 
 
-def _go_on(commands: Sequence[str]) -> list[str]:
+def _render_resubmission(commands: Sequence[str]) -> list[str]:
     """Return the requeue or resubmit commands, preceded by the `retry` function they use."""
     return [
         'echo "job $job: queueing the next attempt"',

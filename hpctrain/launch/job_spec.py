@@ -16,28 +16,28 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.site_profile import GPU_KIND, VARIABLE
-from hpctrain.launch.submit_options import JobOptions, require_count
-from hpctrain.launch.sweep_grid import MAX_RUNS, Variant
-from hpctrain.runs.schedulers.base import Continue
+from hpctrain.launch.site_profile import ENV_NAME_PATTERN, GPU_TYPE_PATTERN
+from hpctrain.launch.submit_options import JobOptions, check_count
+from hpctrain.launch.sweep_grid import MAX_RUNS, GridPoint
+from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.commands import CHAIN_VARIABLES
-from hpctrain.units import limit_seconds, seconds
+from hpctrain.units import parse_seconds, parse_walltime
 
-NAME = r"[A-Za-z][A-Za-z0-9._-]{0,63}"
-_MEMORY = r"(\d{1,9})(?:\s?([KMGT])(?:i?B)?)?"
+JOB_NAME_PATTERN = r"[A-Za-z][A-Za-z0-9._-]{0,63}"
+_MEMORY_PATTERN = r"(\d{1,9})(?:\s?([KMGT])(?:i?B)?)?"
 MAX_TIME_DAYS = 366
-MAX_LEAD_S = 65534
+MAX_SIGNAL_LEAD_S = 65534
 """SLURM stores the lead time of --signal in 16 bits."""
-_SHORTEST_S = 60
-_LEAD_S = 300
-_RESERVED = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", *CHAIN_VARIABLES)
+_MIN_TIME_LIMIT_S = 60
+_DEFAULT_SIGNAL_LEAD_S = 300
+_RESERVED_ENV_VARS = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", *CHAIN_VARIABLES)
 
 
 @dataclass(frozen=True)
-class Program:
+class HpctrainExecutable:
     """The command and the search paths with which a job script starts hpctrain."""
 
-    words: tuple[str, ...] = ("hpctrain",)
+    argv: tuple[str, ...] = ("hpctrain",)
     path: str = ""
     """Folder to prepend to PATH; "" if the site's setup or the container provides hpctrain."""
     python_path: str = ""
@@ -61,16 +61,16 @@ class Job(JobOptions):
     """Path at which the job script is stored."""
     limit_s: int
     """The job's time limit (--time), in seconds."""
-    after_stop: Continue
+    after_stop: ResumeMode
     config: str = ""
     """Path of the stored configuration; "": use the run folder's, else the built-in one."""
-    tables: str = ""
+    config_text: str = ""
     """The TOML text to store at `config`, with its base files merged in."""
-    words: tuple[str, ...] = ()
+    user_argv: tuple[str, ...] = ()
     """Command line of a user's training script that calls `track`; empty for `hpctrain train`."""
     ddp: bool = False
     """True if the user's script gets the environment variables of torch.distributed."""
-    settings: tuple[str, ...] = ()
+    overrides: tuple[str, ...] = ()
     """Configuration overrides, each table.key=value as for --set."""
     budgets: Mapping[str, str] = field(default_factory=dict)
     """The node-hour budget (`train.budget`) by run folder, for the runs that have one."""
@@ -83,39 +83,46 @@ class Job(JobOptions):
     container: str = ""
     binds: tuple[str, ...] = ()
     """Folders to bind-mount into the container, because the run reads or writes them."""
-    staged: bool = False
+    stages_data: bool = False
     """True if the run copies its data set to node-local $TMPDIR."""
     environment: Mapping[str, str] = field(default_factory=dict)
     directives: tuple[str, ...] = ()
     seeds: tuple[int, ...] = ()
-    grid: tuple[Variant, ...] = ()
+    grid: tuple[GridPoint, ...] = ()
     """The runs of a grid search, one array task each; replaces `seeds`."""
-    lead_s: int = 0
+    signal_lead_s: int = 0
     """Seconds before the time limit at which SLURM sends SIGUSR1; 0: the default."""
-    program: Program = Program()
+    executable: HpctrainExecutable = HpctrainExecutable()
     site: str = ""
     """Name of the site profile, for the script's header comment."""
-    command: tuple[str, ...] = ()
+    submit_argv: tuple[str, ...] = ()
     """The `hpctrain submit` command line that created the job, for the script's header comment."""
     warnings: tuple[str, ...] = ()
     """Warnings about missing data, or about a configuration that does not match the resources."""
 
     def __post_init__(self) -> None:
         """Validate all fields once, so that the script generators can rely on them."""
-        _match("--name", self.name, NAME, "a letter, then up to 63 letters, digits, '.', '_', '-'")
-        self.check()
-        require_count("--gpus-per-node", self.gpus_per_node, 0)
-        require_count("--ranks-per-node", self.ranks_per_node, 1)
+        _check_pattern(
+            "--name",
+            self.name,
+            JOB_NAME_PATTERN,
+            "a letter, then up to 63 letters, digits, '.', '_', '-'",
+        )
+        self.check_options()
+        check_count("--gpus-per-node", self.gpus_per_node, 0)
+        check_count("--ranks-per-node", self.ranks_per_node, 1)
         if self.min_nodes > self.nodes:
             raise UsageError(f"--min-nodes {self.min_nodes}: must be at most --nodes {self.nodes}")
-        if not _SHORTEST_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
+        if not _MIN_TIME_LIMIT_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
             raise UsageError(
                 f"--time {self.limit_s} s: must be between 1 minute and {MAX_TIME_DAYS} days"
             )
-        if self.lead_s and not 1 <= self.lead_s <= min(self.limit_s - 1, MAX_LEAD_S):
+        if self.signal_lead_s and not 1 <= self.signal_lead_s <= min(
+            self.limit_s - 1, MAX_SIGNAL_LEAD_S
+        ):
             raise UsageError(
-                f"--signal-lead {self.lead_s} s: must be shorter than --time ({self.limit_s} s) "
-                f"and at most {MAX_LEAD_S:,} s"
+                f"--signal-lead {self.signal_lead_s} s: must be shorter than --time ({self.limit_s} s) "
+                f"and at most {MAX_SIGNAL_LEAD_S:,} s"
             )
         for text in self.directives:
             if not text.startswith("-") or not text.isprintable():
@@ -124,10 +131,15 @@ class Job(JobOptions):
                     '--directive="--constraint=a100"'
                 )
         for key in self.environment:
-            _match("--env", key, VARIABLE, "a name of letters, digits and _, before the first =")
-            if key in _RESERVED:
+            _check_pattern(
+                "--env",
+                key,
+                ENV_NAME_PATTERN,
+                "a name of letters, digits and _, before the first =",
+            )
+            if key in _RESERVED_ENV_VARS:
                 raise UsageError(f"--env {key}: the scheduler and hpctrain set this one themselves")
-        texts = (self.config, self.out, self.container, *self.settings, *self.words)
+        texts = (self.config, self.out, self.container, *self.overrides, *self.user_argv)
         if any("\0" in text for text in (*texts, *self.environment.values())):
             raise UsageError("a value holds a NUL byte, which no command can be given")
         if not self.out:
@@ -135,13 +147,13 @@ class Job(JobOptions):
         if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > MAX_RUNS:
             raise UsageError(f"--seeds: each seed once, and at most {MAX_RUNS}")
         seed_overrides = [
-            text for text in self.settings if text.partition("=")[0].strip() == "seed"
+            text for text in self.overrides if text.partition("=")[0].strip() == "seed"
         ]
         if self.seeds and seed_overrides:
             raise UsageError(f"--seeds and --set {seed_overrides[0]}: give one of the two")
 
     @property
-    def array(self) -> bool:
+    def is_array(self) -> bool:
         """True if the job is submitted as a job array, with one task per run."""
         return self.n_runs > 1
 
@@ -151,27 +163,27 @@ class Job(JobOptions):
         return max(len(self.seeds), len(self.grid), 1)
 
     @property
-    def tasks(self) -> str:
+    def array_range(self) -> str:
         """Index range of the job array in SLURM and PBS syntax: 0-99, or 0-99%10 if throttled."""
         throttle = f"%{self.at_once}" if 0 < self.at_once < self.n_runs else ""
         return f"0-{self.n_runs - 1}{throttle}"
 
     @property
-    def outlives_nodes(self) -> bool:
+    def survives_node_failure(self) -> bool:
         """True if the run restarts in the same allocation after a node failure."""
         return self.spare > 0 or 0 < self.min_nodes < self.nodes
 
     @property
-    def lead(self) -> int:
+    def effective_signal_lead_s(self) -> int:
         """Seconds before the time limit at which SLURM sends SIGUSR1 to request a checkpoint.
 
         The default is 5 minutes, but at most a sixth of the limit. SLURM may send the signal up to
         60 s earlier (documented, and observed).
         """
-        return self.lead_s or min(_LEAD_S, self.limit_s // 6)
+        return self.signal_lead_s or min(_DEFAULT_SIGNAL_LEAD_S, self.limit_s // 6)
 
 
-def quoted(text: str) -> str:
+def shell_quote(text: str) -> str:
     """Quote text as a single bash word on one line, escaping any control characters.
 
     Local, pure.
@@ -185,12 +197,12 @@ def quoted(text: str) -> str:
     return "$'" + "".join(parts) + "'"
 
 
-def path_word(text: str) -> str:
+def path_argument(text: str) -> str:
     """Prefix a path with ./ if it could be mistaken for a flag or for mpirun's ":". Local, pure."""
     return f"./{text}" if text[:1] in ("-", ":") else text
 
 
-def parse_limit(text: str) -> int:
+def parse_time_limit(text: str) -> int:
     """Parse a time limit in SLURM or PBS notation, or with a unit (4h), into seconds. Local.
 
     Raises:
@@ -202,7 +214,7 @@ def parse_limit(text: str) -> int:
             f"--time {text}: SLURM takes a number alone for minutes, PBS for seconds; write "
             f"{text}m or {text}s"
         )
-    for parse in (limit_seconds, seconds):
+    for parse in (parse_walltime, parse_seconds):
         with suppress(ValueError):
             return int(parse(text))
     raise UsageError(
@@ -242,7 +254,7 @@ def parse_environment(texts: Sequence[str]) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
-def parse_words(option: str, text: str) -> list[str]:
+def split_command_line(option: str, text: str) -> list[str]:
     """Split an option's value into command-line arguments as a shell does. Local.
 
     Raises:
@@ -254,13 +266,13 @@ def parse_words(option: str, text: str) -> list[str]:
         raise UsageError(f"{option} {text}: {error}") from None
 
 
-def this_program() -> Program:
+def find_hpctrain_executable() -> HpctrainExecutable:
     """Locate this Python's hpctrain: its console script, else `python -m hpctrain`. Local."""
     folder = str(Path(sys.executable).parent)
     if shutil.which("hpctrain", path=folder):
-        return Program(path=folder)
+        return HpctrainExecutable(path=folder)
     source = str(Path(__file__).resolve().parents[2])
-    return Program((Path(sys.executable).name, "-m", "hpctrain"), folder, source)
+    return HpctrainExecutable((Path(sys.executable).name, "-m", "hpctrain"), folder, source)
 
 
 def parse_gpus(text: str) -> tuple[str, int]:
@@ -271,7 +283,7 @@ def parse_gpus(text: str) -> tuple[str, int]:
     Raises:
         UsageError: The text has neither form.
     """
-    match = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,99}})", text.strip())
+    match = re.fullmatch(rf"(?:({GPU_TYPE_PATTERN}):)?(\d{{1,99}})", text.strip())
     if not match:
         raise UsageError(f"--gpus-per-node {text}: a number, or a kind and a number: 4, a100:4")
     return match[1] or "", int(match[2])
@@ -283,7 +295,7 @@ def parse_memory(text: str) -> str:
     Raises:
         UsageError: The text is no memory size, or is a number without a unit.
     """
-    match = re.fullmatch(_MEMORY, text.strip(), re.IGNORECASE)
+    match = re.fullmatch(_MEMORY_PATTERN, text.strip(), re.IGNORECASE)
     if not match:
         raise UsageError(
             f"--mem {text!r}: a number and K, M, G or T, with up to 9 digits; 0: all there is"
@@ -293,7 +305,7 @@ def parse_memory(text: str) -> str:
     return f"{match[1]}{match[2].upper()}" if match[2] else "0"
 
 
-def _match(option: str, text: str, pattern: str, allowed: str) -> None:
+def _check_pattern(option: str, text: str, pattern: str, allowed: str) -> None:
     """Raise a UsageError that describes the allowed values if `text` does not match."""
     if not re.fullmatch(pattern, text):
         raise UsageError(f"{option} {text!r}: {allowed}")

@@ -15,7 +15,7 @@ _MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 
 
-def find_mismatches(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
+def find_job_warnings(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each way in which a configuration does not fit its job. Local.
 
     Args:
@@ -30,5 +30,5 @@ def find_mismatches(run: Run, job: Job, environment: Mapping[str, str]) -> Itera
         )
     if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
         yield from layout_warnings(run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0)
-    if missing := run.data.missing(environment):
+    if missing := run.data.describe_missing_files(environment):
         yield missing

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hpctrain.launch.job_spec import Job, quoted
-from hpctrain.launch.mpirun_session_dir import script_lines
+from hpctrain.launch.job_spec import Job, shell_quote
+from hpctrain.launch.mpirun_session_dir import render_mpirun_wrapper
 from hpctrain.launch.site_profile import Site
 
-MPIRUN = (
+MPIRUN_LINES = (
     "# Use the absolute path: Open MPI derives its daemon's path on ssh-reached nodes from it.",
     'launch=("$(command -v mpirun)" -n "$ranks")',
 )
@@ -28,13 +28,25 @@ def render_mpirun_command(
         remote_shell: True if mpirun may reach other nodes by ssh.
     """
     if site.mpi == "mpich":
-        return [*MPIRUN, *host_lines, *flags(job, site, '-ppn "$ranks_per_node"')]
-    placement = flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
-    wrapper = script_lines(job, remote_shell=remote_shell)
-    return [*MPIRUN, *host_lines, *placement, *forward_by_open_mpi(job, site, job_vars), *wrapper]
+        return [
+            *MPIRUN_LINES,
+            *host_lines,
+            *render_launcher_flags(job, site, '-ppn "$ranks_per_node"'),
+        ]
+    placement = render_launcher_flags(
+        job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none'
+    )
+    wrapper = render_mpirun_wrapper(job, remote_shell=remote_shell)
+    return [
+        *MPIRUN_LINES,
+        *host_lines,
+        *placement,
+        *render_env_forwarding(job, site, job_vars),
+        *wrapper,
+    ]
 
 
-def flags(job: Job, site: Site, default: str) -> list[str]:
+def render_launcher_flags(job: Job, site: Site, default: str) -> list[str]:
     """Return script lines that add the rank placement flags and the site's launcher flags. Local.
 
     Args:
@@ -42,7 +54,7 @@ def flags(job: Job, site: Site, default: str) -> list[str]:
         site: Its `placement`, if set, replaces `default`.
         default: Default placement flags, as bash text.
     """
-    placement = default if site.placement is None else words(site.placement)
+    placement = default if site.placement is None else shell_join(site.placement)
     for name, value in (
         ("{nodes}", job.nodes),
         ("{ranks}", job.nodes * job.ranks_per_node),
@@ -50,21 +62,21 @@ def flags(job: Job, site: Site, default: str) -> list[str]:
         ("{cpus_per_rank}", job.cpus_per_rank),
     ):
         placement = placement.replace(name, str(value))
-    return [f"launch+=({text})" for text in (placement, words(site.launcher_flags)) if text]
+    return [f"launch+=({text})" for text in (placement, shell_join(site.launcher_flags)) if text]
 
 
-def words(texts: Iterable[str]) -> str:
+def shell_join(texts: Iterable[str]) -> str:
     """Quote each argument for bash and join them with spaces. Local, pure."""
-    return " ".join(quoted(text) for text in texts)
+    return " ".join(shell_quote(text) for text in texts)
 
 
-def setup(job: Job, site: Site) -> list[str]:
+def render_site_setup(job: Job, site: Site) -> list[str]:
     """Return script lines that load the site's modules and run its setup commands. Local, pure.
 
     For Open MPI's mpirun they also collect the names of newly exported variables, to forward them.
     """
-    lines = _of_the_site(job, site)
-    if not lines or not by_open_mpi(site):
+    lines = _site_setup_commands(job, site)
+    if not lines or not uses_open_mpi_mpirun(site):
         return lines
     collect_exports = (
         'mapfile -t setup_exports < <(compgen -e | grep -vxF "$old_exports")  # for mpirun -x'
@@ -72,17 +84,17 @@ def setup(job: Job, site: Site) -> list[str]:
     return ["old_exports=$(compgen -e)", *lines, collect_exports]
 
 
-def _of_the_site(job: Job, site: Site) -> list[str]:
-    modules = [f"module load {words(site.modules)}"] if site.modules else []
+def _site_setup_commands(job: Job, site: Site) -> list[str]:
+    modules = [f"module load {shell_join(site.modules)}"] if site.modules else []
     return [*modules, *site.setup, *(site.container_setup if job.container else ())]
 
 
-def by_open_mpi(site: Site) -> bool:
+def uses_open_mpi_mpirun(site: Site) -> bool:
     """Return True if the site starts the ranks with Open MPI's mpirun. Local, pure."""
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
-def forward_by_open_mpi(job: Job, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
+def render_env_forwarding(job: Job, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
     """Return script lines that forward environment variables to other nodes with `mpirun -x`.
 
     Local.
@@ -93,18 +105,18 @@ def forward_by_open_mpi(job: Job, site: Site, scheduler_vars: tuple[str, ...]) -
         scheduler_vars: The scheduler's variables that rank 0 reads; it may run on another node than
             the script.
     """
-    job_vars = [*exported(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
+    job_vars = [*rank_environment(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
     names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars)]
     names += scheduler_vars
-    setup_exports = ' "${setup_exports[@]}"' if _of_the_site(job, site) else ""
+    setup_exports = ' "${setup_exports[@]}"' if _site_setup_commands(job, site) else ""
     return [
-        f'for name in {words(names)} "${{!HPCTRAIN_@}}"{setup_exports}; do',
+        f'for name in {shell_join(names)} "${{!HPCTRAIN_@}}"{setup_exports}; do',
         '    [ -z "${!name+set}" ] || launch+=(-x "$name")',
         "done",
     ]
 
 
-def exported(job: Job, site: Site) -> dict[str, str]:
+def rank_environment(job: Job, site: Site) -> dict[str, str]:
     """Return the environment variables that the site profile and --env set for all ranks. Local."""
     remote_shell = dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), site.agent)
     agent = {"OMPI_MCA_plm": "rsh", "PRTE_MCA_plm": "ssh", **remote_shell} if site.agent else {}

@@ -14,14 +14,14 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hpctrain.launch.job_spec import Job, quoted
-from hpctrain.transport.openmpi_tuning import configuration_files
-from hpctrain.transport.private_tmpdir import private_folder
+from hpctrain.launch.job_spec import Job, shell_quote
+from hpctrain.transport.openmpi_tuning import find_mca_param_files
+from hpctrain.transport.private_tmpdir import make_private_dir
 
-_MPIRUN = ("mpirun", "mpiexec", "orterun", "prterun")
-_PLACES = ("OMPI_MCA_orte_tmpdir_base", "PRTE_MCA_prte_tmpdir_base")
+_MPIRUN_NAMES = ("mpirun", "mpiexec", "orterun", "prterun")
+_TMPDIR_BASE_VARS = ("OMPI_MCA_orte_tmpdir_base", "PRTE_MCA_prte_tmpdir_base")
 """Environment variables that set the parent of the session directory in Open MPI 4 and 5."""
-_IN_A_SCRIPT = r"""
+_SESSION_DIR_SCRIPT = r"""
 # Preemption sends SIGTERM to every process of the job. mpirun and its daemons would then kill the
 # ranks before they checkpoint, so they run with SIGTERM blocked. The ranks still receive it.
 block_term=(env --block-signal=TERM)
@@ -68,7 +68,7 @@ is_configured launch.agent ||
     mpi_env+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
 launch=("${mpi_env[@]}" "${block_term[@]}" "${launch[@]}")
 """
-_KEEP_REMOTE_SHELL = r"""
+_PROTECT_SSH_SCRIPT = r"""
 # The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
 if env --block-signal=TERM true 2>/dev/null; then
     remote_shell=$({ cat "${mca_files[@]}"; env; } 2>/dev/null |
@@ -81,7 +81,7 @@ fi
 """
 
 
-def script_lines(job: Job, *, remote_shell: bool) -> list[str]:
+def render_mpirun_wrapper(job: Job, *, remote_shell: bool) -> list[str]:
     """Return script lines that block SIGTERM for mpirun and give it a private session folder.
 
     Local.
@@ -92,11 +92,11 @@ def script_lines(job: Job, *, remote_shell: bool) -> list[str]:
         job: A helper script is written into its folder.
         remote_shell: True if mpirun may reach other nodes by ssh instead of through SLURM.
     """
-    text = _IN_A_SCRIPT.rstrip() + (_KEEP_REMOTE_SHELL if remote_shell else "")
-    return text.strip().replace("FOLDER", quoted(job.folder)).splitlines()
+    text = _SESSION_DIR_SCRIPT.rstrip() + (_PROTECT_SSH_SCRIPT if remote_shell else "")
+    return text.strip().replace("FOLDER", shell_quote(job.folder)).splitlines()
 
 
-def settings(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
+def session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return environment variables that give a local mpirun a private session directory. Local.
 
     The result is empty for other launchers, and if the site has configured a location. The
@@ -104,16 +104,17 @@ def settings(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, s
     name.
     """
     mpirun = next(
-        (shutil.which(argument) for argument in launcher if Path(argument).name in _MPIRUN), None
+        (shutil.which(argument) for argument in launcher if Path(argument).name in _MPIRUN_NAMES),
+        None,
     )
     if mpirun is None:
         return {}
-    files = configuration_files(environ, Path(mpirun))
+    files = find_mca_param_files(environ, Path(mpirun))
     try:
         texts = [*environ, *launcher, *(file.read_text(errors="replace") for file in files)]
         if any(re.search(r"^[^#\n]*(tmpdir_base|--tmpdir)", text, re.MULTILINE) for text in texts):
             return {}
-        session_dir = private_folder(Path(tempfile.gettempdir()), f"hpctrain-mpi-{os.geteuid()}")
+        session_dir = make_private_dir(Path(tempfile.gettempdir()), f"hpctrain-mpi-{os.geteuid()}")
     except OSError:  # the folder cannot be created: mpirun reports that itself
         return {}
-    return dict.fromkeys(_PLACES, str(session_dir))
+    return dict.fromkeys(_TMPDIR_BASE_VARS, str(session_dir))

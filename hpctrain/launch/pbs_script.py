@@ -14,13 +14,13 @@ The design follows from behaviour measured on OpenPBS 23.06:
 from __future__ import annotations
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.job_script import Parts, assemble
+from hpctrain.launch.job_script import SchedulerSnippets, assemble_job_script
 from hpctrain.launch.job_spec import Job
-from hpctrain.launch.launcher_args import flags, render_mpirun_command
+from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
 from hpctrain.launch.site_profile import Site
-from hpctrain.units import clock_text
+from hpctrain.units import format_hms
 
-_ON_SIGTERM = """
+_SIGTERM_TRAP = """
 at_time_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
 on_term() { # qdel, a preemption, or the time limit
     cancelled=yes
@@ -31,56 +31,64 @@ trap on_term TERM
 """
 
 
-def render(job: Job, site: Site) -> str:
+def render_pbs_script(job: Job, site: Site) -> str:
     """Generate the PBS batch script for a job. Local, pure.
 
     Raises:
         UsageError: The job uses an option that PBS does not support.
     """
     gpu_type_option = job.gpu_kind and f"--gpus-per-node {job.gpu_kind}:{job.gpus_per_node}"
-    if unsupported := job.unknown_to("pbs") or gpu_type_option:
+    if unsupported := job.find_unsupported_option("pbs") or gpu_type_option:
         raise UsageError(
             f"{unsupported}: PBS has no such request. Sites use --queue, or a resource that "
             "the profile names in `chunk`"
         )
-    if job.outlives_nodes:
+    if job.survives_node_failure:
         raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
-    snippets = Parts(
-        submit="qsub",
-        directives=[f"#PBS {text}" for text in _directives(job, site)],
-        index="PBS_ARRAY_INDEX",
-        numbers=(f"cpus_per_rank={job.cpus_per_rank}",),
-        start=(*_ON_SIGTERM.strip().splitlines(), 'cd "$PBS_O_WORKDIR" || exit 73'),
-        begin=('job="$PBS_JOBID"', "attempt=${HPCTRAIN_ATTEMPT:-1}", "unset HPCTRAIN_ATTEMPT"),
+    snippets = SchedulerSnippets(
+        submit_command="qsub",
+        directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
+        array_index_var="PBS_ARRAY_INDEX",
+        editable_settings=(f"cpus_per_rank={job.cpus_per_rank}",),
+        signal_traps=(*_SIGTERM_TRAP.strip().splitlines(), 'cd "$PBS_O_WORKDIR" || exit 73'),
+        identify_attempt=(
+            'job="$PBS_JOBID"',
+            "attempt=${HPCTRAIN_ATTEMPT:-1}",
+            "unset HPCTRAIN_ATTEMPT",
+        ),
         job_id='"$PBS_JOBID"',
-        nodes='$(sort -u "$PBS_NODEFILE" | wc -l)',
+        node_count='$(sort -u "$PBS_NODEFILE" | wc -l)',
         threads='"$cpus_per_rank"',
         launch=[
             'nodes=$(sort -u "$PBS_NODEFILE" | wc -l)',
             "ranks=$((nodes * ranks_per_node))",
-            *(_pals(job, site) if site.launcher == "mpiexec" else _mpirun(job, site)),
+            *(
+                _render_pals_command(job, site)
+                if site.launcher == "mpiexec"
+                else _render_mpirun_with_hostfile(job, site)
+            ),
         ],
         walltime=('train+=(--walltime="$((limit_s - SECONDS))")',),
-        look="qstat",
-        at_limit=(
+        queue_command="qstat",
+        detect_time_limit=(
             "# SIGTERM at the time limit is no cancellation: resubmit even without a checkpoint.",
             "! at_time_limit || cancelled=",
         ),
-        unless_asked="",
-        again=(),
+        stop_file_condition="",
+        restart_in_place=(),
         requeue=(),
-        chain=_chain(job),
+        chain=_render_follow_up_qsub(job),
     )
-    return assemble(job, site, snippets)
+    return assemble_job_script(job, site, snippets)
 
 
-def _directives(job: Job, site: Site) -> list[str]:
+def _qsub_options(job: Job, site: Site) -> list[str]:
     """Return the options for the script's #PBS lines."""
     chunk = [
         f"{job.nodes}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
         f"mpiprocs={job.ranks_per_node}",
         *([f"ngpus={job.gpus_per_node}"] if job.gpus_per_node else ()),
-        *([f"mem={_memory(job.memory)}"] if job.memory else ()),
+        *([f"mem={_to_pbs_memory(job.memory)}"] if job.memory else ()),
         *site.chunk,
     ]
     options = [
@@ -88,13 +96,13 @@ def _directives(job: Job, site: Site) -> list[str]:
         f"-o {job.folder}/",
         "-j oe",
         *(["-k doe"] if site.direct_output else ()),
-        "-r n" if job.after_stop == "exit" and not job.array else "-r y",
+        "-r n" if job.after_stop == "exit" and not job.is_array else "-r y",
         f"-l select={':'.join(chunk)}",
         f"-l place={site.place}{':excl' if job.exclusive else ''}",
-        f"-l walltime={clock_text(job.limit_s)}",
+        f"-l walltime={format_hms(job.limit_s)}",
     ]
-    if job.array:
-        options.append(f"-J {job.tasks}")
+    if job.is_array:
+        options.append(f"-J {job.array_range}")
     if job.queue:
         options.append(f"-q {job.queue}")
     if job.account:
@@ -102,17 +110,17 @@ def _directives(job: Job, site: Site) -> list[str]:
     return [*options, *site.directives, *job.directives]
 
 
-def _memory(text: str) -> str:
+def _to_pbs_memory(text: str) -> str:
     """Convert a memory size from SLURM's notation (64G) to that of PBS (64gb)."""
     if text == "0":
         raise UsageError("--mem 0: PBS cannot request all memory; --exclusive requests whole nodes")
     return f"{text.lower()}b"
 
 
-def _chain(job: Job) -> list[str]:
+def _render_follow_up_qsub(job: Job) -> list[str]:
     """Return lines that submit the follow-up job which resumes the run."""
     set_next_env = 'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
-    if job.array:
+    if job.is_array:
         return [
             set_next_env,
             "# Resubmit only this task: PBS needs a range, and has no dependency on a single task.",
@@ -121,13 +129,13 @@ def _chain(job: Job) -> list[str]:
     return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
 
 
-def _pals(job: Job, site: Site) -> list[str]:
+def _render_pals_command(job: Job, site: Site) -> list[str]:
     """Return lines that fill the bash array `launch` with the mpiexec of Cray PALS."""
     default = '--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth'
-    return ['launch=(mpiexec -n "$ranks")', *flags(job, site, default)]
+    return ['launch=(mpiexec -n "$ranks")', *render_launcher_flags(job, site, default)]
 
 
-def _mpirun(job: Job, site: Site) -> list[str]:
+def _render_mpirun_with_hostfile(job: Job, site: Site) -> list[str]:
     """Return the mpirun lines for PBS, with a host file from $PBS_NODEFILE if the site needs it."""
     is_open_mpi = site.mpi == "openmpi"
     slots, flag = (" slots=", "--hostfile") if is_open_mpi else (":", "-f")

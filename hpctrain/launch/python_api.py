@@ -10,26 +10,32 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch import job_monitor
 from hpctrain.launch import submit as launch
-from hpctrain.launch.job_request import job_for
-from hpctrain.launch.submit_options import JobOptions, Request, request, resolve_aliases, rows
+from hpctrain.launch.job_request import resolve_job
+from hpctrain.launch.submit_options import (
+    JobOptions,
+    SubmitRequest,
+    iter_option_specs,
+    make_submit_request,
+    resolve_aliases,
+)
 from hpctrain.runs import status_text
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.runs.status import Status, read_status
+from hpctrain.runs.status import RunStatus, read_status
 
 JobState = Literal["waiting", "running", "complete", "stopped", "failed"]
-_PATIENCE_S = 300.0
+_SCHEDULER_TIMEOUT_S = 300.0
 """Time for which `wait` tolerates a scheduler that is too busy to respond."""
-_NO_LOGS = (".sh", ".toml", ".failures")
+_NON_LOG_SUFFIXES = (".sh", ".toml", ".failures")
 """Suffixes of the files in a job's folder that are not logs."""
 
 
 @dataclass(frozen=True)
-class Submitted:
+class SubmittedJob:
     """Handle of a submitted batch job, its follow-up jobs, and the run that they train."""
 
     id: str
@@ -39,7 +45,7 @@ class Submitted:
     """The run folder."""
     name: str
     scheduler: str
-    _before: Status | None = field(default=None, repr=False)
+    _status_at_submit: RunStatus | None = field(default=None, repr=False)
     """Contents of status.json at submission, which belong to an earlier job."""
     cluster: str = ""
     """The cluster that accepted the job, at a site with several SLURM clusters."""
@@ -52,9 +58,9 @@ class Submitted:
             BackendError: the scheduler does not answer.
         """
         # Query by name, which follow-up jobs share. Query first: the job may end in between.
-        queue_state = SCHEDULERS[self.scheduler].state(self.name, self.cluster)
+        queue_state = SCHEDULERS[self.scheduler].get_job_state(self.name, self.cluster)
         status = read_status(self.folder)
-        new_status = status if status != self._before else None
+        new_status = status if status != self._status_at_submit else None
         if new_status and new_status.state == "complete":
             return "complete"
         if queue_state:
@@ -74,7 +80,7 @@ class Submitted:
                     return state
                 unresponsive_s = 0.0
             except BackendError:
-                if unresponsive_s >= _PATIENCE_S:
+                if unresponsive_s >= _SCHEDULER_TIMEOUT_S:
                     raise
                 unresponsive_s += every_s
             time.sleep(every_s)
@@ -82,13 +88,15 @@ class Submitted:
     @property
     def results(self) -> dict[str, float]:
         """The last validation metrics: `loss`, and `accuracy` or `rmse`; {} before the first."""
-        return status_text.evaluated(self.folder)
+        return status_text.read_last_evaluation(self.folder)
 
     @property
     def log(self) -> str:
         """The output of the run's most recent batch job."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
-        logs = [path for path in files if path.suffix not in _NO_LOGS and path.name[0] != "."]
+        logs = [
+            path for path in files if path.suffix not in _NON_LOG_SUFFIXES and path.name[0] != "."
+        ]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 
@@ -98,7 +106,7 @@ class Submitted:
         Raises:
             UsageError: The job is neither running nor pending.
         """
-        job_monitor.stop(self.folder)
+        job_monitor.stop_run(self.folder)
 
 
 def submit(
@@ -106,7 +114,7 @@ def submit(
     *,
     command: Sequence[str] = (),
     **options: Any,
-) -> Submitted:
+) -> SubmittedJob:
     """Submit a training run to SLURM or PBS, like `hpctrain submit`.
 
     Call it on a login node, from a single process. It warns if the data are missing, if the
@@ -117,44 +125,46 @@ def submit(
         config: A TOML file, a dictionary of configuration sections, or None for the built-in run.
         command: A training script to run instead of a configuration, as ["python", "train.py"].
         options: The command-line options, with _ for -: scheduler="slurm", nodes=4, time="4h",
-            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `at_least` is an alias of
+            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `lower_bound_mark` is an alias of
             `min_nodes`.
 
     Raises:
         HpctrainError: With the command line's message; `error.exit_code` is its exit code.
     """
-    options = _checked(resolve_aliases(options))
+    options = _validate_options(resolve_aliases(options))
     if isinstance(command, str):
         raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
     if isinstance(config, Mapping):
-        config = _kept(config, options)
+        config = _write_config(config, options)
     flags = [
         f"--{name.replace('_', '-')}={item}"
         for name, value in options.items()
         for item in (value if isinstance(value, (list, tuple)) else [value])
     ]
-    submit_request = request(
+    submit_request = make_submit_request(
         options,
         config=None if config is None else Path(config),
         program=tuple(command),
         command=("hpctrain", "submit", *([str(config)] if config else []), *flags)
         + (("--", *command) if command else ()),
     )
-    site, job = job_for(submit_request)
+    site, job = resolve_job(submit_request)
     if job.container:
-        launch.check_image(job, site)
-    script = launch.keep_job(job, site)
+        launch.check_job_image(job, site)
+    script = launch.write_job_files(job, site)
     folder = Path(job.out)
     old_status = read_status(folder)
-    for text in filter(None, (*job.warnings, launch.same_name(job, site))):
+    for text in filter(None, (*job.warnings, launch.duplicate_job_warning(job, site))):
         warnings.warn(text, stacklevel=2)
     job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
-    return Submitted(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
+    return SubmittedJob(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
 
 
-def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
+def _validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Check the keyword arguments of `submit`, drop the None values, and convert types."""
-    option_types = {spec.name: spec.kind for spec in rows(Request, JobOptions)}
+    option_types = {
+        spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobOptions)
+    }
     if unknown := [name for name in options if name not in option_types]:
         raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(option_types)}")
     if options.get("seeds") or options.get("grid"):
@@ -173,17 +183,17 @@ def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
     return validated
 
 
-def _kept(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
+def _write_config(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
     """Write a configuration dictionary as a TOML file into the job's folder; return its path."""
-    run = from_mapping(config).run
+    run = load_config_from_dict(config).run
     config_name = run.name if "name" in config else None
     name = options.get("name") or (options["out"].name if "out" in options else config_name)
     if name is None:
         raise UsageError('submit({...}): a run folder is one run: give it a name="..."')
-    text = to_toml(run)
+    text = config_to_toml(run)
     if '"__main__:' in text:
         raise UsageError(
             "submit({...}): a job does not see the functions of this notebook or script: put them "
             "into a file beside it, such as mine.py, import mine, and give mine.net"
         )
-    return launch.keep(f"runs/{name}.job", "config.toml", lambda _: text)
+    return launch.write_numbered_file(f"runs/{name}.job", "config.toml", lambda _: text)

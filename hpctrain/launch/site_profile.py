@@ -14,35 +14,35 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, StringConstraints, ValidationError, model_validator
 
-from hpctrain.config.error_messages import explain_all, nearest
-from hpctrain.config.toml_read import parse, text_of
+from hpctrain.config.error_messages import format_suggestion, format_validation_errors
+from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Table
 from hpctrain.errors import ConfigError
 from hpctrain.launch.submit_options import JobOptions, resolve_aliases
 
-VARIABLE = r"^[A-Za-z_][A-Za-z0-9_]*$"
+ENV_NAME_PATTERN = r"^[A-Za-z_][A-Za-z0-9_]*$"
 """Names of environment variables that every shell can set."""
-_NOT_IN_A_LINE = {"Cc", "Zl", "Zp"}
+_CONTROL_CATEGORIES = {"Cc", "Zl", "Zp"}
 """Unicode's categories of control characters and of what separates lines and paragraphs."""
-_SHIPPED = Path(__file__).resolve().parent / "sites"
+_BUILT_IN_SITES_DIR = Path(__file__).resolve().parent / "sites"
 """In the repository a link to jobs/sites."""
 
 
-def one_line(text: str) -> str:
+def check_single_line(text: str) -> str:
     """Return the text unchanged if it has no line break or other control character. Local.
 
     Raises:
         ValueError: The text has such a character.
     """
-    if any(unicodedata.category(character) in _NOT_IN_A_LINE for character in text):
+    if any(unicodedata.category(character) in _CONTROL_CATEGORIES for character in text):
         raise ValueError("must be one line without control characters")
     return text
 
 
-Line = Annotated[str, AfterValidator(one_line)]
-Word = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.,:=/@+-]*$")]
-Variable = Annotated[str, StringConstraints(pattern=VARIABLE)]
-GPU_KIND = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
+SingleLine = Annotated[str, AfterValidator(check_single_line)]
+DirectiveValue = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.,:=/@+-]*$")]
+EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME_PATTERN)]
+GPU_TYPE_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 """Pattern of a SLURM GPU type, such as a100 or nvidia_h100_80gb."""
 
 
@@ -52,43 +52,43 @@ class Site(Table, JobOptions):
     Only `scheduler` is required.
     """
 
-    title: Line = ""
+    title: SingleLine = ""
     """Description of the profile, for the script's header comment."""
     scheduler: Literal["slurm", "pbs"]
     launcher: Literal["srun", "mpirun", "mpiexec"] = "mpirun"
     """srun: SLURM's; mpirun: that of the MPI library; mpiexec: Cray PALS under PBS."""
     mpi: Literal["openmpi", "mpich"] = "openmpi"
     """Family of the launcher and of the MPI library: libmpi.so.40 or libmpi.so.12."""
-    srun_mpi: Word = "pmix"
+    srun_mpi: DirectiveValue = "pmix"
     """Value of `srun --mpi`; "" for the site's default. `srun --mpi=list` shows the choices."""
-    placement: list[Line] | None = None
+    placement: list[SingleLine] | None = None
     """Flags that place and bind the ranks, instead of the default ones of mpirun or mpiexec;
     {nodes}, {ranks}, {ranks_per_node} and {cpus_per_rank} are filled in."""
-    launcher_flags: list[Line] = []
+    launcher_flags: list[SingleLine] = []
     """Extra launcher flags, passed on unchanged."""
     hosts: Literal["nodefile", "scheduler"] = "nodefile"
     """Source of mpirun's host list under PBS: $PBS_NODEFILE, or PBS itself (tm interface)."""
-    agent: Line = ""
+    agent: SingleLine = ""
     """Remote shell with which Open MPI's mpirun reaches the nodes, e.g. "ssh"; "": its default."""
     gpu_request: Literal["gpus-per-node", "gres"] = "gpus-per-node"
     """SLURM: --gpus-per-node=N, or the older --gres=gpu:N."""
-    gpu_kind: Annotated[str, StringConstraints(pattern=f"^({GPU_KIND})?$")] = ""
+    gpu_kind: Annotated[str, StringConstraints(pattern=f"^({GPU_TYPE_PATTERN})?$")] = ""
     """SLURM: the GPU type to request if --gpus-per-node gives only a count."""
-    memory: Word = ""
+    memory: DirectiveValue = ""
     """Default of --mem: memory per node, such as "64G"; "0": all of it."""
-    chunk: list[Word] = []
+    chunk: list[DirectiveValue] = []
     """PBS: more resources of each node in `select`, e.g. "system=polaris"."""
-    place: Word = "scatter"
+    place: DirectiveValue = "scatter"
     """PBS: -l place."""
     direct_output: bool = True
     """PBS: -k doe, so that the log can be read while the job runs."""
-    modules: list[Line] = []
+    modules: list[SingleLine] = []
     """Environment modules to load with `module load`, in this order."""
-    setup: list[Line] = []
+    setup: list[SingleLine] = []
     """Shell lines to run after loading the modules; they must put hpctrain on PATH."""
-    environment: dict[Variable, Line] = {}
+    environment: dict[EnvName, SingleLine] = {}
     """Environment variables for all ranks, e.g. fabric settings. Values are not expanded."""
-    directives: list[Line] = []
+    directives: list[SingleLine] = []
     """Extra scheduler directives, without #SBATCH or #PBS, passed on unchanged."""
     container: Literal["apptainer", "singularity"] = "apptainer"
     sharens: bool = True
@@ -98,15 +98,15 @@ class Site(Table, JobOptions):
 
     By default a SLURM job queries its partition, and a PBS job assumes that it is not preemptible.
     """
-    container_setup: list[Line] = []
+    container_setup: list[SingleLine] = []
     """Shell lines to run after `setup` with --container, e.g. to expose the host's MPI inside."""
-    binds: list[Line] = []
+    binds: list[SingleLine] = []
     """Folders to bind-mount into a container, each SRC[:DST[:OPTS]]."""
-    container_flags: list[Line] = []
+    container_flags: list[SingleLine] = []
     """Extra flags of `apptainer exec`, passed on unchanged."""
 
     @model_validator(mode="after")
-    def _combinations(self) -> Site:
+    def _check_launcher(self) -> Site:
         """Check that the launcher is compatible with the scheduler and the MPI family."""
         required_scheduler = {"srun": "slurm", "mpiexec": "pbs"}.get(self.launcher, self.scheduler)
         if required_scheduler != self.scheduler:
@@ -130,40 +130,40 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
         ConfigError: The profile is invalid, or does not exist; then it lists the known ones.
     """
     if name_or_path.lower().endswith(".toml"):
-        return _read(Path(name_or_path))
-    paths = known_sites(environment)
+        return _read_profile(Path(name_or_path))
+    paths = find_site_profiles(environment)
     if name_or_path not in paths:
         raise ConfigError(
-            f"--site {name_or_path}: no such profile{nearest(name_or_path, sorted(paths))}. Give "
+            f"--site {name_or_path}: no such profile{format_suggestion(name_or_path, sorted(paths))}. Give "
             "one of these, the path of a .toml file, or put NAME.toml into $HPCTRAIN_SITES or "
             "~/.config/hpctrain/sites"
         )
-    return _read(paths[name_or_path])
+    return _read_profile(paths[name_or_path])
 
 
-def known_sites(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
+def find_site_profiles(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
     """Return the file of every site profile on the search path, by profile name. Local."""
     profiles: dict[str, Path] = {}
-    for folder in _folders(environment):
+    for folder in _profile_search_path(environment):
         for path in sorted(folder.glob("*.toml")) if folder.is_dir() else ():
             profiles.setdefault(path.stem, path)
     return profiles
 
 
-def _folders(environment: Mapping[str, str]) -> Iterator[Path]:
+def _profile_search_path(environment: Mapping[str, str]) -> Iterator[Path]:
     if sites_dir := environment.get("HPCTRAIN_SITES"):
         yield Path(sites_dir)
     if home := environment.get("HOME"):
         yield Path(home) / ".config" / "hpctrain" / "sites"
-    yield _SHIPPED
+    yield _BUILT_IN_SITES_DIR
 
 
-def _read(path: Path) -> Site:
+def _read_profile(path: Path) -> Site:
     try:
-        tree = resolve_aliases(parse(text_of(path), str(path)))
+        tree = resolve_aliases(parse_toml(read_config_text(path), str(path)))
     except FileNotFoundError:
         raise ConfigError(f"{path}: no such file") from None
     try:
         return Site.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(explain_all(error, Site, tree, str(path), {})) from None
+        raise ConfigError(format_validation_errors(error, Site, tree, str(path), {})) from None

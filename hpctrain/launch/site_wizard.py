@@ -13,23 +13,23 @@ from dataclasses import replace
 from datetime import date
 from pathlib import Path
 
-from hpctrain.config.toml_write import toml_value
-from hpctrain.errors import BackendError, printable
-from hpctrain.launch.hybrid_container_mpi import family_of
-from hpctrain.launch.job_request import job_for
-from hpctrain.launch.job_spec import this_program
-from hpctrain.launch.python_api import Submitted
-from hpctrain.launch.submit import keep_job
-from hpctrain.launch.submit_options import Request
-from hpctrain.runs.schedulers.base import Family
-from hpctrain.runs.schedulers.commands import call
-from hpctrain.runs.schedulers.registry import SCHEDULERS, here
+from hpctrain.config.toml_write import format_toml_value
+from hpctrain.errors import BackendError, escape_controls
+from hpctrain.launch.hybrid_container_mpi import detect_mpi_family
+from hpctrain.launch.job_request import resolve_job
+from hpctrain.launch.job_spec import find_hpctrain_executable
+from hpctrain.launch.python_api import SubmittedJob
+from hpctrain.launch.submit import write_job_files
+from hpctrain.launch.submit_options import SubmitRequest
+from hpctrain.runs.schedulers.base import MpiFamily
+from hpctrain.runs.schedulers.commands import run_command
+from hpctrain.runs.schedulers.registry import SCHEDULERS, detect_scheduler
 
-_RANKS_PER_NODE = 2
+_TRIAL_RANKS_PER_NODE = 2
 """Ranks per node of a test job without GPUs: two, to test intra-node communication as well."""
 
 
-def submit_trial(profile: Path, resources: Request) -> Submitted:
+def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
     """Submit a one-minute `hpctrain doctor` job to test a site profile. Local.
 
     Args:
@@ -41,23 +41,23 @@ def submit_trial(profile: Path, resources: Request) -> Submitted:
         BackendError: The scheduler rejects the job; includes its message.
     """
     cpu_only = resources.gpus_per_node == "0"
-    site, job = job_for(
+    site, job = resolve_job(
         replace(
             resources,
             site=str(profile),
-            program=(*this_program().words, "doctor", "--limit", "45s"),
+            program=(*find_hpctrain_executable().argv, "doctor", "--limit", "45s"),
             name=f"try-{profile.stem}"[:64],
-            ranks_per_node=_RANKS_PER_NODE if cpu_only else None,
+            ranks_per_node=_TRIAL_RANKS_PER_NODE if cpu_only else None,
             time="1m",
             after_stop="exit",
         )
     )
-    script = keep_job(job, site)
+    script = write_job_files(job, site)
     job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
-    return Submitted(job_id, script, Path(job.out), job.name, site.scheduler, cluster=cluster)
+    return SubmittedJob(job_id, script, Path(job.out), job.name, site.scheduler, cluster=cluster)
 
 
-def said_by(job: Submitted) -> str:
+def read_job_output(job: SubmittedJob) -> str:
     """Read the log files of one batch job, identified by the job number in their names. Local."""
     number = re.sub(r"\D.*", "", job.id)
     logs = [path for path in job.script.parent.iterdir() if path.suffix not in (".sh", ".toml")]
@@ -65,7 +65,7 @@ def said_by(job: Submitted) -> str:
     return "\n".join(path.read_text(errors="replace") for path in job_logs)
 
 
-def exit_code(log: str) -> int | None:
+def parse_exit_code(log: str) -> int | None:
     """Return the exit code that the job script wrote into its log, or None if it wrote none.
 
     Local.
@@ -74,7 +74,7 @@ def exit_code(log: str) -> int | None:
     return int(codes[-1]) if codes else None
 
 
-def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
+def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return a site profile for this cluster as TOML, listing queues and accounts in comments.
 
     Local.
@@ -86,7 +86,7 @@ def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
     Raises:
         BackendError: No scheduler is installed here, or it does not respond.
     """
-    scheduler = here()
+    scheduler = detect_scheduler()
     if scheduler is None:
         commands = (known.commands[-1] for known in SCHEDULERS.values())
         raise BackendError(
@@ -94,7 +94,7 @@ def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
             "cluster, or copy one of the profiles that hpctrain site list shows"
         )
     modules = list(filter(None, environment.get("LOADEDMODULES", "").split(":")))
-    family, is_intel = _library(modules)
+    family, is_intel = _detect_loaded_mpi(modules)
     scheduler_name = next(
         scheduler_name for scheduler_name, module in SCHEDULERS.items() if module is scheduler
     )
@@ -102,15 +102,15 @@ def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
     if is_intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
         keys |= {"launcher": "mpirun", "mpi": "mpich"}
     else:
-        keys |= scheduler.launcher(family, environment)
-    scheduler_keys, comments = scheduler.profile(environment)
+        keys |= scheduler.detect_launcher(family, environment)
+    scheduler_keys, comments = scheduler.inspect_site(environment)
     keys |= scheduler_keys
     if modules:
         keys["modules"] = modules
     lines = [
         f"# Written by hpctrain site new on {date.today()}, from the settings of this login node.",
         "# Correct it and keep it; its keys are explained in docs/jobs.md.",
-        *(f"{key} = {toml_value(value)}" for key, value in keys.items()),
+        *(f"{key} = {format_toml_value(value)}" for key, value in keys.items()),
     ]
     if family is None and keys.get("mpi") != "mpich":
         lines.append("# No mpirun was on PATH, or its MPI family is unknown: load the MPI module.")
@@ -118,14 +118,16 @@ def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
         lines.append("# No module was loaded. Load those that you need and run the command again.")
     if is_intel:
         lines += ["", "[environment]", 'MPI4PY_MPIABI = "mpich"  # Intel MPI is of this family']
-    return "\n".join([*lines, "", *(f"# {printable(row)}".rstrip() for row in comments)]) + "\n"
+    return (
+        "\n".join([*lines, "", *(f"# {escape_controls(row)}".rstrip() for row in comments)]) + "\n"
+    )
 
 
-def _library(modules: list[str]) -> tuple[Family | None, bool]:
+def _detect_loaded_mpi(modules: list[str]) -> tuple[MpiFamily | None, bool]:
     """Return the loaded MPI library's family (None if unknown) and whether it is Intel MPI."""
     launcher = next((name for name in ("mpirun", "mpiexec") if shutil.which(name)), None)
-    family = family_of(launcher) if launcher else None
+    family = detect_mpi_family(launcher) if launcher else None
     if family is None and re.search("psmpi|parastationmpi", str(modules), re.IGNORECASE):
         family = "mpich"
-    version_text = "".join(call(launcher, "--version")[1:]) if launcher else ""
+    version_text = "".join(run_command(launcher, "--version")[1:]) if launcher else ""
     return family, "intel(r) mpi" in version_text.lower()

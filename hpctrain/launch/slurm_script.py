@@ -29,14 +29,14 @@ From SLURM's source code:
 from __future__ import annotations
 
 from hpctrain.errors import EXIT_STOPPED, UsageError
-from hpctrain.launch.job_script import Parts, assemble
-from hpctrain.launch.job_spec import Job, quoted
-from hpctrain.launch.launcher_args import flags, render_mpirun_command
+from hpctrain.launch.job_script import SchedulerSnippets, assemble_job_script
+from hpctrain.launch.job_spec import Job, shell_quote
+from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
 from hpctrain.launch.site_profile import Site
-from hpctrain.units import clock_text
+from hpctrain.units import format_hms
 
-_OF_THE_JOB = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
-_ON = (
+_FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
+_SELECT_NODES_LINES = (
     'mapfile -t all_nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")',
     'read -ra healthy <<<"${HPCTRAIN_WELL:-${all_nodes[*]}}"',
     "unset HPCTRAIN_WELL",
@@ -55,8 +55,10 @@ _ON = (
     '"${helper[@]}" --nodelist="${healthy[-1]}" bash -c "$monitor" "$job" "$SLURMD_NODENAME" '
     "&>/dev/null &",
 )
-_NODES = 'launch+=(--overlap --nodes="${#active[@]}" --nodelist="$(IFS=,; echo "${active[*]}")")'
-_AGAIN = (
+_ACTIVE_NODES_FLAGS = (
+    'launch+=(--overlap --nodes="${#active[@]}" --nodelist="$(IFS=,; echo "${active[*]}")")'
+)
+_RESTART_IN_PLACE_LINES = (
     "# Restart in this allocation if enough of its nodes respond.",
     "steps=$(squeue -h -s -j \"$job\" -o %i | grep -E '\\.[0-9]+$')",
     "timeout 5 scancel --signal=KILL $steps 2>/dev/null  # leftover job steps",
@@ -75,14 +77,14 @@ _AGAIN = (
 )
 
 
-def render(job: Job, site: Site) -> str:
+def render_slurm_script(job: Job, site: Site) -> str:
     """Generate the SLURM batch script for a job. Local, pure.
 
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but the launcher is not srun or restarts
             are disabled.
     """
-    elastic = job.outlives_nodes
+    elastic = job.survives_node_failure
     if elastic and site.launcher != "srun":
         raise UsageError(f"--spare and --min-nodes: need --launcher srun, not {site.launcher}")
     if elastic and job.after_stop == "exit":
@@ -91,19 +93,19 @@ def render(job: Job, site: Site) -> str:
         f"nodes={job.nodes}  # nodes that train; the others are spares",
         f"min_nodes={job.min_nodes or job.nodes}  # fewest nodes to continue on after failures",
     )
-    task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.array else ""
-    job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.array else "$SLURM_JOB_ID"
-    snippets = Parts(
-        submit="sbatch",
-        directives=[f"#SBATCH {text}" for text in _directives(job, site)],
-        index="SLURM_ARRAY_TASK_ID",
-        numbers=node_counts if elastic else (),
-        start=(
+    task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_array else ""
+    job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_array else "$SLURM_JOB_ID"
+    snippets = SchedulerSnippets(
+        submit_command="sbatch",
+        directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
+        array_index_var="SLURM_ARRAY_TASK_ID",
+        editable_settings=node_counts if elastic else (),
+        signal_traps=(
             "# Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.",
-            *_on_usr1(job, site),
+            *_render_usr1_trap(job, site),
             "trap 'cancelled=yes; kill -USR1 $$' TERM",
         ),
-        begin=(
+        identify_attempt=(
             f'job="{job_ref}"',
             "attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))",
             *(("SECONDS=$((SECONDS + ${HPCTRAIN_SPENT_S:-0}))",) if elastic else ()),
@@ -112,11 +114,19 @@ def render(job: Job, site: Site) -> str:
             'unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job',
         ),
         job_id='"$SLURM_JOB_ID"',
-        nodes="$SLURM_JOB_NUM_NODES",
+        node_count="$SLURM_JOB_NUM_NODES",
         threads='"$SLURM_CPUS_PER_TASK"',
         launch=[
-            *(_ON if elastic else ("ranks=$((SLURM_JOB_NUM_NODES * ranks_per_node))",)),
-            *(_srun(job, site) if site.launcher == "srun" else _mpirun(job, site)),
+            *(
+                _SELECT_NODES_LINES
+                if elastic
+                else ("ranks=$((SLURM_JOB_NUM_NODES * ranks_per_node))",)
+            ),
+            *(
+                _render_srun_command(job, site)
+                if site.launcher == "srun"
+                else _render_mpirun_command(job, site)
+            ),
         ],
         walltime=(
             "# hpctrain reads SLURM_JOB_END_TIME, which SLURM sets from 23.02 on.",
@@ -124,8 +134,8 @@ def render(job: Job, site: Site) -> str:
             '[ -n "${SLURM_JOB_END_TIME:-}" ] || [ "$left_s" -le 0 ] || '
             'train+=(--walltime="$left_s")',
         ),
-        look="squeue -j",
-        at_limit=(
+        queue_command="squeue -j",
+        detect_time_limit=(
             "# SIGTERM at the time limit is no cancellation: requeue even without a checkpoint.",
             '[ "${cancelled:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || cancelled=',
             "# Ranks preempted during startup die of SIGTERM, which does not count as a failure.",
@@ -133,8 +143,8 @@ def render(job: Job, site: Site) -> str:
             '    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || '
             f"rc={EXIT_STOPPED}",
         ),
-        unless_asked=' && [ -z "$made_stop_file" ]' if _asks_by_file(job, site) else "",
-        again=_AGAIN if elastic else (),
+        stop_file_condition=' && [ -z "$made_stop_file" ]' if _needs_stop_file(job, site) else "",
+        restart_in_place=_RESTART_IN_PLACE_LINES if elastic else (),
         requeue=('retry scontrol requeue "$job"  # must come last: SLURM kills this script',),
         chain=(
             "unset SLURM_RESTART_COUNT  # the next job would inherit it",
@@ -148,10 +158,10 @@ def render(job: Job, site: Site) -> str:
             'preemptible=$(grep -vx OFF <<<"$preempt_mode")',
         ),
     )
-    return assemble(job, site, snippets)
+    return assemble_job_script(job, site, snippets)
 
 
-def _asks_by_file(job: Job, site: Site) -> bool:
+def _needs_stop_file(job: Job, site: Site) -> bool:
     """Return True if the script must stop the ranks through a STOP file instead of SIGUSR1.
 
     The signal would kill Apptainer's helper processes or an MPICH-family mpirun.
@@ -159,9 +169,9 @@ def _asks_by_file(job: Job, site: Site) -> bool:
     return bool(job.container) or (site.launcher == "mpirun" and site.mpi == "mpich")
 
 
-def _on_usr1(job: Job, site: Site) -> list[str]:
+def _render_usr1_trap(job: Job, site: Site) -> list[str]:
     """Return the trap that passes SLURM's SIGUSR1 on to the ranks, as a signal or a STOP file."""
-    if not _asks_by_file(job, site):
+    if not _needs_stop_file(job, site):
         return ["""trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1"""]
     return [
         "made_stop_file=  # set if this script, not a user, created the STOP file",
@@ -169,27 +179,27 @@ def _on_usr1(job: Job, site: Site) -> list[str]:
     ]
 
 
-def _directives(job: Job, site: Site) -> list[str]:
+def _sbatch_options(job: Job, site: Site) -> list[str]:
     """Return the options for the script's #SBATCH lines."""
     batch_only = "" if site.launcher == "srun" and not job.container else "B:"
     options = [
         f"--job-name={job.name}",
-        f"--output={job.folder}/slurm-{'%A_%a' if job.array else '%j'}.log",
+        f"--output={job.folder}/slurm-{'%A_%a' if job.is_array else '%j'}.log",
         "--open-mode=append",
         "--no-requeue" if job.after_stop == "exit" else "--requeue",
-        f"--signal={batch_only}USR1@{job.lead}",
+        f"--signal={batch_only}USR1@{job.effective_signal_lead_s}",
         f"--nodes={job.nodes + job.spare}",
-        *(["--no-kill"] if job.outlives_nodes else ()),
+        *(["--no-kill"] if job.survives_node_failure else ()),
         f"--ntasks-per-node={job.ranks_per_node}",
         f"--cpus-per-task={job.cpus_per_rank}",
-        f"--time={clock_text(job.limit_s, days=True)}",
+        f"--time={format_hms(job.limit_s, days=True)}",
     ]
     if job.gpus_per_node:
         option = "gres=gpu:" if site.gpu_request == "gres" else "gpus-per-node="
         kind = f"{job.gpu_kind}:" if job.gpu_kind else ""
         options.append(f"--{option}{kind}{job.gpus_per_node}")
-    if job.array:
-        options.append(f"--array={job.tasks}")
+    if job.is_array:
+        options.append(f"--array={job.array_range}")
     for name, value in (
         ("partition", job.queue),
         ("account", job.account),
@@ -204,9 +214,9 @@ def _directives(job: Job, site: Site) -> list[str]:
     return [*options, *site.directives, *job.directives]
 
 
-def _srun(job: Job, site: Site) -> list[str]:
+def _render_srun_command(job: Job, site: Site) -> list[str]:
     """Return lines that fill the bash array `launch` with the srun command."""
-    mpi = f" --mpi={quoted(site.srun_mpi)}" if site.srun_mpi else ""
+    mpi = f" --mpi={shell_quote(site.srun_mpi)}" if site.srun_mpi else ""
     return [
         "# Use a new step id for every attempt: a crashed node may still hold the old step's PMIx",
         "# socket, and a requeued job numbers its steps from 0 again.",
@@ -218,11 +228,11 @@ def _srun(job: Job, site: Site) -> list[str]:
         "# Do not kill the other ranks when the first exits: that would hide its exit code (75).",
         "# Ranks that are still running 30 s later are hung, and are killed.",
         "launch+=(--kill-on-bad-exit=0 --wait=30)",
-        *([_NODES] if job.outlives_nodes else ()),
-        *flags(job, site, ""),
+        *([_ACTIVE_NODES_FLAGS] if job.survives_node_failure else ()),
+        *render_launcher_flags(job, site, ""),
     ]
 
 
-def _mpirun(job: Job, site: Site) -> list[str]:
+def _render_mpirun_command(job: Job, site: Site) -> list[str]:
     """Return lines that fill the bash array `launch` with mpirun, inside a SLURM job."""
-    return render_mpirun_command(job, site, _OF_THE_JOB, [], remote_shell=bool(site.agent))
+    return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))

@@ -15,30 +15,30 @@ from pathlib import Path
 
 from hpctrain.errors import WriteError
 from hpctrain.launch import pbs_script, slurm_script
-from hpctrain.launch.container_image import check_family
+from hpctrain.launch.container_image import check_image_mpi
 from hpctrain.launch.job_spec import Job
 from hpctrain.launch.site_profile import Site
-from hpctrain.runs.checkpoint.atomic_io import OWNER_ONLY
-from hpctrain.runs.node_hours import used
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
+from hpctrain.runs.node_hours import read_node_seconds
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.units import node_hours_text, node_seconds, time_text
+from hpctrain.units import format_duration, format_node_hours, parse_node_seconds
 
-_RENDER: dict[str, Callable[[Job, Site], str]] = {
-    "slurm": slurm_script.render,
-    "pbs": pbs_script.render,
+_SCRIPT_RENDERERS: dict[str, Callable[[Job, Site], str]] = {
+    "slurm": slurm_script.render_slurm_script,
+    "pbs": pbs_script.render_pbs_script,
 }
 
 
-def render(job: Job, site: Site) -> str:
+def render_job_script(job: Job, site: Site) -> str:
     """Generate the job script for the site's scheduler. Local, pure.
 
     Raises:
         UsageError: The job uses an option that this scheduler does not support.
     """
-    return _RENDER[site.scheduler](job, site)
+    return _SCRIPT_RENDERERS[site.scheduler](job, site)
 
 
-def kept_path(folder: str, name: str, number: int) -> str:
+def numbered_path(folder: str, name: str, number: int) -> str:
     """Return the path of a numbered version of a file, such as job-001.sh for job.sh.
 
     Local, pure.
@@ -47,7 +47,9 @@ def kept_path(folder: str, name: str, number: int) -> str:
     return f"{folder}/{stem}-{number:03}.{suffix}"
 
 
-def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: bool = False) -> Path:
+def write_numbered_file(
+    folder: str, name: str, text_for: Callable[[str], str], *, private: bool = False
+) -> Path:
     """Write the next numbered version of a file unless the newest is identical; return its path.
 
     Local.
@@ -63,17 +65,17 @@ def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: boo
     """
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        pattern = kept_path(folder, name, 0).rpartition("/")[2].replace("000", "*")
+        pattern = numbered_path(folder, name, 0).rpartition("/")[2].replace("000", "*")
         names = (path.stem.partition("-")[2] for path in Path(folder).glob(pattern))
         newest = max((int(name) for name in names if name.isdigit()), default=0)
-        path = Path(kept_path(folder, name, newest))
-        if newest and _text_of(path) == text_for(str(path)).encode():
+        path = Path(numbered_path(folder, name, newest))
+        if newest and _read_if_permitted(path) == text_for(str(path)).encode():
             if private:
                 with suppress(PermissionError):  # owned by another user
-                    path.chmod(OWNER_ONLY)
+                    path.chmod(PRIVATE_MODE)
             return path
-        path = Path(kept_path(folder, name, newest + 1))
-        mode = OWNER_ONLY if private else 0o666
+        path = Path(numbered_path(folder, name, newest + 1))
+        mode = PRIVATE_MODE if private else 0o666
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
             file.write(text_for(str(path)))
@@ -85,7 +87,7 @@ def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: boo
         ) from None
 
 
-def _text_of(path: Path) -> bytes | None:
+def _read_if_permitted(path: Path) -> bytes | None:
     """Return a file's contents, or None if it is another user's private file."""
     try:
         return path.read_bytes()
@@ -93,32 +95,38 @@ def _text_of(path: Path) -> bytes | None:
         return None
 
 
-def keep_job(job: Job, site: Site) -> Path:
+def write_job_files(job: Job, site: Site) -> Path:
     """Write a snapshot of the job's configuration and its script; return the script's path. Local.
 
     Raises:
         WriteError: the folder cannot be written.
     """
-    if job.tables:
-        job = replace(job, config=str(keep(job.folder, "config.toml", lambda _: job.tables)))
-    private = bool(job.environment or job.words)
-    return keep(
-        job.folder, "job.sh", lambda path: render(replace(job, script=path), site), private=private
+    if job.config_text:
+        job = replace(
+            job,
+            config=str(write_numbered_file(job.folder, "config.toml", lambda _: job.config_text)),
+        )
+    private = bool(job.environment or job.user_argv)
+    return write_numbered_file(
+        job.folder,
+        "job.sh",
+        lambda path: render_job_script(replace(job, script=path), site),
+        private=private,
     )
 
 
-def same_name(job: Job, site: Site) -> str | None:
+def duplicate_job_warning(job: Job, site: Site) -> str | None:
     """Return a warning if a job of the same name is already in the queue, else nothing. Local."""
     scheduler = SCHEDULERS[site.scheduler]
-    cluster = scheduler.cluster("\n".join([*site.directives, *job.directives]))
-    queued = scheduler.queued(name=job.name, cluster=cluster)
+    cluster = scheduler.parse_cluster("\n".join([*site.directives, *job.directives]))
+    queued = scheduler.describe_job(name=job.name, cluster=cluster)
     return queued and (
         f"a job called {job.name} was in the queue already: {queued}. If it trains {job.out} too, "
         "one of the two will and the other ends by itself"
     )
 
 
-def budget_left(job: Job) -> str | None:
+def format_remaining_budget(job: Job) -> str | None:
     """Describe the used and remaining node-hour budget of a job's runs; None without a budget.
 
     Local.
@@ -128,17 +136,17 @@ def budget_left(job: Job) -> str | None:
     """
     if not job.budgets:
         return None
-    budget_s = sum(map(node_seconds, job.budgets.values()))
-    used_s = sum(used(Path(folder)) for folder in job.budgets)
+    budget_s = sum(map(parse_node_seconds, job.budgets.values()))
+    used_s = sum(read_node_seconds(Path(folder)) for folder in job.budgets)
     left_s, nodes = max(budget_s - used_s, 0.0), job.nodes + job.spare
     subject = f"{len(job.budgets)} runs" if len(job.budgets) > 1 else next(iter(job.budgets))
     return (
-        f"{subject}: {node_hours_text(used_s)} are used and {node_hours_text(left_s)} left, "
-        f"{time_text(left_s / nodes)} on {nodes} node{'s' if nodes > 1 else ''}"
+        f"{subject}: {format_node_hours(used_s)} are used and {format_node_hours(left_s)} left, "
+        f"{format_duration(left_s / nodes)} on {nodes} node{'s' if nodes > 1 else ''}"
     )
 
 
-def few_cores(job: Job) -> str | None:
+def single_core_warning(job: Job) -> str | None:
     """Return a warning if GPU ranks get only one CPU core each, the default, else None. Local."""
     if not job.gpus_per_node or job.cpus_per_rank > 1:
         return None
@@ -148,7 +156,7 @@ def few_cores(job: Job) -> str | None:
     )
 
 
-def check_image(job: Job, site: Site) -> str | None:
+def check_job_image(job: Job, site: Site) -> str | None:
     """Check that the job's container image has the site's MPI family, if it is readable here.
 
     Local.
@@ -163,4 +171,4 @@ def check_image(job: Job, site: Site) -> str | None:
     if not image.exists() or not shutil.which(site.container):
         reason = f"no {site.container} here" if image.exists() else "no such file here"
         return f"{job.container} is not checked: {reason}. hpctrain checks its MPI when it starts."
-    return check_family(image, site.mpi, site.container)
+    return check_image_mpi(image, site.mpi, site.container)

@@ -18,29 +18,29 @@ from hpctrain.errors import UsageError
 
 MAX_COUNT = 999_999
 """The limit for options that count nodes, ranks, cores, GPUs or attempts."""
-MAX_WORD = 128
+MAX_DIRECTIVE_LENGTH = 128
 """The limit for the characters of a queue, an account, a QOS or a constraint."""
 ALIASES = {"at_least": "min_nodes"}
 """Older names of options, which site profiles and `hpctrain.submit` still accept."""
-_NAMES = "letters, digits, and any of _ . , @ + / -"
+_NAME_CHARACTERS = "letters, digits, and any of _ . , @ + / -"
 _NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*"
 
 
 @dataclass(frozen=True)
-class Option:
+class OptionInfo:
     """Help text, aliases and validation rules of a submit option, attached through `Annotated`."""
 
     help: str = ""
     metavar: str | None = None
-    least: int | None = None
+    minimum: int | None = None
     """The smallest allowed value of an integer option."""
-    also: str = ""
+    aliases: str = ""
     """Other flags for the option, such as sbatch's; for a boolean, the flag that turns it off."""
     pattern: str = ""
     """Regular expression for a value that goes into a directive, where quoting is unreliable."""
     allowed: str = ""
     """Description of `pattern` for error messages."""
-    only: str = ""
+    scheduler: str = ""
     """The only scheduler that supports the option; "": all."""
 
 
@@ -48,11 +48,11 @@ class Option:
 class JobOptions:
     """Resources and restart limits of a batch job; a site profile can set their defaults."""
 
-    nodes: Annotated[int, Option("Number of nodes.", also="-N", least=1)] = 1
-    cpus_per_rank: Annotated[int, Option("CPU cores for each rank.", also="-c", least=1)] = 1
+    nodes: Annotated[int, OptionInfo("Number of nodes.", also="-N", least=1)] = 1
+    cpus_per_rank: Annotated[int, OptionInfo("CPU cores for each rank.", also="-c", least=1)] = 1
     queue: Annotated[
         str,
-        Option(
+        OptionInfo(
             "The SLURM partition or PBS queue.",
             also="--partition -p",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]*",
@@ -60,14 +60,20 @@ class JobOptions:
         ),
     ] = ""
     account: Annotated[
-        str, Option("The account to charge.", also="-A", pattern=_NAME_PATTERN, allowed=_NAMES)
+        str,
+        OptionInfo(
+            "The account to charge.", also="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS
+        ),
     ] = ""
     qos: Annotated[
-        str, Option("Quality of service.", pattern=_NAME_PATTERN, allowed=_NAMES, only="slurm")
+        str,
+        OptionInfo(
+            "Quality of service.", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS, only="slurm"
+        ),
     ] = ""
     constraint: Annotated[
         str,
-        Option(
+        OptionInfo(
             "Features that nodes must have.",
             metavar="a100",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,=&|*()\[\]+-]*",
@@ -75,51 +81,60 @@ class JobOptions:
             only="slurm",
         ),
     ] = ""
-    exclusive: Annotated[bool, Option("Request whole or shared nodes.", also="--shared")] = False
+    exclusive: Annotated[bool, OptionInfo("Request whole or shared nodes.", also="--shared")] = (
+        False
+    )
     spare: Annotated[
-        int, Option("SLURM: spare nodes; one replaces a failed node within a minute.", least=0)
+        int, OptionInfo("SLURM: spare nodes; one replaces a failed node within a minute.", least=0)
     ] = 0
     min_nodes: Annotated[
         int,
-        Option("SLURM: fewest nodes to continue on after failures.", also="--at-least", least=0),
+        OptionInfo(
+            "SLURM: fewest nodes to continue on after failures.", also="--at-least", least=0
+        ),
     ] = 0
     at_once: Annotated[
-        int, Option("Limit on the array tasks that run at the same time; 0: none.", least=0)
+        int, OptionInfo("Limit on the array tasks that run at the same time; 0: none.", least=0)
     ] = 0
     max_attempts: Annotated[
-        int, Option("Limit on the attempts of a run, the first included.", least=1)
+        int, OptionInfo("Limit on the attempts of a run, the first included.", least=1)
     ] = 20
     max_failures: Annotated[
-        int, Option("Limit on retries after a lost rank or node without a new checkpoint.", least=0)
+        int,
+        OptionInfo("Limit on retries after a lost rank or node without a new checkpoint.", least=0),
     ] = 2
 
-    def check(self) -> None:
+    def check_options(self) -> None:
         """Check every option against its allowed range or pattern. Local.
 
         Raises:
             UsageError: A value is invalid; names the option and the allowed values.
         """
-        for spec in rows(JobOptions):
+        for spec in iter_option_specs(JobOptions):
             value, option = getattr(self, spec.name), spec.option
-            if option.least is not None:
-                require_count(spec.flag, value, option.least)
+            if option.minimum is not None:
+                check_count(spec.flag, value, option.minimum)
             if not (value and option.pattern):
                 continue
-            if len(value) > MAX_WORD or not re.fullmatch(option.pattern, value):
-                too_long = f"; at most {MAX_WORD} characters" if len(value) > MAX_WORD else ""
+            if len(value) > MAX_DIRECTIVE_LENGTH or not re.fullmatch(option.pattern, value):
+                too_long = (
+                    f"; at most {MAX_DIRECTIVE_LENGTH} characters"
+                    if len(value) > MAX_DIRECTIVE_LENGTH
+                    else ""
+                )
                 raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{too_long}")
 
-    def unknown_to(self, scheduler: str) -> str | None:
+    def find_unsupported_option(self, scheduler: str) -> str | None:
         """Return the first given option that this scheduler lacks, as typed, or None."""
-        for spec in rows(JobOptions):
+        for spec in iter_option_specs(JobOptions):
             value = getattr(self, spec.name)
-            if value and spec.option.only not in ("", scheduler):
+            if value and spec.option.scheduler not in ("", scheduler):
                 return f"{spec.flag} {value}"
         return None
 
 
 @dataclass(frozen=True)
-class Request:
+class SubmitRequest:
     """The arguments of `hpctrain submit` as the user gave them, before any site defaults apply."""
 
     config: Path | None = None
@@ -128,44 +143,56 @@ class Request:
     """Command line of a user's training script, to run instead of a configuration."""
     command: tuple[str, ...] = ()
     """The command line that the user typed, for the script's header comment."""
-    given: Mapping[str, Any] = field(default_factory=dict)
+    job_options: Mapping[str, Any] = field(default_factory=dict)
     """The fields of `JobOptions` that the user gave, by name."""
-    scheduler: Annotated[str | None, Option("Batch system. Default: the site's.", "slurm|pbs")] = (
-        None
-    )
+    scheduler: Annotated[
+        str | None, OptionInfo("Batch system. Default: the site's.", "slurm|pbs")
+    ] = None
     site: Annotated[
-        str | None, Option("Site profile. Default: generic-SCHEDULER.", metavar="NAME|FILE.toml")
+        str | None,
+        OptionInfo("Site profile. Default: generic-SCHEDULER.", metavar="NAME|FILE.toml"),
     ] = None
     launcher: Annotated[
-        str | None, Option("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
+        str | None, OptionInfo("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
     ] = None
-    set: Annotated[Sequence[str], Option("Override a value; repeatable.", "table.key=value")] = ()
-    out: Annotated[Path | None, Option("Run folder. Default: runs/NAME.")] = None
+    set: Annotated[
+        Sequence[str], OptionInfo("Override a value; repeatable.", "table.key=value")
+    ] = ()
+    out: Annotated[Path | None, OptionInfo("Run folder. Default: runs/NAME.")] = None
     name: Annotated[
-        str | None, Option("Job name. Default: from --out, else the configuration's.", also="-J")
+        str | None,
+        OptionInfo("Job name. Default: from --out, else the configuration's.", also="-J"),
     ] = None
-    seeds: Annotated[str, Option("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
+    seeds: Annotated[str, OptionInfo("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
     grid: Annotated[
         Sequence[str],
-        Option("One run per combination, in OUT-KEY-VALUE; repeatable.", "table.key=value,value"),
+        OptionInfo(
+            "One run per combination, in OUT-KEY-VALUE; repeatable.", "table.key=value,value"
+        ),
     ] = ()
     ranks_per_node: Annotated[
-        int | None, Option("Ranks per node. Default: one per GPU, or 1 without GPUs.", least=1)
+        int | None, OptionInfo("Ranks per node. Default: one per GPU, or 1 without GPUs.", least=1)
     ] = None
-    gpus_per_node: Annotated[str, Option("GPUs per node: 4, or a100:4 (SLURM).", "[KIND:]N")] = "0"
+    gpus_per_node: Annotated[
+        str, OptionInfo("GPUs per node: 4, or a100:4 (SLURM).", "[KIND:]N")
+    ] = "0"
     time: Annotated[
-        str, Option("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", also="-t")
+        str, OptionInfo("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", also="-t")
     ] = "1h"
-    mem: Annotated[str | None, Option("Memory per node; 0: all (SLURM).", "64G")] = None
-    container: Annotated[str, Option("Run hpctrain inside this image.", metavar="IMAGE.sif")] = ""
-    env: Annotated[Sequence[str], Option("Variable for all ranks; repeatable.", "NAME=VALUE")] = ()
-    directive: Annotated[
-        Sequence[str], Option("Extra #SBATCH or #PBS line: --directive=--nice=100.", "TEXT")
+    mem: Annotated[str | None, OptionInfo("Memory per node; 0: all (SLURM).", "64G")] = None
+    container: Annotated[
+        str, OptionInfo("Run hpctrain inside this image.", metavar="IMAGE.sif")
+    ] = ""
+    env: Annotated[
+        Sequence[str], OptionInfo("Variable for all ranks; repeatable.", "NAME=VALUE")
     ] = ()
-    ddp: Annotated[bool, Option("Set torchrun's variables for a DDP or FSDP script.")] = False
+    directive: Annotated[
+        Sequence[str], OptionInfo("Extra #SBATCH or #PBS line: --directive=--nice=100.", "TEXT")
+    ] = ()
+    ddp: Annotated[bool, OptionInfo("Set torchrun's variables for a DDP or FSDP script.")] = False
     after_stop: Annotated[
         str | None,
-        Option(
+        OptionInfo(
             "After an early stop (exit 75): requeue the job, submit a follow-up job, or exit. "
             "Default: requeue (SLURM), chain (PBS).",
             metavar="requeue|chain|exit",
@@ -173,7 +200,7 @@ class Request:
     ] = None
     signal_lead: Annotated[
         str,
-        Option(
+        OptionInfo(
             "SLURM: checkpoint this long before the limit. Default: 5m, at most 1/6 of --time.",
             metavar="5m",
         ),
@@ -181,14 +208,14 @@ class Request:
 
 
 @dataclass(frozen=True)
-class Row:
+class OptionSpec:
     """Name, type, default and metadata of one submit option."""
 
     name: str
-    kind: Any
+    value_type: Any
     """int, str, bool, Path, or Sequence[str] for a repeatable option."""
     default: Any
-    option: Option
+    option: OptionInfo
 
     @property
     def flag(self) -> str:
@@ -196,7 +223,7 @@ class Row:
         return f"--{self.name.replace('_', '-')}"
 
 
-def require_count(flag: str, value: int, minimum: int) -> None:
+def check_count(flag: str, value: int, minimum: int) -> None:
     """Check that a count is between `minimum` and `MAX_COUNT`. Local, pure.
 
     Raises:
@@ -218,19 +245,19 @@ def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
     return {ALIASES.get(name, name): value for name, value in options.items()}
 
 
-def rows(*classes: type) -> Iterator[Row]:
+def iter_option_specs(*classes: type) -> Iterator[OptionSpec]:
     """Yield the spec of every field of these dataclasses that is a submit option. Local, pure."""
     for cls in classes:
         hints = get_type_hints(cls, include_extras=True)
         for member in fields(cls):
             kind, *metadata = get_args(hints[member.name]) or (None,)
-            if metadata and isinstance(metadata[0], Option):
+            if metadata and isinstance(metadata[0], OptionInfo):
                 kinds = [part for part in get_args(kind) if part is not NoneType]
                 single = kinds[0] if NoneType in get_args(kind) else kind
-                yield Row(member.name, single, member.default, metadata[0])
+                yield OptionSpec(member.name, single, member.default, metadata[0])
 
 
-def request(options: Mapping[str, Any], **other_fields: Any) -> Request:
+def make_submit_request(options: Mapping[str, Any], **other_fields: Any) -> SubmitRequest:
     """Build a `SubmitRequest` from option values by name, ignoring those that are None. Local.
 
     Args:
@@ -240,6 +267,6 @@ def request(options: Mapping[str, Any], **other_fields: Any) -> Request:
     values = {name: value for name, value in options.items() if value is not None}
     job_names = {member.name for member in fields(JobOptions)} & set(values)
     request_options = {name: value for name, value in values.items() if name not in job_names}
-    return Request(
-        given={name: values[name] for name in job_names}, **request_options, **other_fields
+    return SubmitRequest(
+        job_options={name: values[name] for name in job_names}, **request_options, **other_fields
     )

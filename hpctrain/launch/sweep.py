@@ -16,21 +16,21 @@ from pathlib import Path
 
 from hpctrain.errors import EXIT_STOPPED, BackendError
 from hpctrain.launch import mpirun_session_dir
-from hpctrain.launch.sweep_grid import Variant
+from hpctrain.launch.sweep_grid import GridPoint
 from hpctrain.runs.status import read_status
 
-_PASSED_ON = (signal.SIGUSR1, signal.SIGTERM)
+_FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 
 
-def sweep(
+def run_sweep(
     config: Path,
-    variants: Sequence[Variant],
+    variants: Sequence[GridPoint],
     out: Path,
     *,
     launcher: Sequence[str],
     settings: Sequence[str],
     complete: Collection[Path] = (),
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> tuple[int, list[Path]]:
     """Train every run of a hyperparameter grid, one after the other. Local.
 
@@ -52,33 +52,33 @@ def sweep(
     Raises:
         BackendError: The launcher cannot be started.
     """
-    env = {**os.environ, **mpirun_session_dir.settings(launcher, os.environ)}
+    env = {**os.environ, **mpirun_session_dir.session_dir_env(launcher, os.environ)}
     code, folders = 0, []
     for number, variant in enumerate(variants, start=1):
-        folder = variant.folder(out)
+        folder = variant.run_folder(out)
         if folder in complete:
-            say(f"{number}/{len(variants)}  {folder}: complete")
+            log(f"{number}/{len(variants)}  {folder}: complete")
             folders.append(folder)
             continue
         old_status = read_status(folder)
-        say(f"{number}/{len(variants)}  {folder}")
-        overrides = [f"--set={text}" for text in (*settings, *variant.settings)]
-        argv = [*launcher, *_hpctrain(), "train", str(config), *overrides]
-        run_code = _run([*argv, f"--out={folder}", "--resume=auto"], env)
+        log(f"{number}/{len(variants)}  {folder}")
+        overrides = [f"--set={text}" for text in (*settings, *variant.overrides)]
+        argv = [*launcher, *_hpctrain_argv(), "train", str(config), *overrides]
+        run_code = _run_forwarding_signals([*argv, f"--out={folder}", "--resume=auto"], env)
         if (folder / "metrics.jsonl").exists():
             folders.append(folder)
         new_status = read_status(folder)
         stopped = new_status and new_status != old_status and new_status.exit_code == EXIT_STOPPED
         if run_code == EXIT_STOPPED or (run_code and stopped):
-            say("stopped; run the same command again to resume")
+            log("stopped; run the same command again to resume")
             return EXIT_STOPPED, folders
         if run_code:
-            say(f"{folder} ended with {run_code}")
+            log(f"{folder} ended with {run_code}")
             code = code or run_code
     return code, folders
 
 
-def _hpctrain() -> list[str]:
+def _hpctrain_argv() -> list[str]:
     """Return the command that starts this installation of hpctrain.
 
     The console script is preferred: with -m, Python would search the working directory first.
@@ -87,7 +87,7 @@ def _hpctrain() -> list[str]:
     return [program] if program else [sys.executable, "-m", "hpctrain"]
 
 
-def _run(argv: Sequence[str], env: Mapping[str, str]) -> int:
+def _run_forwarding_signals(argv: Sequence[str], env: Mapping[str, str]) -> int:
     """Run a command, forwarding SIGUSR1 and SIGTERM; return its exit code as a shell would."""
     try:
         child = subprocess.Popen(argv, env=env)
@@ -96,7 +96,7 @@ def _run(argv: Sequence[str], env: Mapping[str, str]) -> int:
     with child:
         old_handlers = {
             number: signal.signal(number, lambda received, _: child.send_signal(received))
-            for number in _PASSED_ON
+            for number in _FORWARDED_SIGNALS
         }
         try:
             while (code := child.returncode) is None:

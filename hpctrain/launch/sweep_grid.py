@@ -18,15 +18,15 @@ MAX_NAME_BYTES = 255
 
 
 @dataclass(frozen=True)
-class Variant:
+class GridPoint:
     """One run of a grid search: its name and its configuration overrides."""
 
     name: str
     """Suffix of the run's folder name, made of its keys and values: base-0.1-seed-2."""
-    settings: tuple[str, ...]
+    overrides: tuple[str, ...]
     """Configuration overrides, each table.key=value."""
 
-    def folder(self, out: Path) -> Path:
+    def run_folder(self, out: Path) -> Path:
         """Return this run's folder, given the prefix `out` that all runs of the grid share. Local.
 
         Raises:
@@ -43,7 +43,7 @@ class Variant:
         return out.with_name(name)
 
 
-def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...]:
+def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoint, ...]:
     """Return every combination of the grid's values, with the last key changing fastest.
 
     Local, pure.
@@ -58,7 +58,7 @@ def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...
     axes: dict[str, list[str]] = {}
     for text in grid:
         key, equals, values = text.partition("=")
-        choices = [value.strip() for value in _parted(values)]
+        choices = [value.strip() for value in _split_values(values)]
         if not equals or not key.strip() or "" in choices:
             raise UsageError(f"--grid {text}: write table.key=value,value, as in lr.base=0.05,0.1")
         if len(set(choices)) < len(choices) or key.strip() in axes:
@@ -80,14 +80,14 @@ def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...
     variants = []
     for combination in product(*axes.values()):
         pairs = list(zip(axes, combination, strict=True))
-        name = "-".join(f"{labels[key]}-{_plain(value)}" for key, value in pairs)
-        variants.append(Variant(name, tuple(f"{key}={value}" for key, value in pairs)))
+        name = "-".join(f"{labels[key]}-{_sanitize_for_filename(value)}" for key, value in pairs)
+        variants.append(GridPoint(name, tuple(f"{key}={value}" for key, value in pairs)))
     if len({variant.name for variant in variants}) < len(variants):
-        variants = [Variant(f"{n}-{v.name}", v.settings) for n, v in enumerate(variants)]
+        variants = [GridPoint(f"{n}-{v.name}", v.overrides) for n, v in enumerate(variants)]
     return tuple(variants)
 
 
-def _parted(text: str) -> list[str]:
+def _split_values(text: str) -> list[str]:
     """Split text at the commas that are outside brackets and quotes."""
     parts, depth, quote = [""], 0, ""
     for character in text:
@@ -104,6 +104,6 @@ def _parted(text: str) -> list[str]:
     return parts
 
 
-def _plain(value: str) -> str:
+def _sanitize_for_filename(value: str) -> str:
     """Replace the characters of a value that are unsafe in a file name with underscores."""
     return re.sub(r"[^\w.+]+", "_", value).strip("_") or "empty"

@@ -22,24 +22,24 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError, WriteError
-from hpctrain.launch.container import gpu_flag
-from hpctrain.runs.checkpoint.atomic_io import OWNER_ONLY, reason, write_durably
-from hpctrain.runs.io_timeout import SAYS_AFTER_S
-from hpctrain.runs.status import job_id
+from hpctrain.launch.container import detect_gpu_flag
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, describe_error, write_atomic
+from hpctrain.runs.io_timeout import WARN_AFTER_S
+from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.launcher_env import BY_HPCTRAIN, RUN_ID, Launch
-from hpctrain.transport.rendezvous_address import LOCAL, own_addresses
+from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LaunchInfo
+from hpctrain.transport.rendezvous_address import LOCALHOST, local_addresses
 
 log = logging.getLogger(__name__)
 
-_START_S = 300.0
+_STARTUP_TIMEOUT_S = 300.0
 """Timeout for all ranks to start."""
-_REACH_S = 60.0
+_UNREACHABLE_TIMEOUT_S = 60.0
 """Timeout for reaching rank 0 at the address that it has published."""
-_CONNECT_S = 5.0
-_SAYS_SO_WITHIN_S = 1.0
+_CONNECT_TIMEOUT_S = 5.0
+_HANDSHAKE_TIMEOUT_S = 1.0
 """Timeout for a new connection to identify itself, which a real rank does at once."""
-_LOOK_S = 0.2
+_POLL_INTERVAL_S = 0.2
 _TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
     # No agent restarts ranks: a job script starts all of them anew, like a new call of torchrun.
@@ -50,7 +50,7 @@ _TORCHRUN_DEFAULTS = {
 
 
 @dataclass(frozen=True)
-class Rank:
+class RankInfo:
     """The rank number, host and visible GPUs that a rank sends to rank 0 in the rendezvous."""
 
     number: int
@@ -59,8 +59,8 @@ class Rank:
     """Unique identifiers of the GPUs that are visible to this rank."""
 
 
-def variables(
-    launch: Launch, folder: Path, command: Sequence[str] = (), *, host: str | None = None
+def rendezvous_torchrun_env(
+    launch: LaunchInfo, folder: Path, command: Sequence[str] = (), *, host: str | None = None
 ) -> dict[str, str]:
     """Rendezvous with all ranks and return this rank's torchrun environment variables. Collective.
 
@@ -85,17 +85,19 @@ def variables(
             "srun, or with the mpirun or mpiexec of your MPI"
         )
     distributed = launch.size > 1
-    gpus = gpu_assignment.identities() if distributed and gpu_flag() else ()
-    local = Rank(launch.rank, host or socket.gethostname(), gpus)
-    file = folder / _name_of(launch.start or " ".join([job_id() or "", *command]))
+    gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_gpu_flag() else ()
+    local = RankInfo(launch.rank, host or socket.gethostname(), gpus)
+    file = folder / _rendezvous_file_name(
+        launch.launch_id or " ".join([get_job_id() or "", *command])
+    )
     if launch.rank > 0:
-        return _ask(file, local)
+        return _fetch_env_from_rank_0(file, local)
     with ExitStack() as connections:
-        peers = _arrivals(file, local, launch.size, connections) if distributed else {}
-        return _answer(local, peers)
+        peers = _accept_peers(file, local, launch.size, connections) if distributed else {}
+        return _send_env_to_peers(local, peers)
 
 
-def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
+def assign_rank_env(ranks: Sequence[RankInfo]) -> list[dict[str, str]]:
     """Return each rank's RANK, LOCAL_RANK, WORLD_SIZE and related torchrun variables. Pure.
 
     LOCAL_RANK is the index of the rank's GPU among its visible GPUs, so it is 0 on all ranks of a
@@ -108,7 +110,7 @@ def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
     hosts = dict.fromkeys(rank.host for rank in ranks)
     for node, host in enumerate(hosts):
         node_ranks = [rank for rank in ranks if rank.host == host]
-        gpu_indices = gpu_assignment.share_out([rank.gpus for rank in node_ranks])
+        gpu_indices = gpu_assignment.assign_gpus([rank.gpus for rank in node_ranks])
         for position, (rank, gpu) in enumerate(zip(node_ranks, gpu_indices, strict=True)):
             envs[rank.number] = {
                 "RANK": str(rank.number),
@@ -123,39 +125,43 @@ def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
     return envs
 
 
-def _name_of(start: str) -> str:
+def _rendezvous_file_name(start: str) -> str:
     """Return the name of the rendezvous file, derived from an id of this launch."""
     return f".hpctrain-ddp-{hashlib.sha256(start.encode()).hexdigest()[:16]}"
 
 
-def _arrivals(
-    file: Path, local: Rank, size: int, connections: ExitStack
-) -> dict[int, tuple[Rank, socket.socket]]:
+def _accept_peers(
+    file: Path, local: RankInfo, size: int, connections: ExitStack
+) -> dict[int, tuple[RankInfo, socket.socket]]:
     """On rank 0, publish its address and accept a connection from every other rank.
 
     Returns each peer's description and socket, by rank number.
     """
-    peers: dict[int, tuple[Rank, socket.socket]] = {}
+    peers: dict[int, tuple[RankInfo, socket.socket]] = {}
     token, start_s, warned = secrets.token_hex(16), time.monotonic(), False
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
-        hosts = own_addresses(local.host)
+        hosts = local_addresses(local.host)
         port = server.getsockname()[1]
-        _write(file, {"host": local.host, "hosts": hosts, "port": port, "token": token})
+        _write_rendezvous_file(
+            file, {"host": local.host, "hosts": hosts, "port": port, "token": token}
+        )
         try:
             while missing := sorted({*range(1, size)} - peers.keys()):
                 waited_s = time.monotonic() - start_s
                 waiting_for = (
                     f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
                 )
-                if waited_s > _START_S:
-                    raise BackendError(f"--ddp: waited {_START_S:g} s in vain for {waiting_for}")
-                if waited_s > SAYS_AFTER_S and not warned:
+                if waited_s > _STARTUP_TIMEOUT_S:
+                    raise BackendError(
+                        f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {waiting_for}"
+                    )
+                if waited_s > WARN_AFTER_S and not warned:
                     log.warning("still waiting for %s", waiting_for)
                     warned = True
                 with suppress(TimeoutError):
                     peer, _ = server.accept()
-                    if rank := _who(peer, token):
+                    if rank := _read_handshake(peer, token):
                         if rank.number in peers:
                             raise BackendError(
                                 f"--ddp: two processes say that they are rank {rank.number}. To "
@@ -168,25 +174,27 @@ def _arrivals(
     return peers
 
 
-def _who(peer: socket.socket, token: str) -> Rank | None:
+def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
     """Read a new connection's rank description; None if it is invalid or has a wrong token."""
-    peer.settimeout(_SAYS_SO_WITHIN_S)
+    peer.settimeout(_HANDSHAKE_TIMEOUT_S)
     try:
         message = json.loads(peer.makefile().readline())
-        return Rank(**message["rank"]) if message["token"] == token else None
+        return RankInfo(**message["rank"]) if message["token"] == token else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
-def _answer(local: Rank, peers: dict[int, tuple[Rank, socket.socket]]) -> dict[str, str]:
+def _send_env_to_peers(
+    local: RankInfo, peers: dict[int, tuple[RankInfo, socket.socket]]
+) -> dict[str, str]:
     """On rank 0, send every peer its environment variables, and return those of rank 0."""
-    envs = places([local, *(peers[number][0] for number in sorted(peers))])
-    common = {"MASTER_PORT": str(_keep_port()), RUN_ID: BY_HPCTRAIN + secrets.token_hex(4)}
+    envs = assign_rank_env([local, *(peers[number][0] for number in sorted(peers))])
+    common = {"MASTER_PORT": str(_reserve_port()), RUN_ID: RUN_ID_PREFIX + secrets.token_hex(4)}
     common |= _TORCHRUN_DEFAULTS
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
     master_addrs[local.host] = next(
-        (address for host, address in master_addrs.items() if host != local.host), LOCAL
+        (address for host, address in master_addrs.items() if host != local.host), LOCALHOST
     )
     for number, (rank, peer) in peers.items():
         env = envs[number] | common | {"MASTER_ADDR": master_addrs[rank.host]}
@@ -195,7 +203,7 @@ def _answer(local: Rank, peers: dict[int, tuple[Rank, socket.socket]]) -> dict[s
     return envs[0] | common | {"MASTER_ADDR": master_addrs[local.host]}
 
 
-def _keep_port() -> int:
+def _reserve_port() -> int:
     """Reserve a free TCP port for MASTER_PORT, in a way that survives exec of the script."""
     sock = socket.socket()
     sock.bind(("", 0))
@@ -207,18 +215,18 @@ def _keep_port() -> int:
     return port
 
 
-def _write(file: Path, address: dict[str, Any]) -> None:
+def _write_rendezvous_file(file: Path, address: dict[str, Any]) -> None:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        write_durably(file, json.dumps(address).encode(), OWNER_ONLY)
+        write_atomic(file, json.dumps(address).encode(), PRIVATE_MODE)
     except OSError as error:
         raise WriteError(
-            f"--ddp: cannot write {file.absolute()}: {reason(error)}. By this file the ranks find "
+            f"--ddp: cannot write {file.absolute()}: {describe_error(error)}. By this file the ranks find "
             "each other: give --out in a folder that all nodes can write"
         ) from None
 
 
-def _read(file: Path) -> dict[str, Any] | None:
+def _read_rendezvous_file(file: Path) -> dict[str, Any] | None:
     """Return the address that rank 0 has published, or None if the file is not there yet."""
     try:
         # Network file systems cache failed lookups, so open the file only once it is listed.
@@ -227,48 +235,50 @@ def _read(file: Path) -> dict[str, Any] | None:
         return None
 
 
-def _ask(file: Path, local: Rank) -> dict[str, str]:
+def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
     """On ranks above 0, poll for rank 0's address, connect, and return this rank's variables."""
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
     start_s, warned = time.monotonic(), False
     while True:
-        address = _read(file)
+        address = _read_rendezvous_file(file)
         result = (
-            _reach(address, local) if address else f"it has not started, or has not written {file}"
+            _connect_to_rank_0(address, local)
+            if address
+            else f"it has not started, or has not written {file}"
         )
         if address and isinstance(result, socket.socket):
-            return _told(result, address["token"], local)
+            return _receive_env(result, address["token"], local)
         waited_s = time.monotonic() - start_s
-        if waited_s > (_REACH_S if address else _START_S):
+        if waited_s > (_UNREACHABLE_TIMEOUT_S if address else _STARTUP_TIMEOUT_S):
             raise BackendError(
                 f"--ddp: cannot find rank 0: {result}. All nodes must see the same "
                 f"{file.parent.absolute()}, resolve each other's names and allow TCP among them"
             )
         # Only ranks 1, 2, 4, 8 and so on warn: few messages, but from several nodes.
-        if waited_s > SAYS_AFTER_S and not warned and local.number & (local.number - 1) == 0:
+        if waited_s > WARN_AFTER_S and not warned and local.number & (local.number - 1) == 0:
             log.warning(
                 "[rank %d %s] still looking for rank 0: %s", local.number, local.host, result
             )
             warned = True
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def _told(peer: socket.socket, token: str, local: Rank) -> dict[str, str]:
+def _receive_env(peer: socket.socket, token: str, local: RankInfo) -> dict[str, str]:
     """Identify this rank to rank 0 and wait for its variables, sent once all ranks are up."""
     with peer, suppress(OSError, ValueError):
-        peer.settimeout(_START_S + _REACH_S)
+        peer.settimeout(_STARTUP_TIMEOUT_S + _UNREACHABLE_TIMEOUT_S)
         peer.sendall(json.dumps({"token": token, "rank": asdict(local)}).encode() + b"\n")
         return dict(json.loads(peer.makefile().readline()))
     raise BackendError("--ddp: rank 0 ended before all ranks had started; see its output")
 
 
-def _reach(address: dict[str, Any], local: Rank) -> socket.socket | str:
+def _connect_to_rank_0(address: dict[str, Any], local: RankInfo) -> socket.socket | str:
     """Try each of rank 0's addresses; return a connected socket, or a text with the errors."""
     problems = []
-    for host in [LOCAL] if address["host"] == local.host else address["hosts"]:
+    for host in [LOCALHOST] if address["host"] == local.host else address["hosts"]:
         try:
-            return socket.create_connection((host, address["port"]), timeout=_CONNECT_S)
+            return socket.create_connection((host, address["port"]), timeout=_CONNECT_TIMEOUT_S)
         except OSError as error:
             problems.append(f"{host}:{address['port']} does not answer ({error})")
     return "; ".join(problems)

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_hexdigest
 
-_ROW = 1021
+_ROW_WORDS = 1021
 """Words in a row of the GPU checksum. An odd number keeps sign changes from cancelling."""
 
 
-def checksums(tensors: Iterable[Tensor]) -> list[str]:
+def checksum_each(tensors: Iterable[Tensor]) -> list[str]:
     """Return a checksum of each tensor's dtype, shape and bits. Local.
 
     It depends on the position of each entry, and not on the strides. A tensor on a GPU stays there,
@@ -28,26 +28,26 @@ def checksums(tensors: Iterable[Tensor]) -> list[str]:
         if raw.is_cpu:
             digests[index] += xxh3_64_hexdigest(raw.numpy().data)
         elif not raw.is_meta:
-            on_devices.setdefault(raw.device, {})[index] = _weighted_sums(raw)
+            on_devices.setdefault(raw.device, {})[index] = _device_checksum(raw)
     for sums in on_devices.values():
         for index, values in zip(sums, torch.stack([*sums.values()]).tolist(), strict=True):
             digests[index] += str(values)
     return digests
 
 
-def checksum(tensors: Iterable[Tensor]) -> bytes:
+def checksum_tensors(tensors: Iterable[Tensor]) -> bytes:
     """Return one checksum over the dtypes, shapes and bits of all the tensors. Local."""
-    return xxh3_64_hexdigest(" ".join(checksums(tensors)).encode()).encode()
+    return xxh3_64_hexdigest(" ".join(checksum_each(tensors)).encode()).encode()
 
 
-def _weighted_sums(raw_N: Tensor) -> Tensor:
+def _device_checksum(raw_N: Tensor) -> Tensor:
     """Reduce bytes to (3,) int64: weighted sums of row sums, column sums and the remaining bytes.
 
     The large sums wrap around in the words' own type, because a wider one would copy the tensor.
     """
     raw_N = raw_N.clone() if raw_N.storage_offset() % 4 else raw_N
-    n_aligned = len(raw_N) // (4 * _ROW) * 4 * _ROW
-    matrix = raw_N[:n_aligned].view(torch.int32).view(-1, _ROW)
+    n_aligned = len(raw_N) // (4 * _ROW_WORDS) * 4 * _ROW_WORDS
+    matrix = raw_N[:n_aligned].view(torch.int32).view(-1, _ROW_WORDS)
     parts = (matrix.sum(0, dtype=torch.int32), matrix.sum(1, dtype=torch.int32), raw_N[n_aligned:])
     weights = [torch.arange(len(part), device=part.device) * 2 + 1 for part in parts]
     return torch.stack([(p.long() * w * w * w).sum() for p, w in zip(parts, weights, strict=True)])

@@ -20,9 +20,9 @@ from torch.utils.checkpoint import checkpoint
 
 from hpctrain import torch_compat
 
-_SHAPES = 64
+_RECOMPILE_LIMIT = 64
 """Maximum number of input shapes for which a layer's code is compiled."""
-_CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
+_CONTAINER_TYPES = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
 def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
@@ -36,17 +36,17 @@ def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
     """
     if fixed_shapes:
         # The limit is per function, and ResNet-50 needs more than the default of 8.
-        torch_compat.raise_recompile_limit(_SHAPES)
+        torch_compat.raise_recompile_limit(_RECOMPILE_LIMIT)
     dynamic = False if fixed_shapes else None
-    for layer in layers(module):
+    for layer in iter_layers(module):
         if type(layer).forward.__module__.startswith("torch."):
             # Dynamo silently skips frames of torch's own modules, such as nn.Sequential's.
-            layer.forward = torch.compile(_called(layer.forward), dynamic=dynamic)
+            layer.forward = torch.compile(_wrap_forward(layer.forward), dynamic=dynamic)
         else:
             layer.compile(dynamic=dynamic)
 
 
-def _called(forward: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_forward(forward: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a torch module's `forward` in a plain function, which `torch.compile` does trace."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -55,7 +55,7 @@ def _called(forward: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def uncompiled(enabled: bool = True) -> AbstractContextManager[None]:
+def force_eager(enabled: bool = True) -> AbstractContextManager[None]:
     """Return a context in which compiled code runs eagerly, if `enabled`. Local."""
     stance = getattr(torch.compiler, "set_stance", None)  # since torch 2.6
     if not enabled or stance is None or not torch_compat.compiler_is_loaded():
@@ -64,17 +64,17 @@ def uncompiled(enabled: bool = True) -> AbstractContextManager[None]:
     return eager
 
 
-def recompute_layers(module: nn.Module) -> None:
+def checkpoint_activations(module: nn.Module) -> None:
     """Apply activation checkpointing to each layer of the model, in place. Local.
 
     A layer keeps only its inputs and is recomputed in the backward pass. Results are bitwise
     identical, including dropout and running statistics.
     """
-    for layer in layers(module):
-        layer.forward = _recomputed(layer)
+    for layer in iter_layers(module):
+        layer.forward = _checkpointed_forward(layer)
 
 
-def _recomputed(layer: nn.Module) -> Callable[..., Any]:
+def _checkpointed_forward(layer: nn.Module) -> Callable[..., Any]:
     """Return the layer's `forward` wrapped in non-reentrant activation checkpointing."""
     forward = layer.forward
     mutable: set[str] | None = None
@@ -86,7 +86,7 @@ def _recomputed(layer: nn.Module) -> Callable[..., Any]:
             return forward(*args, **kwargs)  # no activations are saved, or torch.func is active
         if torch.compiler.is_compiling():  # compiled code updates buffers only once anyway
             return checkpoint(forward, *args, use_reentrant=False, **kwargs)
-        replay = _Again(layer, mutable)
+        replay = _BufferReplay(layer, mutable)
         result = checkpoint(
             forward,
             *args,
@@ -95,13 +95,13 @@ def _recomputed(layer: nn.Module) -> Callable[..., Any]:
             **kwargs,
         )
         if mutable is None and layer.training:
-            mutable = replay.moved()
+            mutable = replay.changed_buffers()
         return result
 
     return run
 
 
-class _Again:
+class _BufferReplay:
     """Context that recomputes a layer with its original buffers, then restores the updated ones.
 
     Such buffers are running statistics and the vectors of spectral normalization.
@@ -120,7 +120,7 @@ class _Again:
         }
         self._after: dict[str, Tensor] = {}
 
-    def moved(self) -> set[str]:
+    def changed_buffers(self) -> set[str]:
         """Return the names of the buffers that the first forward pass has changed. Local."""
         buffers = dict(self._layer.named_buffers())
         return {name for name, old in self._before.items() if not torch.equal(old, buffers[name])}
@@ -128,44 +128,48 @@ class _Again:
     def __enter__(self) -> None:
         buffers = dict(self._layer.named_buffers())
         self._after = {name: buffers[name].clone() for name in self._before}
-        self._set(self._before)
+        self._load_buffers(self._before)
 
     def __exit__(self, *_: object) -> None:
-        self._set(self._after)
+        self._load_buffers(self._after)
 
-    def _set(self, values: dict[str, Tensor]) -> None:
+    def _load_buffers(self, values: dict[str, Tensor]) -> None:
         buffers = dict(self._layer.named_buffers())
         for name, value in values.items():
             buffers[name].copy_(value)
 
 
-def layers(module: nn.Module) -> Iterator[nn.Module]:
+def iter_layers(module: nn.Module) -> Iterator[nn.Module]:
     """Yield a model's composite blocks, such as transformer or residual blocks. Local.
 
     The search goes to any depth, down to the first container of several blocks. A model that
     consists of single operations counts as one layer.
     """
-    yield from list(_layers(module)) or [module]
+    yield from list(_find_blocks(module)) or [module]
 
 
-def _layers(module: nn.Module) -> Iterator[nn.Module]:
+def _find_blocks(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the composite blocks below a module, descending into containers of blocks."""
-    is_container = _lists_layers(module)
-    for child in _composite(module):
-        has_containers = not is_container and any(map(_lists_layers, child.modules()))
-        inner = list(_layers(child)) if has_containers or isinstance(child, _CONTAINERS) else []
+    is_container = _is_block_container(module)
+    for child in _composite_children(module):
+        has_containers = not is_container and any(map(_is_block_container, child.modules()))
+        inner = (
+            list(_find_blocks(child))
+            if has_containers or isinstance(child, _CONTAINER_TYPES)
+            else []
+        )
         if inner:
             yield from inner
         elif not isinstance(child, (nn.ModuleList, nn.ModuleDict)):  # these have no forward
             yield child
 
 
-def _lists_layers(module: nn.Module) -> bool:
+def _is_block_container(module: nn.Module) -> bool:
     """Return True for a `Sequential`, `ModuleList` or `ModuleDict` of several composite blocks."""
-    return isinstance(module, _CONTAINERS) and len(_composite(module)) > 1
+    return isinstance(module, _CONTAINER_TYPES) and len(_composite_children(module)) > 1
 
 
-def _composite(module: nn.Module) -> list[nn.Module]:
+def _composite_children(module: nn.Module) -> list[nn.Module]:
     """Return the children that have submodules, not counting parametrizations."""
     return [
         child

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
-from hpctrain.config_base import PATTERN, Kinds, Table
+from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
 from hpctrain.data.config import Source, Text
 from hpctrain.errors import ConfigError
 
@@ -29,7 +29,7 @@ class ModelKeys(Table):
     finished run, or a file written by torch.save(model.state_dict(), FILE).
     """
 
-    def require_fit_to(self, data: Source) -> None:
+    def check_data_config(self, data: Source) -> None:
         """Check that the [data] section suits this model, before any data are loaded. Local.
 
         Raises:
@@ -196,7 +196,7 @@ class Gpt(ModelTable):
     """Dropout probability on the embeddings and on the output of each residual branch."""
 
     @model_validator(mode="after")
-    def _heads_divide(self) -> Gpt:
+    def _check_head_count(self) -> Gpt:
         """Check that `d_model` is a multiple of `n_head`."""
         if self.d_model % self.n_head:
             raise ValueError(
@@ -231,7 +231,7 @@ class CustomModel(ModelKeys):
     called with `args` alone.
     """
 
-    kind: Annotated[str, Field(pattern=PATTERN)]
+    kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     """Import path of the function: an importable module, a colon, and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
@@ -241,7 +241,7 @@ class CustomModel(ModelKeys):
         """True if `kind` names a `from_pretrained` method, which is called without `spec`."""
         return self.kind.endswith(".from_pretrained")
 
-    def require_fit_to(self, data: Source) -> None:
+    def check_data_config(self, data: Source) -> None:
         """Check that text for a pretrained model is tokenized by a named tokenizer. Local."""
         if self.pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
@@ -256,10 +256,10 @@ class CustomModel(ModelKeys):
         Raises:
             ConfigError: The function is missing, rejects the arguments, or returns no module.
         """
-        from hpctrain.models.custom_model import make_model
+        from hpctrain.models.custom_model import make_custom_model
 
-        return make_model(self, spec)
+        return make_custom_model(self, spec)
 
 
-ModelConfig = Annotated[Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, Kinds("model")]
+ModelConfig = Annotated[Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, KindUnion("model")]
 """The configuration of the [model] section: one of the classes above, selected by `kind`."""

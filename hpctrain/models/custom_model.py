@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 
-def make_model(config: CustomModel, spec: Spec) -> nn.Module:
+def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
     """Call the user's model function with `spec`, and validate the module that it returns. Local.
 
     Raises:

@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor, nn
 
 from hpctrain.errors import UsageError
-from hpctrain.state import Pieces, Placed, Span, State
+from hpctrain.state import PieceLayout, Placed, State, StridedRange
 
 
-def is_spread(tensor: Any) -> bool:
+def is_dtensor(tensor: Any) -> bool:
     """Return True if the tensor is a `DTensor`, without importing that class. Local."""
     return hasattr(tensor, "to_local")
 
@@ -33,43 +33,43 @@ def uses_fsdp1(module: nn.Module) -> bool:
     )
 
 
-def local_part(tensor: Any) -> Tensor:
+def local_shard(tensor: Any) -> Tensor:
     """Return this rank's shard of a `DTensor`, or a plain tensor, detached and not copied.
 
     Local.
     """
     local: Tensor = tensor.detach()
-    return local.to_local() if is_spread(local) else local  # type: ignore[attr-defined] # DTensor
+    return local.to_local() if is_dtensor(local) else local  # type: ignore[attr-defined] # DTensor
 
 
-def slot_of(tensor: Any) -> list[int]:
+def shard_coordinates(tensor: Any) -> list[int]:
     """Return this rank's index along each mesh dimension over which a `DTensor` is sharded.
 
     Local.
     """
     mesh = tensor.device_mesh
-    return [mesh.get_local_rank(dim) for dim, p in enumerate(tensor.placements) if _is_cut(p)]
+    return [mesh.get_local_rank(dim) for dim, p in enumerate(tensor.placements) if _is_sharded(p)]
 
 
-def _is_cut(placement: Any) -> bool:
-    """Return True for a sharding placement, including `_StridedShard`, which is not a `Shard`.
+def _is_sharded(placement: Any) -> bool:
+    """Return True for a sharding placement, including `_StridedShard`, which is not a `GradientShard`.
 
     Torch uses `_StridedShard` for tensor parallelism below FSDP2.
     """
     return not (placement.is_replicate() or placement.is_partial())
 
 
-def part_of(tensor: Any) -> Placed:
+def shard_to_placed(tensor: Any) -> Placed:
     """Return this rank's shard of a `DTensor`, flattened, with its spans in the full tensor. Local.
 
     If the ranks hold several replicas of the full tensor, the caller must add the replica index to
-    the result's `Pieces` before saving it.
+    the result's `PieceLayout` before saving it.
 
     Raises:
         UsageError: The tensor is sharded along more than one dimension.
     """
-    local = local_part(tensor)
-    sharded = [(at, p.dim) for at, p in enumerate(tensor.placements) if _is_cut(p)]
+    local = local_shard(tensor)
+    sharded = [(at, p.dim) for at, p in enumerate(tensor.placements) if _is_sharded(p)]
     if not sharded:
         return Placed(local)
     if len(sharded) > 1:
@@ -84,14 +84,14 @@ def part_of(tensor: Any) -> Placed:
     chunk = -(-length // ranks)  # as in torch.chunk
     first = min(rank * chunk, length)
     block = (min(first + chunk, length) - first) * inner
-    spans: tuple[Span, ...] = ()
+    spans: tuple[StridedRange, ...] = ()
     if local.numel():
         last = (tensor.shape[:dim].numel() - 1) * length * inner
-        spans = (Span(first * inner, last + first * inner + block, block, length * inner),)
-    return Placed(local.reshape(-1), "pieces", "keep", Pieces(0, 1, spans))
+        spans = (StridedRange(first * inner, last + first * inner + block, block, length * inner),)
+    return Placed(local.reshape(-1), "pieces", "keep", PieceLayout(0, 1, spans))
 
 
-def by_slot(state: State, shard: int) -> State:
+def prefix_with_shard(state: State, shard: int) -> State:
     """Prefix the tensor names of a state with a shard index, for a checkpoint. Local.
 
     Such a state belongs to one shard of the model, and is dropped if the world size changes.
@@ -104,7 +104,7 @@ def by_slot(state: State, shard: int) -> State:
     return State(tensors, state.counters)
 
 
-def of_slot(state: State, shard: int) -> State:
+def select_shard_state(state: State, shard: int) -> State:
     """Return the part of a checkpointed state that `prefix_with_shard` stored for a shard.
 
     Local.
@@ -112,7 +112,7 @@ def of_slot(state: State, shard: int) -> State:
     return State(State(state.tensors).below(str(shard)).tensors, state.counters)
 
 
-def spread_like(template: Any, local: Tensor) -> Any:
+def dtensor_like(template: Any, local: Tensor) -> Any:
     """Wrap a local shard as a `DTensor` with the mesh, placements and shape of `template`.
 
     Local.

@@ -15,7 +15,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.state import Placed, State
 
 
-class AveragedWeights:
+class EmaWeights:
     """Exponential moving average of a model's parameters, equal on all ranks. Local.
 
     Args:
@@ -35,7 +35,7 @@ class AveragedWeights:
             self._average_P.lerp_(self._flat.params_P, 1 - decay)
 
     @contextmanager
-    def in_place(self) -> Iterator[None]:
+    def swapped_in(self) -> Iterator[None]:
         """Load the averaged weights into the model for the duration of a `with` block."""
         if not self._decay:
             yield

@@ -29,13 +29,13 @@ from torch.utils import dlpack
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
-from hpctrain.models.consistency_check import require_alike
-from hpctrain.models.memory_format import is_channels_last, shaped
-from hpctrain.state import CHANNELS_LAST, Counter, State, plain_name
+from hpctrain.models.consistency_check import check_same_tensors
+from hpctrain.models.memory_format import is_channels_last, view_as_weight
+from hpctrain.state import CHANNELS_LAST, Counter, State, strip_wrappers
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
-_ALIGNED = 16
+_ALIGNMENT_BYTES = 16
 """The alignment that Inductor assumes for its faster code."""
 
 
@@ -74,16 +74,16 @@ class FlatModel:
         """
         self.module = module
         # A model that is entirely in eval mode, as from transformers, is meant to be trained.
-        self._in_evaluation = [m for m in module.modules() if module.training and not m.training]
+        self._eval_modules = [m for m in module.modules() if module.training and not m.training]
         ids = None if held is None else set(map(id, held))
         named = [
-            (plain_name(name), p)
+            (strip_wrappers(name), p)
             for name, p in module.named_parameters()
             if (p.requires_grad if ids is None else id(p) in ids)
         ]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
-        _require_uniform(named)
+        _check_dtype_and_device(named)
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
         self.names = [name for name, _ in named]
@@ -95,26 +95,26 @@ class FlatModel:
             self.slices.append(slice(self.n_params, self.n_params + p.numel()))
             self.n_params += p.numel()
         self._channels_last = [is_channels_last(p) for p in self.parameters]
-        self._apart = _may_be_misread(self.parameters, self.slices)
+        self._separate_storages = _has_unaligned_gpu_params(self.parameters, self.slices)
         like = self.parameters[0].detach() if named else torch.empty(0)
-        padding = _ALIGNED // like.element_size() if self._apart else 0
+        padding = _ALIGNMENT_BYTES // like.element_size() if self._separate_storages else 0
         self._params_P = like.new_zeros(padding + self.n_params)[padding:]
         self.grads_P = torch.zeros_like(self._params_P)
         self.on_ready: Callable[[int, int], None] | None = None
-        if self._apart and torch_compat.compiler_is_loaded():
+        if self._separate_storages and torch_compat.compiler_is_loaded():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
-        self._place([p.detach() for p in self.parameters])
+        self._bind_parameters([p.detach() for p in self.parameters])
         self.attach_gradients()
 
-    def _place(self, values: list[Tensor]) -> None:
+    def _bind_parameters(self, values: list[Tensor]) -> None:
         """Make the parameters views of the flat vector and fill them with `values`.
 
         The values must not alias the vector.
         """
         self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
         parts = [self._params_P[where] for where in self.slices]
-        if self._apart:
-            parts = [_in_own_storage(part) for part in parts]
+        if self._separate_storages:
+            parts = [_alias_in_new_storage(part) for part in parts]
         self._param_views = [self.view(position, part) for position, part in enumerate(parts)]
         for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
             p.data = view.copy_(value)
@@ -132,12 +132,14 @@ class FlatModel:
     def train(self) -> None:
         """Set training mode, except for submodules that were originally in eval mode. Local."""
         self.module.train()
-        for submodule in self._in_evaluation:
+        for submodule in self._eval_modules:
             submodule.training = False
 
     def view(self, position: int, entries_N: Tensor) -> Tensor:
         """View a flat slice with the shape and strides of the parameter at `position`. Local."""
-        return shaped(entries_N, self.shapes[position], channels_last=self._channels_last[position])
+        return view_as_weight(
+            entries_N, self.shapes[position], channels_last=self._channels_last[position]
+        )
 
     def views(self, vector_P: Tensor) -> list[Tensor]:
         """Split a flat vector (P,) into one view per parameter, shaped like that parameter.
@@ -158,17 +160,19 @@ class FlatModel:
         The caller must overwrite any other flat vectors, such as optimizer moments.
         """
         named = zip(self.names, self.shapes, strict=True)
-        self._lay([len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named])
+        self._set_channels_last(
+            [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
+        )
 
     @torch.no_grad()
-    def _lay(self, flags: list[bool]) -> None:
+    def _set_channels_last(self, flags: list[bool]) -> None:
         """Store the flagged parameters and their gradients channels-last, keeping the values."""
         if flags == self._channels_last:
             return
         values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
         owned = [self.owns_gradient(p) for p in self.parameters]
         self._channels_last = flags
-        self._place(values)
+        self._bind_parameters(values)
         for p, gradient, was_owned in zip(self.parameters, gradients, owned, strict=True):
             self._grad_views[p].copy_(gradient)
             if was_owned:
@@ -180,10 +184,12 @@ class FlatModel:
         Raises:
             ConfigError: On all ranks, if their trainable parameters differ in shape or dtype.
         """
-        require_alike(comm, zip(self.names, self.parameters, strict=True), "trainable parameters")
+        check_same_tensors(
+            comm, zip(self.names, self.parameters, strict=True), "trainable parameters"
+        )
         flags = np.array(self._channels_last, np.uint8)
         comm.broadcast(flags, root)
-        self._lay(flags.astype(bool).tolist())
+        self._set_channels_last(flags.astype(bool).tolist())
 
     def place_gradients(self, memory_P: Tensor) -> None:
         """Zero `memory_P` (P,), such as shared memory, and use it as the gradient vector. Local."""
@@ -283,11 +289,11 @@ class FlatModel:
             BackendError: Several ranks use the same GPU.
             ConfigError: On all ranks, if their models differ.
         """
-        gpu_assignment.require_apart(comm, self._params_P.device)
+        gpu_assignment.check_gpu_sharing(comm, self._params_P.device)
         self.agree_on_layout(comm, root)
         others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
         others_and_buffers = [*others, *self.module.named_buffers()]
-        require_alike(comm, others_and_buffers, "other parameters or buffers")
+        check_same_tensors(comm, others_and_buffers, "other parameters or buffers")
         for name, source in [("", self.params_P), *others_and_buffers]:
             tensor = source.detach()
             flat = tensor.cpu().contiguous().flatten()
@@ -304,9 +310,9 @@ class FlatModel:
 
     def state(self) -> State:
         """Return the module's parameters, buffers and memory layout for a checkpoint. Local."""
-        from hpctrain.models.module_state import module_state
+        from hpctrain.models.module_state import get_module_state
 
-        state = module_state(self.module)
+        state = get_module_state(self.module)
         return State(state.tensors, state.counters | self.layout)
 
     def load_state(self, state: State) -> None:
@@ -334,21 +340,21 @@ def all_finite(values: Tensor) -> bool:
     return bool(torch.isfinite(low) & torch.isfinite(high))
 
 
-def _may_be_misread(parameters: list[nn.Parameter], slices: list[slice]) -> bool:
+def _has_unaligned_gpu_params(parameters: list[nn.Parameter], slices: list[slice]) -> bool:
     """Return True if a GPU parameter would start unaligned, which breaks reused compiled code."""
     if not parameters or parameters[0].device.type == "cpu":
         return False
     itemsize = parameters[0].element_size()
-    return any(where.start * itemsize % _ALIGNED for where in slices)
+    return any(where.start * itemsize % _ALIGNMENT_BYTES for where in slices)
 
 
-def _in_own_storage(part_N: Tensor) -> Tensor:
+def _alias_in_new_storage(part_N: Tensor) -> Tensor:
     """Return the same memory as a tensor with a separate storage and a storage offset of 1."""
     before = part_N.as_strided((1 + len(part_N),), (1,), part_N.storage_offset() - 1)
     return dlpack.from_dlpack(before)[1:]
 
 
-def _require_uniform(named: list[tuple[str, nn.Parameter]]) -> None:
+def _check_dtype_and_device(named: list[tuple[str, nn.Parameter]]) -> None:
     """Raise `ConfigError` unless all parameters share one device and are float32 or float64."""
     if not named:
         return

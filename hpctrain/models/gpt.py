@@ -29,7 +29,7 @@ from hpctrain.errors import ConfigError
 if TYPE_CHECKING:
     from hpctrain.models.config import Gpt
 
-_MULTIPLE = 64
+_VOCAB_MULTIPLE = 64
 """The vocabulary is padded to a multiple of this; GPT-2's 50,257 rows make a slow matmul."""
 
 
@@ -38,7 +38,7 @@ def make_gpt(config: Gpt, spec: Spec) -> nn.Module:
     return _GptModule(config, spec.input_shape[0], spec.n_outputs)
 
 
-class _Layer(nn.Module):
+class _TransformerBlock(nn.Module):
     """Pre-norm transformer block: causal self-attention and an MLP, each with a residual."""
 
     def __init__(self, config: Gpt) -> None:
@@ -73,7 +73,7 @@ class _GptModule(nn.Module):
         self.token = nn.Embedding(vocabulary, config.d_model)
         self.position = nn.Embedding(context, config.d_model)
         self.dropout = nn.Dropout(config.dropout)
-        self.layers = nn.ModuleList(_Layer(config) for _ in range(config.n_layer))
+        self.layers = nn.ModuleList(_TransformerBlock(config) for _ in range(config.n_layer))
         self.norm = nn.LayerNorm(config.d_model, bias=False)
         residual_std = 0.02 / math.sqrt(2 * config.n_layer)
         for name, parameter in self.named_parameters():
@@ -92,15 +92,15 @@ class _GptModule(nn.Module):
         x_BTD = self.dropout(self.token(tokens_BT) + self.position(positions_T))
         for layer in self.layers:
             x_BTD = layer(x_BTD)
-        return head(self.norm(x_BTD), self.token.weight)
+        return compute_logits(self.norm(x_BTD), self.token.weight)
 
 
-def head(x_BTD: Tensor, token_VD: Tensor) -> Tensor:
+def compute_logits(x_BTD: Tensor, token_VD: Tensor) -> Tensor:
     """Project hidden states onto the token embeddings to get the logits (B, T, V).
 
     On a GPU the embedding matrix is padded to a number of rows that suits the tensor cores.
     """
-    padding = -len(token_VD) % _MULTIPLE if x_BTD.is_cuda else 0
+    padding = -len(token_VD) % _VOCAB_MULTIPLE if x_BTD.is_cuda else 0
     if not padding:
         return F.linear(x_BTD, token_VD)
     return F.linear(x_BTD, F.pad(token_VD, (0, 0, 0, padding)))[..., : len(token_VD)]

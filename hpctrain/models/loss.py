@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from hpctrain import torch_compat
-from hpctrain.data.nested_batch import Nested, Part
+from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
 
@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 
 
 def per_sample_loss(
-    module: nn.Module, spec: Spec, inputs: Part, targets: Part, *, compiles: bool = False
+    module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData, *, compiles: bool = False
 ) -> tuple[Tensor, Tensor]:
     """Run the forward pass and return each sample's loss and correctness. Local.
 
@@ -55,18 +55,18 @@ def per_sample_loss(
     Raises:
         ConfigError: The model's outputs have the wrong shape.
     """
-    dtype = dtype_of(module)
-    inputs = floats_as(inputs, dtype)
+    dtype = parameter_dtype(module)
+    inputs = cast_floats(inputs, dtype)
     custom_loss = getattr(module, "per_sample_loss", None)
     if custom_loss is not None:
-        args = arguments(inputs, targets)
-        loss_B, correct_B = _checked(custom_loss(*args), len(inputs), dtype)
+        args = user_method_args(inputs, targets)
+        loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
         custom_counts = getattr(module, "counts", None)
         if custom_counts is not None:  # a mean over nothing is NaN
             valid_B = torch.as_tensor(custom_counts(*args), device=loss_B.device) > 0
             loss_B = loss_B.where(valid_B, 0)
         return loss_B, correct_B
-    if spec.task == "own" or isinstance(targets, Nested):
+    if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(
             "no built-in loss fits these data. Give the model a method per_sample_loss(inputs, "
             "targets), or per_sample_loss(batch) where items are no pairs; it returns one loss per "
@@ -78,30 +78,30 @@ def per_sample_loss(
         if spec.task == "language":  # its vocabulary may be padded beyond the tokenizer's
             spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
     if spec.task == "language":
-        _require_shape(outputs, (*targets.shape, spec.n_outputs))
+        _check_output_shape(outputs, (*targets.shape, spec.n_outputs))
     if spec.many_labels or spec.ignore_index is not None:
         outputs = outputs.movedim(-1, 1) if spec.task == "language" else outputs
-        _require_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
-        loss_fn = _compiled(counted_loss) if compiles else counted_loss
-        return loss_fn(outputs, targets, _valid(spec, targets), dtype)
+        _check_output_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
+        loss_fn = _compile_loss(masked_loss_sum) if compiles else masked_loss_sum
+        return loss_fn(outputs, targets, _valid_target_mask(spec, targets), dtype)
     if spec.task == "language":
-        return (_compiled(token_loss) if compiles else token_loss)(outputs, targets, dtype)
+        return (_compile_loss(token_loss) if compiles else token_loss)(outputs, targets, dtype)
     outputs = outputs.to(dtype)
     if spec.task == "regression":
         outputs = outputs.flatten(1) if outputs.ndim > 2 else outputs
-        _require_shape(outputs, (len(inputs), spec.n_outputs))
+        _check_output_shape(outputs, (len(inputs), spec.n_outputs))
         error_BK = outputs - targets.to(dtype).reshape(outputs.shape)
         return error_BK.square().sum(1) / 2, torch.full_like(error_BK[:, 0].detach(), torch.nan)
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
         logit_B = outputs[:, 0]
         loss_B = F.binary_cross_entropy_with_logits(logit_B, targets.to(dtype), reduction="none")
         return loss_B, ((logit_B.detach() > 0) == (targets > 0)).to(dtype)
-    _require_shape(outputs, (len(inputs), spec.n_outputs))
+    _check_output_shape(outputs, (len(inputs), spec.n_outputs))
     loss_B = F.cross_entropy(outputs, targets, reduction="none")
     return loss_B, (outputs.detach().argmax(1) == targets).to(dtype)
 
 
-def require_classes(module: nn.Module, data: DataSets) -> None:
+def check_class_labels(module: nn.Module, data: DataSets) -> None:
     """Reject a classification task whose labels are probably not classes, or only one class. Local.
 
     Raises:
@@ -118,7 +118,7 @@ def require_classes(module: nn.Module, data: DataSets) -> None:
         )
 
 
-def counts_differ(module: nn.Module, spec: Spec) -> bool:
+def has_variable_counts(module: nn.Module, spec: Spec) -> bool:
     """Return True if the loss is averaged over tokens or pixels instead of samples. Local.
 
     The result is equal on all ranks.
@@ -129,7 +129,7 @@ def counts_differ(module: nn.Module, spec: Spec) -> bool:
     )
 
 
-def counts(module: nn.Module, spec: Spec, inputs: Part, targets: Part) -> float:
+def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData) -> float:
     """Return the batch's loss denominator: its valid tokens or pixels, else its samples. Local.
 
     Args:
@@ -139,29 +139,31 @@ def counts(module: nn.Module, spec: Spec, inputs: Part, targets: Part) -> float:
         inputs: (B, ...).
         targets: (B, ...).
     """
-    if not counts_differ(module, spec):
+    if not has_variable_counts(module, spec):
         return len(inputs)
     custom: Callable[..., Any] | None = getattr(module, "counts", None)
     if custom is not None:
-        return float(torch.as_tensor(custom(*arguments(inputs, targets))).sum())
+        return float(torch.as_tensor(custom(*user_method_args(inputs, targets))).sum())
     assert isinstance(targets, Tensor)
-    return float(targets.numel() if spec.ignore_index is None else _valid(spec, targets).sum())
+    return float(
+        targets.numel() if spec.ignore_index is None else _valid_target_mask(spec, targets).sum()
+    )
 
 
-def held_out_loss(
-    module: nn.Module, spec: Spec, inputs: Part, targets: Part, *, compiles: bool = False
+def validation_loss(
+    module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData, *, compiles: bool = False
 ) -> tuple[Tensor, Tensor]:
     """Return each sample's loss and correctness, detached, for validation. Local.
 
     The arguments are those of `per_sample_loss`.
     """
-    loss_B, correct_B = without_gradient(
+    loss_B, correct_B = call_without_grad(
         lambda: per_sample_loss(module, spec, inputs, targets, compiles=compiles)
     )
     return loss_B.detach(), correct_B
 
 
-def error_in_unit(module: nn.Module, spec: Spec, loss: float) -> dict[str, float]:
+def regression_rmse(module: nn.Module, spec: Spec, loss: float) -> dict[str, float]:
     """Convert a regression's mean loss to the root mean squared error. Local.
 
     Args:
@@ -179,7 +181,7 @@ def error_in_unit(module: nn.Module, spec: Spec, loss: float) -> dict[str, float
     return {"rmse": unit * math.sqrt(2 * loss / spec.n_outputs)}
 
 
-def without_gradient(compute: Callable[[], Result]) -> Result:
+def call_without_grad(compute: Callable[[], Result]) -> Result:
     """Call `compute` under `torch.no_grad()`, and retry with gradients if that fails. Local.
 
     A model or its loss may differentiate internally, as physics-informed networks do.
@@ -193,25 +195,25 @@ def without_gradient(compute: Callable[[], Result]) -> Result:
         return compute()
 
 
-def dtype_of(module: nn.Module) -> torch.dtype:
+def parameter_dtype(module: nn.Module) -> torch.dtype:
     """Return the dtype of the module's first floating-point parameter, or float32. Local."""
     return next((p.dtype for p in module.parameters() if p.is_floating_point()), torch.float32)
 
 
-def floats_as(part: Part, dtype: torch.dtype) -> Part:
+def cast_floats(part: BatchData, dtype: torch.dtype) -> BatchData:
     """Cast the floating-point tensors of a possibly nested batch to `dtype`. Local."""
-    if isinstance(part, Nested):
-        return part.floats_as(dtype)
+    if isinstance(part, NestedBatch):
+        return part.promote_floats(dtype)
     return part.to(dtype) if part.is_floating_point() else part
 
 
-def arguments(inputs: Part, targets: Part) -> list[Any]:
+def user_method_args(inputs: BatchData, targets: BatchData) -> list[Any]:
     """Return the arguments for a user's loss method, with the nesting of the data set's items."""
-    parts = [part.tree if isinstance(part, Nested) else part for part in (inputs, targets)]
+    parts = [part.tree if isinstance(part, NestedBatch) else part for part in (inputs, targets)]
     return parts[:1] if parts[1] is None else parts
 
 
-def _valid(spec: Spec, targets: Tensor) -> Tensor:
+def _valid_target_mask(spec: Spec, targets: Tensor) -> Tensor:
     """Return a boolean mask of the targets that are not `spec.ignore_index`."""
     if spec.ignore_index is None:
         return torch.ones_like(targets, dtype=torch.bool)
@@ -219,7 +221,9 @@ def _valid(spec: Spec, targets: Tensor) -> Tensor:
 
 
 @cache
-def _compiled(loss: Callable[..., tuple[Tensor, Tensor]]) -> Callable[..., tuple[Tensor, Tensor]]:
+def _compile_loss(
+    loss: Callable[..., tuple[Tensor, Tensor]],
+) -> Callable[..., tuple[Tensor, Tensor]]:
     """Return the loss function compiled with `torch.compile`, once per function."""
     return torch.compile(loss)
 
@@ -228,8 +232,8 @@ def token_loss(
     outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
     """Return each sample's mean cross-entropy and accuracy over its tokens. Local."""
-    if _by_hand(outputs_BTV):
-        loss_BT, hits_BT = TokenLoss.apply(outputs_BTV, targets_BT, dtype)
+    if _use_lean_cross_entropy(outputs_BTV):
+        loss_BT, hits_BT = LeanCrossEntropy.apply(outputs_BTV, targets_BT, dtype)
         return loss_BT.mean(1), hits_BT.to(dtype).mean(1)
     logits_NV = outputs_BTV.to(dtype).flatten(0, 1)
     loss_N = F.cross_entropy(logits_NV, targets_BT.flatten(), reduction="none")
@@ -237,7 +241,7 @@ def token_loss(
     return loss_N.view(targets_BT.shape).mean(1), hits_BT.to(dtype).mean(1)
 
 
-def counted_loss(
+def masked_loss_sum(
     outputs: Tensor, targets: Tensor, valid: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
     """Return each sample's summed loss and number of correct valid tokens or pixels. Local.
@@ -249,8 +253,8 @@ def counted_loss(
         dtype: The dtype of the results.
     """
     targets = targets.where(valid, 0)
-    if _by_hand(outputs):
-        loss, hits = TokenLoss.apply(outputs.movedim(1, -1), targets, dtype)
+    if _use_lean_cross_entropy(outputs):
+        loss, hits = LeanCrossEntropy.apply(outputs.movedim(1, -1), targets, dtype)
     else:
         loss = F.cross_entropy(outputs.to(dtype), targets, reduction="none")
         hits = outputs.detach().argmax(1) == targets
@@ -259,7 +263,7 @@ def counted_loss(
     return loss_B, correct_B.to(loss_B.dtype)
 
 
-def _by_hand(outputs: Tensor) -> bool:
+def _use_lean_cross_entropy(outputs: Tensor) -> bool:
     """Return True if `LeanCrossEntropy` applies: in eager mode on a GPU.
 
     CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
@@ -268,7 +272,7 @@ def _by_hand(outputs: Tensor) -> bool:
     return outputs.is_cuda and plain and not torch.compiler.is_compiling()
 
 
-class TokenLoss(torch.autograd.Function):
+class LeanCrossEntropy(torch.autograd.Function):
     """Memory-saving per-token cross-entropy and top-1 correctness from logits (..., V).
 
         loss = largest logit - ln(its probability) - logit of the target
@@ -283,8 +287,14 @@ class TokenLoss(torch.autograd.Function):
     ) -> tuple[Tensor, Tensor]:
         probability = logits.softmax(-1, dtype=dtype)
         best = logits.argmax(-1)
-        of_best, of_target = _at(logits, best).to(dtype), _at(logits, targets).to(dtype)
-        loss, hits = of_best - _at(probability, best).log() - of_target, best == targets
+        of_best, of_target = (
+            _gather_last_dim(logits, best).to(dtype),
+            _gather_last_dim(logits, targets).to(dtype),
+        )
+        loss, hits = (
+            of_best - _gather_last_dim(probability, best).log() - of_target,
+            best == targets,
+        )
         ctx.save_for_backward(probability, targets)
         ctx.logits_dtype = logits.dtype
         ctx.mark_non_differentiable(hits)
@@ -296,17 +306,17 @@ class TokenLoss(torch.autograd.Function):
         (probability, targets), weight = ctx.saved_tensors, gradients[0]
         grad = torch.empty_like(probability, dtype=ctx.logits_dtype)
         torch.mul(probability, weight[..., None], out=grad)
-        of_target = (_at(probability, targets) - 1) * weight
+        of_target = (_gather_last_dim(probability, targets) - 1) * weight
         grad.scatter_(-1, targets[..., None], of_target[..., None].to(ctx.logits_dtype))
         return grad, None, None
 
 
-def _at(values: Tensor, indices: Tensor) -> Tensor:
+def _gather_last_dim(values: Tensor, indices: Tensor) -> Tensor:
     """Select one element along the last dimension for each index: (..., V), (...) -> (...)."""
     return values.gather(-1, indices[..., None])[..., 0]
 
 
-def _require_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
+def _check_output_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
     if outputs.shape != expected:
         raise ConfigError(
             f"the model returned outputs of shape {tuple(outputs.shape)}; this task needs "
@@ -314,7 +324,7 @@ def _require_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
         )
 
 
-def _checked(
+def _validate_custom_loss(
     returned: Tensor | tuple[Tensor, Tensor], n_samples: int, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
     """Check the shapes of a custom loss's result; return (loss_B, correct_B or NaN) in `dtype`."""

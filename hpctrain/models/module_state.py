@@ -1,6 +1,6 @@
 """Saves and restores a module's parameters, buffers and other `state_dict()` entries.
 
-Every entry point saves and restores modules through `module_state` and `load_module_state`.
+Every entry point saves and restores modules through `get_module_state` and `load_module_state`.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.models.dtensor import is_spread, local_part, part_of, uses_fsdp1
-from hpctrain.models.state_serialization import pack, unpack
-from hpctrain.state import EXTRA, Placed, State, plain_name
+from hpctrain.models.dtensor import is_dtensor, local_shard, shard_to_placed, uses_fsdp1
+from hpctrain.models.state_serialization import deserialize, serialize
+from hpctrain.state import EXTRA, Placed, State, strip_wrappers
 
-FSDP1 = "fsdp1"
+FSDP1_KEY = "fsdp1"
 """Name of the checkpoint counter that marks parameters as the flat shards of FSDP1."""
-UNSAVED = "unsaved"
+UNSAVED_KEY = "unsaved"
 """Name of the checkpoint counter that says which `state_dict()` entry was skipped, and why."""
 
 _CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."
 
 
-class _Contents:
+class _StateDictIndex:
     """Separates a module's `state_dict()` into its parameters and buffers, and the rest. Local.
 
     Attributes:
@@ -43,34 +43,40 @@ class _Contents:
         # First, because its hooks make FSDP2 register the shards again after an evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
         parameters = module.named_parameters()
-        live: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in parameters}
-        live |= {f"buffer.{plain_name(n)}": buffer for n, buffer in module.named_buffers()}
-        by_memory = {_memory(tensor): name for name, tensor in reversed(live.items())}
+        live: dict[str, Tensor] = {f"param.{strip_wrappers(n)}": p for n, p in parameters}
+        live |= {f"buffer.{strip_wrappers(n)}": buffer for n, buffer in module.named_buffers()}
+        by_memory = {_memory_key(tensor): name for name, tensor in reversed(live.items())}
         self.aliases: dict[str, str] = {}
         for key, value in self.entries.items():
             if isinstance(value, Tensor):
-                memory = _memory(value)
-                named = (f"{kind}.{plain_name(key)}" for kind in ("param", "buffer"))
-                same = (name for name in named if name in live and _memory(live[name]) == memory)
+                memory = _memory_key(value)
+                named = (f"{kind}.{strip_wrappers(key)}" for kind in ("param", "buffer"))
+                same = (
+                    name for name in named if name in live and _memory_key(live[name]) == memory
+                )
                 if name := next(same, by_memory.get(memory)):
                     self.aliases[key] = name
-        saved = set(self.aliases.values()) | (_persistent(module) if self.is_fsdp1 else set())
+        saved = set(self.aliases.values()) | (
+            _persistent_buffer_names(module) if self.is_fsdp1 else set()
+        )
         self.tensors = {n: t for n, t in live.items() if n.startswith("param.") or n in saved}
 
 
-def plain_state(module: nn.Module) -> dict[str, Any]:
+def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
     """Return `state_dict(keep_vars=True)` with the names of the unwrapped module. Local."""
-    return {plain_name(name): value for name, value in module.state_dict(keep_vars=True).items()}
+    return {
+        strip_wrappers(name): value for name, value in module.state_dict(keep_vars=True).items()
+    }
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the persistent buffers, such as running statistics, by name. Local."""
-    persistent = _persistent(module)
-    named = ((plain_name(name), buffer) for name, buffer in module.named_buffers())
+    persistent = _persistent_buffer_names(module)
+    named = ((strip_wrappers(name), buffer) for name, buffer in module.named_buffers())
     return {name: buffer for name, buffer in named if f"buffer.{name}" in persistent}
 
 
-def module_state(module: nn.Module) -> State:
+def get_module_state(module: nn.Module) -> State:
     """Return a module's state for a checkpoint; the tensors alias the module's memory. Local.
 
     - "param.NAME", frozen ones too, is replicated. Of a DTensor it is this rank's shard, and the
@@ -83,25 +89,25 @@ def module_state(module: nn.Module) -> State:
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
     """
-    contents, state = _Contents(module), State()
+    contents, state = _StateDictIndex(module), State()
     for name, tensor in contents.tensors.items():
         if is_lazy(tensor):
             continue
         kind, _, plain = name.partition(".")
-        if is_spread(tensor):
-            state.tensors[name] = part_of(tensor)
+        if is_dtensor(tensor):
+            state.tensors[name] = shard_to_placed(tensor)
             state.counters[f"shape.{plain}"] = " ".join(map(str, tensor.shape))
             continue
-        value = _storable(tensor.detach())
+        value = _as_storable(tensor.detach())
         is_statistic = value.is_floating_point() or (not value.dim() and value.dtype != torch.bool)
         per_rank = kind == "buffer" and is_statistic
         state.tensors[name] = Placed(value, "per_rank", "mean") if per_rank else Placed(value)
     for key, name in contents.aliases.items():
-        if plain_name(key) != (first := name.partition(".")[2]):
-            state.counters[f"tied.{plain_name(key)}"] = first
+        if strip_wrappers(key) != (first := name.partition(".")[2]):
+            state.counters[f"tied.{strip_wrappers(key)}"] = first
     if contents.is_fsdp1:
-        state.counters[FSDP1] = True
-    _add_extra(state, _extra_entries(module, contents))
+        state.counters[FSDP1_KEY] = True
+    _pack_extra_state(state, _extra_entries(module, contents))
     return state
 
 
@@ -113,33 +119,35 @@ def load_module_state(module: nn.Module, state: State) -> None:
     """
     stored = _stored_tensors(module, state)
     _create_late_buffers(module, stored)
-    contents = _Contents(module)
-    _require_same_names(module, contents.tensors, stored)
+    contents = _StateDictIndex(module)
+    _check_same_names(module, contents.tensors, stored)
     # Loading the module's own tensors into itself runs its hooks without a second copy of it.
     resized = _copy_values(contents.tensors, stored)
-    entries, extra = contents.entries, stored_extra(state, _extra_entries(module, contents))
+    entries, extra = contents.entries, unpack_extra_state(state, _extra_entries(module, contents))
     for key, name in contents.aliases.items():
         if name in resized:  # as in quantization observers and lazy modules
             entries[key] = stored[name].tensor
     if contents.is_fsdp1:
-        for name, submodule in _with_extra_state(module).items():
+        for name, submodule in _modules_with_extra_state(module).items():
             if name in extra:
                 submodule.set_extra_state(extra[name])
     else:
-        keys = {plain_name(key): key for key in entries}
+        keys = {strip_wrappers(key): key for key in entries}
         entries.update({keys.get(name, name): value for name, value in extra.items()})
-        _load_entries(module, entries, contents.tensors, {n: stored[n] for n in resized})
+        _call_load_state_dict(module, entries, contents.tensors, {n: stored[n] for n in resized})
     if extra or resized:  # a hook may have loaded rounded copies of the parameters
-        tensors = _Contents(module).tensors
+        tensors = _StateDictIndex(module).tensors
         if mismatched := _copy_values(tensors, stored):
-            raise _other_shape(mismatched[0], tensors[mismatched[0]], stored[mismatched[0]])
+            raise _shape_mismatch_error(
+                mismatched[0], tensors[mismatched[0]], stored[mismatched[0]]
+            )
 
 
-def stored_extra(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the entries of `state_dict()` that are neither parameters nor buffers. Local.
 
     Args:
-        state: As `module_state` gave it.
+        state: As `get_module_state` gave it.
         current: The module's present entries, into which objects are restored in place. Without
             them, objects are left as placeholders.
     """
@@ -148,32 +156,32 @@ def stored_extra(state: State, current: Mapping[str, Any] | None = None) -> dict
     stored = state.below(EXTRA).tensors
     tensors = [stored[str(index)].tensor for index in range(len(stored))]
     if current is None:
-        return dict(unpack(str(state.counters[EXTRA]), tensors))
-    _, live = pack(dict(current), "", objects=True, skipped=[])
+        return dict(deserialize(str(state.counters[EXTRA]), tensors))
+    _, live = serialize(dict(current), "", objects=True, skipped=[])
     if len(live) == len(tensors):
         tensors = [tensor.to(like.device) for tensor, like in zip(tensors, live, strict=True)]
-    return dict(unpack(str(state.counters[EXTRA]), tensors, current))
+    return dict(deserialize(str(state.counters[EXTRA]), tensors, current))
 
 
-def _memory(tensor: Tensor) -> object:
+def _memory_key(tensor: Tensor) -> object:
     """Return a key for the memory that a tensor views, since `state_dict()` detaches tensors."""
     if is_lazy(tensor) or tensor.layout != torch.strided:
         return id(tensor)
-    local = local_part(tensor)
+    local = local_shard(tensor)
     return local.device, local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
-def _persistent(module: nn.Module) -> set[str]:
+def _persistent_buffer_names(module: nn.Module) -> set[str]:
     """Return the checkpoint names ("buffer.NAME") of the module's persistent buffers."""
     return {
-        f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}"
+        f"buffer.{strip_wrappers(f'{path}.{name}'.removeprefix('.'))}"
         for path, part in module.named_modules()
         for name in torch_compat.buffer_dict(part).keys()
         - torch_compat.non_persistent_buffers(part)
     }
 
 
-def _with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
+def _modules_with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
     """Return the submodules that override `get_extra_state`, by their `state_dict()` key."""
     return {
         f"{path}._extra_state": part
@@ -182,22 +190,24 @@ def _with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
     }
 
 
-def _extra_entries(module: nn.Module, contents: _Contents) -> dict[str, Any]:
+def _extra_entries(module: nn.Module, contents: _StateDictIndex) -> dict[str, Any]:
     """Return the module's `state_dict()` entries that are neither parameters nor buffers."""
     if contents.is_fsdp1:
-        return {name: part.get_extra_state() for name, part in _with_extra_state(module).items()}
-    return {plain_name(k): v for k, v in contents.entries.items() if k not in contents.aliases}
+        return {
+            name: part.get_extra_state() for name, part in _modules_with_extra_state(module).items()
+        }
+    return {strip_wrappers(k): v for k, v in contents.entries.items() if k not in contents.aliases}
 
 
-def _add_extra(state: State, extra: dict[str, Any]) -> None:
+def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:
     """Serialize the extra entries into `state`, and record the first one that is unsupported."""
     if not extra:
         return
     skipped: list[UsageError] = []
-    state.counters[EXTRA], tensors = pack(extra, "state_dict()", objects=True, skipped=skipped)
+    state.counters[EXTRA], tensors = serialize(extra, "state_dict()", objects=True, skipped=skipped)
     state.tensors |= {f"{EXTRA}.{index}": Placed(tensor) for index, tensor in enumerate(tensors)}
     if skipped:
-        state.counters[UNSAVED] = str(skipped[0])
+        state.counters[UNSAVED_KEY] = str(skipped[0])
 
 
 def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
@@ -217,7 +227,7 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
     """Create the buffers that are None or empty until the first forward pass fills them."""
     for path, part in module.named_modules():
         for name, buffer in torch_compat.buffer_dict(part).items():
-            saved = stored.get(f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}")
+            saved = stored.get(f"buffer.{strip_wrappers(f'{path}.{name}'.removeprefix('.'))}")
             if saved is None or is_lazy(buffer):
                 continue
             if buffer is None or (not buffer.numel() and buffer.shape != saved.shape):
@@ -225,13 +235,13 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
                 setattr(part, name, saved.tensor.to("cpu" if like is None else like.device))
 
 
-def _require_same_names(
+def _check_same_names(
     module: nn.Module, live: Mapping[str, Tensor], stored: Mapping[str, Placed]
 ) -> None:
     """Raise `ConfigError` if the saved tensors' names differ from the module's."""
     # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
     optional = {
-        f"buffer.{plain_name(n)}" for n, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in n
+        f"buffer.{strip_wrappers(n)}" for n, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in n
     }
     optional |= {name for name, tensor in live.items() if is_lazy(tensor)}
     missing = sorted(live.keys() - stored.keys() - optional)
@@ -249,17 +259,17 @@ def _copy_values(live: Mapping[str, Tensor], stored: Mapping[str, Placed]) -> li
     for name, tensor in live.items():
         if name not in stored:
             continue
-        if is_spread(tensor):
-            local = local_part(tensor)
+        if is_dtensor(tensor):
+            local = local_shard(tensor)
             local.copy_(stored[name].tensor.view_as(local))
-        elif is_lazy(tensor) or _storable(tensor).shape != stored[name].shape:
+        elif is_lazy(tensor) or _as_storable(tensor).shape != stored[name].shape:
             resized.append(name)
         else:
-            _storable(tensor.detach()).copy_(stored[name].tensor)
+            _as_storable(tensor.detach()).copy_(stored[name].tensor)
     return resized
 
 
-def _load_entries(
+def _call_load_state_dict(
     module: nn.Module,
     entries: dict[str, Any],
     live: Mapping[str, Tensor],
@@ -274,17 +284,17 @@ def _load_entries(
     except RuntimeError as error:
         for name, placed in resized.items():
             if not is_lazy(live[name]) and live[name].shape != placed.shape:
-                raise _other_shape(name, live[name], placed) from error
+                raise _shape_mismatch_error(name, live[name], placed) from error
         raise
 
 
-def _other_shape(name: str, live: Tensor, stored: Placed) -> ConfigError:
+def _shape_mismatch_error(name: str, live: Tensor, stored: Placed) -> ConfigError:
     return ConfigError(
         f"{name} has shape {tuple(stored.shape)} in the stored state and {tuple(live.shape)} in "
         "the model"
     )
 
 
-def _storable(tensor: Tensor) -> Tensor:
+def _as_storable(tensor: Tensor) -> Tensor:
     """View complex128 as pairs of float64, which safetensors can store; keep other dtypes."""
     return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor

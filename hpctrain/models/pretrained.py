@@ -43,13 +43,13 @@ def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
     """
     if hasattr(module, "get_input_embeddings") and not hasattr(module, "per_sample_loss"):
         if spec.task == "language":
-            _require_fit(module, spec)
+            _check_language_model(module, spec)
         if getattr(module.config, "use_cache", False):
-            module.register_forward_pre_hook(_without_cache, with_kwargs=True)
+            module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
     module.train()  # from_pretrained switches dropout off
 
 
-def _require_fit(model: Any, spec: Spec) -> None:
+def _check_language_model(model: Any, spec: Spec) -> None:
     """Check the model's vocabulary size, context length and causality against the data."""
     n_embeddings = model.get_input_embeddings().weight.shape[0]
     if spec.n_outputs > n_embeddings:
@@ -86,6 +86,8 @@ def _is_causal(model: Any, n_embeddings: int) -> bool:
     return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
 
 
-def _without_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+def _disable_kv_cache(
+    _: nn.Module, args: Any, kwargs: dict[str, Any]
+) -> tuple[Any, dict[str, Any]]:
     """Switch off the key-value cache, which a recomputed layer would append to twice."""
     return args, {"use_cache": False} | kwargs

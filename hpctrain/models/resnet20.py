@@ -31,7 +31,7 @@ from hpctrain.models.memory_format import ChannelsLast
 if TYPE_CHECKING:
     from hpctrain.models.config import Resnet20
 
-_GROUPS = 8
+_NORM_GROUPS = 8
 
 
 def make_resnet20(config: Resnet20, spec: Spec) -> nn.Module:
@@ -49,11 +49,11 @@ def make_resnet20(config: Resnet20, spec: Spec) -> nn.Module:
     return _ResNet(channels, spec.n_outputs, config.norm)
 
 
-def _norm(kind: str, channels: int) -> nn.Module:
-    return nn.BatchNorm2d(channels) if kind == "batch" else nn.GroupNorm(_GROUPS, channels)
+def _make_norm_layer(kind: str, channels: int) -> nn.Module:
+    return nn.BatchNorm2d(channels) if kind == "batch" else nn.GroupNorm(_NORM_GROUPS, channels)
 
 
-class _Block(nn.Module):
+class _BasicBlock(nn.Module):
     """Residual block of two 3x3 convolutions with a parameter-free shortcut (option A)."""
 
     def __init__(self, channels_in: int, channels_out: int, norm: str) -> None:
@@ -61,9 +61,9 @@ class _Block(nn.Module):
         self.stride = 1 if channels_in == channels_out else 2
         self.pad = (channels_out - channels_in) // 2
         self.conv1 = nn.Conv2d(channels_in, channels_out, 3, self.stride, 1, bias=False)
-        self.norm1 = _norm(norm, channels_out)
+        self.norm1 = _make_norm_layer(norm, channels_out)
         self.conv2 = nn.Conv2d(channels_out, channels_out, 3, 1, 1, bias=False)
-        self.norm2 = _norm(norm, channels_out)
+        self.norm2 = _make_norm_layer(norm, channels_out)
 
     def forward(self, x: Tensor) -> Tensor:
         y = self.norm2(self.conv2(F.relu(self.norm1(self.conv1(x)), inplace=True)))
@@ -79,9 +79,9 @@ class _ResNet(nn.Module):
         super().__init__()
         self.layout = ChannelsLast()
         self.conv = nn.Conv2d(channels, 16, 3, 1, 1, bias=False)
-        self.norm = _norm(norm, 16)
+        self.norm = _make_norm_layer(norm, 16)
         widths = [16, 16, 16, 16, 32, 32, 32, 64, 64, 64]
-        self.blocks = nn.Sequential(*(_Block(*pair, norm) for pair in pairwise(widths)))
+        self.blocks = nn.Sequential(*(_BasicBlock(*pair, norm) for pair in pairwise(widths)))
         self.head = nn.Linear(64, n_outputs)
         for module in self.modules():
             if isinstance(module, nn.Conv2d):

@@ -20,18 +20,18 @@ from torch import Tensor
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import is_spread, local_part
+from hpctrain.models.dtensor import is_dtensor, local_shard
 
-_PLAIN = (type(None), bool, int, float, str)
+_JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
 _MAPPINGS: dict[str, type] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
 
 
-def pack(
+def serialize(
     value: Any,
     label: str,
     *,
-    spread: bool = False,
+    keep_dtensors: bool = False,
     objects: bool = False,
     skipped: list[UsageError] | None = None,
 ) -> tuple[str, list[Tensor]]:
@@ -51,12 +51,12 @@ def pack(
     Raises:
         UsageError: The value contains something else; the message says where.
     """
-    packer = _Packer(objects, skipped)
-    text = json.dumps(packer.pack(value, label))
-    return text, packer.tensors if spread else [local_part(t) for t in packer.tensors]
+    packer = _Serializer(objects, skipped)
+    text = json.dumps(packer.encode(value, label))
+    return text, packer.tensors if keep_dtensors else [local_shard(t) for t in packer.tensors]
 
 
-def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
+def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     """Rebuild a nested value from the JSON text and the tensors of `serialize`. Local.
 
     Args:
@@ -67,13 +67,13 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     Raises:
         ValueError: `current` has no object where one was stored.
     """
-    deferred: list[_Deferred] = []
+    deferred: list[_ObjectPlaceholder] = []
 
     def decode(packed: dict[str, Any]) -> Any:
         """Convert {type: content}, whose content has been converted already."""
         ((kind, content),) = packed.items()
         if kind in ("object", "skipped"):
-            deferred.append(_Deferred(kind, content))
+            deferred.append(_ObjectPlaceholder(kind, content))
             return deferred[-1]
         if kind in ("tensor", "spread"):
             return tensors[content if kind == "tensor" else content[0]]
@@ -95,7 +95,7 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
     value = json.loads(text, object_hook=decode)
-    return _resolved(value, current) if deferred and current is not None else value
+    return _restore_objects(value, current) if deferred and current is not None else value
 
 
 def count_objects(text: str) -> int:
@@ -103,7 +103,7 @@ def count_objects(text: str) -> int:
     return text.count('{"object": ')  # quotes inside strings are escaped
 
 
-def spread_shapes(text: str) -> dict[int, tuple[int, ...]]:
+def dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
     """Return the full shapes of the DTensors in serialized text, by tensor index. Local."""
     shapes: dict[int, tuple[int, ...]] = {}
 
@@ -117,39 +117,41 @@ def spread_shapes(text: str) -> dict[int, tuple[int, ...]]:
 
 
 @dataclass(eq=False)
-class _Deferred:
+class _ObjectPlaceholder:
     """Holds an object's saved state until `_restore_objects` finds the live object."""
 
     kind: str
     content: Any
 
 
-def _resolved(value: Any, current: Any) -> Any:
+def _restore_objects(value: Any, current: Any) -> Any:
     """Replace each placeholder by the object at the same position in `current`, restored."""
-    if isinstance(value, _Deferred):
+    if isinstance(value, _ObjectPlaceholder):
         if value.kind == "skipped":
             return current
         from hpctrain.models import stateful_objects
 
         name, state = value.content
-        if (live_state := stateful_objects.state_of(current)) is None:
+        if (live_state := stateful_objects.get_object_state(current)) is None:
             raise ValueError(
                 f"the checkpoint holds the state of a {name}, where the script has a "
                 f"{type(current).__name__}. Create that object before hpctrain restores it"
             )
-        return stateful_objects.restored(current, _resolved(state, live_state))
+        return stateful_objects.restore_object_state(current, _restore_objects(state, live_state))
     if isinstance(value, dict):
         known = current if isinstance(current, Mapping) else {}
         for key, entry in value.items():
-            value[key] = _resolved(entry, known.get(key))
+            value[key] = _restore_objects(entry, known.get(key))
     elif type(value) in (list, tuple):
         items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
-        return type(value)(_resolved(entry, items.get(index)) for index, entry in enumerate(value))
+        return type(value)(
+            _restore_objects(entry, items.get(index)) for index, entry in enumerate(value)
+        )
     return value
 
 
 @dataclass
-class _Packer:
+class _Serializer:
     """Encodes a nested value as JSON, with non-scalars as {type: content}, and collects tensors."""
 
     objects: bool
@@ -157,15 +159,15 @@ class _Packer:
     tensors: list[Tensor] = field(default_factory=list)
     _enclosing: set[int] = field(default_factory=set)
 
-    def pack(self, value: Any, label: str) -> Any:
+    def encode(self, value: Any, label: str) -> Any:
         """Return the JSON form of a value, and append its tensors to `tensors`."""
-        if type(value) in _PLAIN:
+        if type(value) in _JSON_SCALARS:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
-            return self._tensor(value.detach())
+            return self._encode_tensor(value.detach())
         if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
             parts = [*torch_compat.sparse_parts(value), value.shape, value.is_coalesced()]
-            return {"sparse": self.pack(parts, label)}
+            return {"sparse": self.encode(parts, label)}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
             return {"array": len(self.tensors) - 1}
@@ -178,40 +180,40 @@ class _Packer:
         if isinstance(value, torch.Size):
             return {"Size": list(value)}
         if isinstance(value, deque) and value.maxlen is not None:
-            return {"bounded": [self.pack(list(value), label), value.maxlen]}
+            return {"bounded": [self.encode(list(value), label), value.maxlen]}
         for name, kind in _SEQUENCES.items():
             if type(value) is kind:
                 entries: list[Any] = list(cast("Iterable[Any]", value))
-                if all(type(entry) in _PLAIN for entry in entries):
+                if all(type(entry) in _JSON_SCALARS for entry in entries):
                     return {name: entries}
-                return {name: [self.pack(e, f"{label}[{at}]") for at, e in enumerate(entries)]}
+                return {name: [self.encode(e, f"{label}[{at}]") for at, e in enumerate(entries)]}
         if isinstance(value, Mapping):
             name = next((n for n, kind in _MAPPINGS.items() if isinstance(value, kind)), "dict")
             items = [
-                [self.pack(key, f"a key of {label}"), self.pack(part, f"{label}[{key!r}]")]
+                [self.encode(key, f"a key of {label}"), self.encode(part, f"{label}[{key!r}]")]
                 for key, part in value.items()
             ]
             return {name: items}
-        return self._other(value, label)
+        return self._encode_object(value, label)
 
-    def _tensor(self, value: Tensor) -> dict[str, Any]:
-        if is_spread(value):
+    def _encode_tensor(self, value: Tensor) -> dict[str, Any]:
+        if is_dtensor(value):
             self.tensors.append(value)
             return {"spread": [len(self.tensors) - 1, list(value.shape)]}
         is_complex = value.is_complex()
         self.tensors.append(torch.view_as_real(value.resolve_conj()) if is_complex else value)
         return {"complex" if is_complex else "tensor": len(self.tensors) - 1}
 
-    def _other(self, value: Any, label: str) -> dict[str, Any]:
+    def _encode_object(self, value: Any, label: str) -> dict[str, Any]:
         """Encode an arbitrary object by its state, skip it, or raise `UsageError`."""
         if self.objects:
             from hpctrain.models import stateful_objects
 
-            if stateful_objects.is_reference(value) or id(value) in self._enclosing:
+            if stateful_objects.is_script_reference(value) or id(value) in self._enclosing:
                 return {"skipped": None}
-            if (state := stateful_objects.state_of(value)) is not None:
+            if (state := stateful_objects.get_object_state(value)) is not None:
                 self._enclosing.add(id(value))
-                content = [type(value).__name__, self.pack(state, label)]
+                content = [type(value).__name__, self.encode(state, label)]
                 self._enclosing.remove(id(value))
                 return {"object": {"list": content}}
         error = UsageError(

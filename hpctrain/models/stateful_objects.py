@@ -13,23 +13,23 @@ import numpy as np
 import torch
 from torch import distributed as dist
 
-_SETTINGS = (torch.dtype, torch.device, torch.qscheme)
-_DDP_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
+_SETTING_TYPES = (torch.dtype, torch.device, torch.qscheme)
+_DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
 
 
-def is_reference(value: Any) -> bool:
+def is_script_reference(value: Any) -> bool:
     """Return True for `state_dict()` values that are not state, and so are not saved. Local.
 
     These are functions, optimizers, process groups, dtypes and devices.
     """
-    if isinstance(value, (torch.optim.Optimizer, *_SETTINGS)):
+    if isinstance(value, (torch.optim.Optimizer, *_SETTING_TYPES)):
         return True
     if dist.is_available() and isinstance(value, dist.ProcessGroup):
         return True
     return callable(value) and not hasattr(value, "state_dict")
 
 
-def state_of(value: Any) -> Any:
+def get_object_state(value: Any) -> Any:
     """Return an object's state, or None if its kind is unknown. Local.
 
     Known are objects with `state_dict()`, random generators of torch, NumPy and Python,
@@ -40,9 +40,9 @@ def state_of(value: Any) -> Any:
     if isinstance(value, torch.Generator):
         return value.get_state()
     if isinstance(value, np.random.Generator):
-        return _with_lists(value.bit_generator.state)
+        return _arrays_to_lists(value.bit_generator.state)
     if isinstance(value, np.random.RandomState):
-        return _with_lists(value.get_state(legacy=False))
+        return _arrays_to_lists(value.get_state(legacy=False))
     if isinstance(value, random.Random):
         return value.getstate()
     if isinstance(value, Enum):
@@ -50,12 +50,12 @@ def state_of(value: Any) -> Any:
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return tuple(value)
     has_fields = dataclasses.is_dataclass(value) or isinstance(value, (Namespace, SimpleNamespace))
-    if has_fields or type(value).__module__.startswith(_DDP_HOOKS):
-        return attributes_of(value)
+    if has_fields or type(value).__module__.startswith(_DDP_HOOKS_PACKAGE):
+        return instance_attributes(value)
     return None
 
 
-def restored(value: Any, state: Any) -> Any:
+def restore_object_state(value: Any, state: Any) -> Any:
     """Load a state from `get_object_state` into an object and return the object. Local.
 
     Immutable objects, such as named tuples and enumerations, are replaced by new ones.
@@ -80,15 +80,15 @@ def restored(value: Any, state: Any) -> Any:
     return value
 
 
-def attributes_of(value: Any) -> dict[str, Any]:
+def instance_attributes(value: Any) -> dict[str, Any]:
     """Return an object's instance attributes, from its `__dict__` and its slots. Local."""
     slots = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ())]
     names = [*getattr(value, "__dict__", ()), *(n for n in slots if not n.startswith("__"))]
     return {name: getattr(value, name) for name in names if hasattr(value, name)}
 
 
-def _with_lists(state: Any) -> Any:
+def _arrays_to_lists(state: Any) -> Any:
     """Convert the arrays in a NumPy RNG state to lists; torch barely supports unsigned ints."""
     if isinstance(state, dict):
-        return {name: _with_lists(value) for name, value in state.items()}
+        return {name: _arrays_to_lists(value) for name, value in state.items()}
     return state.tolist() if isinstance(state, np.ndarray) else state

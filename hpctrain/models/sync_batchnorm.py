@@ -19,21 +19,23 @@ from torch import Tensor, nn
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.pinned_memory import host_copy
+from hpctrain.transport.pinned_memory import pinned_copy
 
 
-class Weights(Protocol):
+class RankWeights(Protocol):
     """Protocol for the weight of this rank's loss in the gradient mean over all ranks."""
 
-    factor: float
+    loss_weight: float
     """The weight of this rank's loss; 0 if its batch is only padding."""
 
     @property
-    def pending(self) -> float:
+    def grad_scale(self) -> float:
         """The factor by which this rank's gradients will still be multiplied during backward."""
 
 
-def sync_batch_norms(module: nn.Module, comm: Communicator, weights: Weights) -> Callable[[], None]:
+def convert_to_sync_batchnorm(
+    module: nn.Module, comm: Communicator, weights: RankWeights
+) -> Callable[[], None]:
     """Make every batch normalization layer of `module` use all ranks' samples, in place. Local.
 
     Parameter names and buffers are unchanged.
@@ -43,11 +45,15 @@ def sync_batch_norms(module: nn.Module, comm: Communicator, weights: Weights) ->
     """
     changed: list[tuple[nn.Module, type]] = []
     for layer in module.modules():
-        if isinstance(layer, torch_compat.BatchNormBase) and not isinstance(layer, _Synced):
+        if isinstance(layer, torch_compat.BatchNormBase) and not isinstance(
+            layer, _SyncBatchNormMixin
+        ):
             original = type(layer)
             changed.append((layer, original))
             layer.__class__ = type(
-                original.__name__, (_Synced, original), {"comm": comm, "weights": weights}
+                original.__name__,
+                (_SyncBatchNormMixin, original),
+                {"comm": comm, "weights": weights},
             )
 
     def undo() -> None:
@@ -57,11 +63,11 @@ def sync_batch_norms(module: nn.Module, comm: Communicator, weights: Weights) ->
     return undo
 
 
-class _Synced(torch_compat.BatchNormBase):
+class _SyncBatchNormMixin(torch_compat.BatchNormBase):
     """Mixin that replaces a batch normalization layer's statistics by those of all ranks."""
 
     comm: ClassVar[Communicator]
-    weights: ClassVar[Weights]
+    weights: ClassVar[RankWeights]
 
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002
         """Normalize (B, C, ...) with the statistics of all ranks. Collective in training mode.
@@ -74,18 +80,20 @@ class _Synced(torch_compat.BatchNormBase):
         self._check_input_dim(input)
         inputs = input.float() if input.dtype in (torch.float16, torch.bfloat16) else input
         axes = [axis for axis in range(inputs.dim()) if axis != 1]
-        count = inputs.numel() / inputs.shape[1] if self.weights.factor else 0.0
+        count = inputs.numel() / inputs.shape[1] if self.weights.loss_weight else 0.0
         var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
         mean_C, var_C = mean_C.double(), var_C.double()
         moments = torch.cat(
             [mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)]
         )
-        total: Tensor = SummedOverRanks.apply(moments, self.comm, self.weights, _require_company)
+        total: Tensor = DifferentiableAllreduce.apply(
+            moments, self.comm, self.weights, _check_multiple_samples
+        )
         n = total[0].detach()
         sum_C, squares_C = total[1:].chunk(2)
         mean_C = sum_C / n
         var_C = (squares_C / n - mean_C**2).clamp_min(0.0)
-        self._track(n, mean_C.detach(), var_C.detach())
+        self._update_running_stats(n, mean_C.detach(), var_C.detach())
         shape = [1, -1, *[1] * (inputs.dim() - 2)]
         scale_C, shift_C = (var_C + self.eps).rsqrt(), torch.zeros_like(mean_C)
         if self.affine:
@@ -102,7 +110,7 @@ class _Synced(torch_compat.BatchNormBase):
         return make, (dynamic_class.__bases__[1], *args), *state
 
     @torch.no_grad()
-    def _track(self, n: Tensor, mean_C: Tensor, var_C: Tensor) -> None:
+    def _update_running_stats(self, n: Tensor, mean_C: Tensor, var_C: Tensor) -> None:
         """Update the running mean and the unbiased running variance, as torch does."""
         if not self.track_running_stats or self.running_mean is None or self.running_var is None:
             return
@@ -116,7 +124,7 @@ class _Synced(torch_compat.BatchNormBase):
         self.running_var.lerp_(unbiased_C.to(self.running_var), factor)
 
 
-def _require_company(total: Tensor) -> None:
+def _check_multiple_samples(total: Tensor) -> None:
     """Raise `UsageError` if the all-reduced sample count of a batch normalization is 1."""
     if total[0] == 1:
         raise UsageError(
@@ -125,7 +133,7 @@ def _require_company(total: Tensor) -> None:
         )
 
 
-class SummedOverRanks(torch.autograd.Function):
+class DifferentiableAllreduce(torch.autograd.Function):
     """Differentiable all-reduce (sum); its backward pass sums the ranks' weighted gradients.
 
     The resulting gradient is divided by this rank's weight, because all gradients are multiplied by
@@ -137,11 +145,11 @@ class SummedOverRanks(torch.autograd.Function):
         ctx: Any,
         values: Tensor,
         comm: Communicator,
-        weights: Weights,
+        weights: RankWeights,
         check: Callable[[Tensor], None] = lambda total: None,
     ) -> Tensor:
         ctx.comm, ctx.weights = comm, weights
-        total = host_copy(values.detach(), values.device)
+        total = pinned_copy(values.detach(), values.device)
         comm.allreduce(total.numpy())
         check(total)
         return total.to(values.device, non_blocking=True)
@@ -149,5 +157,7 @@ class SummedOverRanks(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
         scale = ctx.weights.pending
-        total = SummedOverRanks.apply(gradients[0].contiguous() * scale, ctx.comm, ctx.weights)
+        total = DifferentiableAllreduce.apply(
+            gradients[0].contiguous() * scale, ctx.comm, ctx.weights
+        )
         return total / (scale or 1.0), None, None, None

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.module_state import plain_state
-from hpctrain.state import plain_name
+from hpctrain.models.module_state import unwrapped_state_dict
+from hpctrain.state import strip_wrappers
 
-_SHOWN = 3
+_MAX_LISTED_NAMES = 3
 
 
-def start_from(module: nn.Module, path: Path) -> str:
+def load_initial_weights(module: nn.Module, path: Path) -> str:
     """Copy the tensors of a weights file that match by name and shape into a module. Local.
 
     Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". No code from the file
@@ -32,14 +32,14 @@ def start_from(module: nn.Module, path: Path) -> str:
         DataError: The file is missing, damaged, or holds more than weights.
         ConfigError: None of its tensors matches.
     """
-    state = plain_state(module)
-    plain = {plain_name(name): value for name, value in _read(path).items()}
+    state = unwrapped_state_dict(module)
+    plain = {strip_wrappers(name): value for name, value in _read_weights(path).items()}
     saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
     if not matched:
         raise ConfigError(
-            f'model.start = "{path}": none of its tensors ({_some(saved)}) has the name and shape '
-            f"of one of this model's ({_some(state)})"
+            f'model.start = "{path}": none of its tensors ({_format_names(saved)}) has the name and shape '
+            f"of one of this model's ({_format_names(state)})"
         )
     with torch.no_grad():
         for name in matched:
@@ -47,13 +47,13 @@ def start_from(module: nn.Module, path: Path) -> str:
     text = f"the model starts from {path}: {len(matched)} of {len(state)} tensors"
     filled = {state[name].data_ptr() for name in matched}  # a tied tensor needs one of its names
     if missing := [name for name, value in state.items() if value.data_ptr() not in filled]:
-        text += f"; new: {_some(missing)}"
+        text += f"; new: {_format_names(missing)}"
     if surplus := [name for name in saved if name not in matched]:
-        text += f"; not used: {_some(surplus)}"
+        text += f"; not used: {_format_names(surplus)}"
     return text
 
 
-def _read(path: Path) -> dict[str, Tensor]:
+def _read_weights(path: Path) -> dict[str, Tensor]:
     """Load a safetensors or `torch.save` file on the CPU, without executing any code from it."""
     if not path.is_file():
         raise DataError(f'model.start = "{path}": there is no such file')
@@ -80,8 +80,8 @@ def _read(path: Path) -> dict[str, Tensor]:
     return weights
 
 
-def _some(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     """Join the first few names with commas, and say how many more there are."""
     listed = list(names)
-    rest = len(listed) - _SHOWN
-    return ", ".join(listed[:_SHOWN]) + (f" and {rest} more" if rest > 0 else "")
+    rest = len(listed) - _MAX_LISTED_NAMES
+    return ", ".join(listed[:_MAX_LISTED_NAMES]) + (f" and {rest} more" if rest > 0 else "")

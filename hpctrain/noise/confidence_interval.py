@@ -23,41 +23,43 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-Array = NDArray[np.float64]
-Places = NDArray[np.int64]
+FloatArray = NDArray[np.float64]
+IndexArray = NDArray[np.int64]
 
-BLOCKS = 16
+N_BLOCKS = 16
 """Number of blocks per window of steps; even, so that the two halves can be compared."""
 
 _T_95 = [6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833, 1.812, 1.796, 1.782]
 _T_95 += [1.771, 1.761, 1.753]
-_FREEDOM = list(range(1, len(_T_95) + 1))
+_DEGREES_OF_FREEDOM = list(range(1, len(_T_95) + 1))
 """Degrees of freedom at which `_T_95` tabulates the 95 % quantile of Student's t."""
 
 
 @dataclass(frozen=True)
-class Ratio:
+class RatioIntervals:
     """A ratio of means with its confidence interval, per window of steps; fields are (windows,)."""
 
-    top: Array
+    numerator: FloatArray
     """Weighted mean N of the numerator."""
-    bottom: Array
+    denominator: FloatArray
     """Weighted mean D of the denominator."""
-    low: Array
+    low: FloatArray
     """Lower end of the confidence interval, at least 0."""
-    high: Array
+    high: FloatArray
     """Upper end of the confidence interval; inf if the ratio is not resolved."""
     resolved: NDArray[np.bool_]
     """True if the denominator is significantly above zero."""
-    error: Array
+    reciprocal_error: FloatArray
     """Half-width of the confidence interval of the reciprocal ratio: t * sd(D) / N."""
-    shift: Array
+    log_drift: FloatArray
     """Change of the natural log of the ratio from the older to the newer half of the window, shrunk
-    to 0 if it is within the noise; see `shift_of`.
+    to 0 if it is within the noise; see `estimate_log_drift`.
     """
 
 
-def ratio_of(weight_n: Array, top_n: Array, bottom_n: Array, starts: Places) -> Ratio:
+def windowed_ratio_intervals(
+    weight_n: FloatArray, top_n: FloatArray, bottom_n: FloatArray, starts: IndexArray
+) -> RatioIntervals:
     """Return the ratio of weighted means, with its interval, over each trailing window of steps.
 
     Local, pure.
@@ -68,31 +70,31 @@ def ratio_of(weight_n: Array, top_n: Array, bottom_n: Array, starts: Places) -> 
         bottom_n: (n,) the denominator at each step.
         starts: (windows,) the first step of each window; all end at the last step.
     """
-    edges = cut(weight_n, starts)
+    edges = split_into_blocks(weight_n, starts)
     weight, top, bottom = (
         np.diff(np.concatenate([[0.0], np.cumsum(x)])[edges], axis=1)
         for x in (weight_n, weight_n * top_n, weight_n * bottom_n)
     )
     total = weight.sum(1, keepdims=True)
-    return fieller(weight / total, top / total, bottom / total)
+    return fieller_intervals(weight / total, top / total, bottom / total)
 
 
-def cut(weight_n: Array, starts: Places) -> Places:
-    """Return the (windows, `BLOCKS` + 1) edges that cut each window into equal-weight blocks.
+def split_into_blocks(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
+    """Return the (windows, `N_BLOCKS` + 1) edges that cut each window into equal-weight blocks.
 
     A step is never divided, so some blocks are empty if a few steps carry most of the weight.
     Local, pure.
     """
     cumulative = np.concatenate([[0.0], np.cumsum(weight_n)])
     first = cumulative[starts][:, None]
-    targets = first + (cumulative[-1] - first) * (np.arange(BLOCKS + 1) / BLOCKS)
-    edges: Places = np.searchsorted((cumulative[1:] + cumulative[:-1]) / 2, targets)
+    targets = first + (cumulative[-1] - first) * (np.arange(N_BLOCKS + 1) / N_BLOCKS)
+    edges: IndexArray = np.searchsorted((cumulative[1:] + cumulative[:-1]) / 2, targets)
     np.maximum(edges, starts[:, None], out=edges)  # zero-weight steps tie with earlier ones
     edges[:, 0], edges[:, -1] = starts, len(weight_n)
     return edges
 
 
-def fieller(share: Array, top: Array, bottom: Array) -> Ratio:
+def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) -> RatioIntervals:
     """Compute each window's ratio and Fieller confidence interval from block means. Local, pure.
 
     Args:
@@ -104,7 +106,7 @@ def fieller(share: Array, top: Array, bottom: Array) -> Ratio:
     off_n, off_d = top - share * n[:, None], bottom - share * d[:, None]
     blocks = 1.0 / (share * share).sum(1)
     with np.errstate(divide="ignore", invalid="ignore"):
-        t2 = np.interp(blocks - 1.0, _FREEDOM, _T_95) ** 2 * blocks / (blocks - 1.0)
+        t2 = np.interp(blocks - 1.0, _DEGREES_OF_FREEDOM, _T_95) ** 2 * blocks / (blocks - 1.0)
         v_nn, v_nd, v_dd = (
             t2 * (x * y).sum(1) for x, y in ((off_n, off_n), (off_n, off_d), (off_d, off_d))
         )
@@ -115,13 +117,17 @@ def fieller(share: Array, top: Array, bottom: Array) -> Ratio:
         low = np.where((c > 0.0) & (far > 0.0), c / far, 0.0)
         high = np.where(resolved, np.maximum(far, 0.0) / a, np.inf)
         shift = np.where(
-            resolved & (n > 0.0), shift_of(share, top / n[:, None] - bottom / d[:, None]), 0.0
+            resolved & (n > 0.0),
+            estimate_log_drift(share, top / n[:, None] - bottom / d[:, None]),
+            0.0,
         )
         error = np.where(n > 0.0, np.sqrt(v_dd) / n, np.inf)
-    return Ratio(n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), np.nan_to_num(shift))
+    return RatioIntervals(
+        n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), np.nan_to_num(shift)
+    )
 
 
-def shift_of(share: Array, log_ratio: Array) -> Array:
+def estimate_log_drift(share: FloatArray, log_ratio: FloatArray) -> FloatArray:
     """Estimate how much the log ratio changed from the older to the newer half of each window.
 
     The difference x of the two halves' means is shrunk by its noise to x (1 - v / x²), or 0 if v >
@@ -132,12 +138,12 @@ def shift_of(share: Array, log_ratio: Array) -> Array:
         log_ratio: (windows, blocks) each block's weight times its deviation of the log ratio (to
             first order, the relative deviation of the numerator minus that of the denominator).
     """
-    half = BLOCKS // 2
+    half = N_BLOCKS // 2
     halves = share.reshape(-1, 2, half), log_ratio.reshape(-1, 2, half)
     means = halves[1].sum(2) / halves[0].sum(2)
     off = halves[1] - halves[0] * means[:, :, None]
     blocks = 1.0 / (share * share).sum(1)
     v = (off * off).sum((1, 2)) * blocks / np.maximum(blocks - 2.0, 0.0)
     x = means[:, 1] - means[:, 0]
-    shrunk: Array = x * np.maximum(1.0 - v / (x * x), 0.0)
+    shrunk: FloatArray = x * np.maximum(1.0 - v / (x * x), 0.0)
     return shrunk

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.noise.confidence_interval import Array, ratio_of
-from hpctrain.noise.running_average import FEWEST, mean_squares
+from hpctrain.noise.confidence_interval import FloatArray, windowed_ratio_intervals
+from hpctrain.noise.running_average import MIN_MEASURED_STEPS, trailing_mean_squares
 
-LIKE = 1.5
+SKEW_THRESHOLD = 1.5
 """Largest ratio of between-rank to within-rank noise that does not trigger a warning."""
 
 
@@ -34,10 +34,10 @@ class DataSkew:
     low: float
     """One-sided 95 % lower confidence bound of the ratio."""
     skewed: bool
-    """True if even the lower confidence bound exceeds `LIKE`."""
+    """True if even the lower confidence bound exceeds `SKEW_THRESHOLD`."""
 
 
-def within_ranks(
+def within_rank_variance(
     micro_weighted_sq: float, rank_weighted_sq: float, micro_batches: float, ranks: float
 ) -> float:
     """Estimate the per-sample gradient variance from one step's micro-batches within ranks.
@@ -61,7 +61,7 @@ def within_ranks(
     return (micro_weighted_sq - rank_weighted_sq) / (micro_batches - ranks)
 
 
-def data_skew(between_n: Array, within_n: Array) -> DataSkew | None:
+def estimate_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew | None:
     """Return the ratio of between-rank to within-rank noise over steps, with a lower bound.
 
     The steps are normalized and averaged as for B_S. Local, pure.
@@ -74,13 +74,15 @@ def data_skew(between_n: Array, within_n: Array) -> DataSkew | None:
         None with fewer than `FEWEST` steps, or if there is no noise within ranks.
     """
     n = len(within_n)
-    if n < FEWEST:
+    if n < MIN_MEASURED_STEPS:
         return None
-    square_n, _ = mean_squares(within_n)
+    square_n, _ = trailing_mean_squares(within_n)
     nonzero = square_n > 0.0
     if not nonzero.any():
         return None
-    scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
-    ratio = ratio_of(nonzero.astype(float), between_n * scale_n, within_n * scale_n, np.array([0]))
+    scale_n = np.divide(1.0, square_n, out=np.zeros(n), region=nonzero)
+    ratio = windowed_ratio_intervals(
+        nonzero.astype(float), between_n * scale_n, within_n * scale_n, np.array([0])
+    )
     low = float(ratio.low[0])
-    return DataSkew(float(ratio.top[0] / ratio.bottom[0]), low, low > LIKE)
+    return DataSkew(float(ratio.numerator[0] / ratio.denominator[0]), low, low > SKEW_THRESHOLD)

@@ -38,7 +38,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class Moments:
+class GradientMoments:
     """Sums over the gradients of m out of n samples, for one layer or the whole model."""
 
     samples: int
@@ -86,7 +86,7 @@ class Moments:
         If not `resolved`, it is an underestimate that uses the uncorrected |gbar|². It is inf if
         the gradients cancel, and NaN if all are zero.
         """
-        return _over(self.s2, self.mu2 if self.resolved else self.mu2 + self.noise) + 1.0
+        return _safe_divide(self.s2, self.mu2 if self.resolved else self.mu2 + self.noise) + 1.0
 
     @property
     def delta_s(self) -> float:
@@ -95,10 +95,10 @@ class Moments:
 
 
 @dataclass(frozen=True)
-class Diversity(Moments):
+class GradientDiversity(GradientMoments):
     """Gradient diversity of a model on a dataset, in total and for each parameter tensor."""
 
-    layers: tuple[tuple[str, Moments], ...] = ()
+    layers: tuple[tuple[str, GradientMoments], ...] = ()
     """The (name, moments) of each parameter tensor; their sums add up to the model's."""
 
 
@@ -109,7 +109,7 @@ def from_sums(
     sizes: Sequence[int],
     sq_L: Tensor,
     sum_P: Tensor,
-) -> Diversity:
+) -> GradientDiversity:
     """Compute the gradient diversity from sums of per-sample gradients. Local, pure.
 
     Args:
@@ -130,13 +130,13 @@ def from_sums(
         )
     norm_sq = [float(part @ part) for part in sum_P.split(list(sizes))]
     layers = [
-        (name, Moments(samples, population, square, length))
+        (name, GradientMoments(samples, population, square, length))
         for name, square, length in zip(names, sq_L.tolist(), norm_sq, strict=True)
     ]
-    return Diversity(samples, population, float(sq_L.sum()), sum(norm_sq), tuple(layers))
+    return GradientDiversity(samples, population, float(sq_L.sum()), sum(norm_sq), tuple(layers))
 
 
-def of_matrix(g_ND: Tensor) -> Diversity:
+def diversity_from_matrix(g_ND: Tensor) -> GradientDiversity:
     """Compute the gradient diversity of an (n, d) matrix of per-sample gradients. Local, pure."""
     g = g_ND.double()
     sizes = [g.shape[1]]
@@ -172,7 +172,7 @@ def effective_rank(gram_MM: Tensor) -> float:
     return float(torch.exp(-(p * p.log()).sum()))
 
 
-def _over(a: float, b: float) -> float:
+def _safe_divide(a: float, b: float) -> float:
     """Return a / b; for b = 0, NaN if a is 0 too and inf otherwise."""
     if b == 0.0:
         return math.nan if a == 0.0 else math.inf

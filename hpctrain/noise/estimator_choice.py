@@ -15,18 +15,18 @@ from typing import Literal
 
 from hpctrain.errors import ConfigError
 
-Form = Literal["off", "groups", "pieces", "sketch"]
+NoiseEstimatorKind = Literal["off", "groups", "pieces", "sketch"]
 
 
-def choose_form(
+def choose_noise_estimator(
     measure: Literal["auto", "on", "off"],
     *,
     needed: bool,
     exact: bool,
     ranks: int,
     replicas: int,
-    own_pace: bool,
-) -> Form:
+    asynchronous: bool,
+) -> NoiseEstimatorKind:
     """Return the gradient noise estimator that suits this run, or "off". Local, pure.
 
     Args:
@@ -48,7 +48,7 @@ def choose_form(
         return "off"
     if ranks == 1:
         return "pieces"
-    if own_pace:
+    if asynchronous:
         raise ConfigError(
             "gradient noise compares the gradients that all ranks take at the same step, and with "
             "asynchronous [[sync]] rules ranks take different steps: set batch.measure = "

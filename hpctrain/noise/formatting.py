@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpctrain.noise.estimate import NoiseEstimate
 
 
-def short(number: float) -> str:
+def format_compact(number: float) -> str:
     """Format a positive number with two or three digits: 9.3, 870, 3.1k, 33k, 1.2M. Local, pure."""
     for unit in ("", "k", "M", "G"):
         if number < 9.95:
@@ -16,14 +16,14 @@ def short(number: float) -> str:
     return f"{number:.3g}T"
 
 
-def noise_in_words(estimate: NoiseEstimate) -> str:
+def format_noise_estimate(estimate: NoiseEstimate) -> str:
     """Format a noise estimate as `B_S 3.1k [2.2k-4.6k]`, or `B_S at least 4.2k` if unresolved.
 
     Local, pure.
     """
     if not estimate.resolved:
-        return f"B_S at least {short(estimate.low)}"
-    return f"B_S {short(estimate.b_s)} [{short(estimate.low)}-{short(estimate.high)}]"
+        return f"B_S at least {format_compact(estimate.low)}"
+    return f"B_S {format_compact(estimate.b_s)} [{format_compact(estimate.low)}-{format_compact(estimate.high)}]"
 
 
 def sample_efficiency(b_s: float, batch_global: float) -> float:
@@ -40,7 +40,7 @@ def sample_efficiency(b_s: float, batch_global: float) -> float:
     return 1.0 / (1.0 + (batch_global - 1.0) / b_s)
 
 
-def efficiency_in_words(estimate: NoiseEstimate, batch_global: float) -> str:
+def format_sample_efficiency(estimate: NoiseEstimate, batch_global: float) -> str:
     """Format the efficiency as `sample efficiency 86 %`, with "at least" if unresolved.
 
     Local, pure.

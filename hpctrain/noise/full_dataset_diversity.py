@@ -14,13 +14,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.data.nested_batch import Part
+from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.spec import Samples, Spec
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise.diversity import Diversity, effective_rank, from_sums
-from hpctrain.noise.per_sample_gradients import Gradients, PerSample, SampleLoss
+from hpctrain.noise.diversity import GradientDiversity, effective_rank, from_sums
+from hpctrain.noise.per_sample_gradients import PerSample, SampleGradients, SampleLoss
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
 
@@ -36,7 +36,7 @@ def measure_diversity(
     epoch: int = 0,
     chunk: int | None = None,
     tell: Callable[[], None] = lambda: None,
-) -> Diversity:
+) -> GradientDiversity:
     """Measure the gradient diversity Delta_S and the bound B_S at the current parameters.
 
     Uses the full dataset, or a random subset with a bias correction. All ranks must have identical
@@ -60,14 +60,14 @@ def measure_diversity(
         UsageError: `count` is below 2 or exceeds the size of the dataset.
         NonFinite: a gradient is inf or NaN; raised on all ranks.
     """
-    chosen = choose_samples(len(samples), count, seed)
+    chosen = choose_sample_indices(len(samples), count, seed)
     start, end = shard_bounds(len(chosen), comm.rank, comm.size)
-    per_sample = PerSample(flat.module, _loss(spec))
+    per_sample = PerSample(flat.module, _make_sample_loss(spec))
     sizes = per_sample.sizes
     sums = torch.zeros(len(sizes) + sum(sizes), dtype=torch.float64)
     sq_L, sum_P = sums.split([len(sizes), sum(sizes)])
     device = flat.params_P.device
-    for part in _gradients(per_sample, samples, chosen[start:end], epoch, chunk, device):
+    for part in _iter_gradient_chunks(per_sample, samples, chosen[start:end], epoch, chunk, device):
         sq_L += part.squares().sum(0).cpu()
         sum_P += part.total().cpu()
         tell()
@@ -98,14 +98,16 @@ def measure_effective_rank(
     recomputed up to count / (2 chunk) times. The module must be deterministic (eval mode), or a
     sample's gradient would differ between those computations. Collective over `comm`.
     """
-    chosen = choose_samples(len(samples), count, seed)
-    per_sample = PerSample(flat.module, _loss(spec))
+    chosen = choose_sample_indices(len(samples), count, seed)
+    per_sample = PerSample(flat.module, _make_sample_loss(spec))
     size = chunk or per_sample.chunk()
     blocks = [slice(start, start + size) for start in range(0, count, size)]
     device = flat.params_P.device
 
-    def block_gradients(block: slice) -> Gradients:
-        (gradients,) = _gradients(per_sample, samples, chosen[block], epoch, size, device)
+    def block_gradients(block: slice) -> SampleGradients:
+        (gradients,) = _iter_gradient_chunks(
+            per_sample, samples, chosen[block], epoch, size, device
+        )
         return gradients
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
@@ -122,7 +124,7 @@ def measure_effective_rank(
     return effective_rank(gram_MM)
 
 
-def choose_samples(population: int, count: int | None, seed: int) -> np.ndarray:
+def choose_sample_indices(population: int, count: int | None, seed: int) -> np.ndarray:
     """Return the ascending (m,) int64 indices of the samples to measure, the same on all ranks.
 
     Local.
@@ -142,14 +144,14 @@ def choose_samples(population: int, count: int | None, seed: int) -> np.ndarray:
     return np.sort(drawn)
 
 
-def _gradients(
+def _iter_gradient_chunks(
     per_sample: PerSample,
     samples: Samples,
     indices: np.ndarray,
     epoch: int,
     chunk: int | None,
     device: torch.device,
-) -> Iterator[Gradients]:
+) -> Iterator[SampleGradients]:
     """Yield the per-sample gradients of the samples at `indices`, one chunk at a time."""
     size = chunk or per_sample.chunk()
     for start in range(0, len(indices), size):
@@ -157,10 +159,10 @@ def _gradients(
         yield per_sample.gradients(inputs.to(device), targets.to(device))
 
 
-def _loss(spec: Spec) -> SampleLoss:
+def _make_sample_loss(spec: Spec) -> SampleLoss:
     """Return a function that computes each sample's loss for the dataset's task."""
 
-    def loss(module: nn.Module, inputs: Part, targets: Part) -> Tensor:
+    def loss(module: nn.Module, inputs: BatchData, targets: BatchData) -> Tensor:
         return per_sample_loss(module, spec, inputs, targets)[0]
 
     return loss

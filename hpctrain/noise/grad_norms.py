@@ -20,11 +20,11 @@ from torch import Tensor
 
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.gradient_sketches import Sketch
+from hpctrain.noise.gradient_sketches import GradientSketch
 
 
 @dataclass(frozen=True)
-class Squares:
+class GradNormSums:
     """One rank's weighted squared gradient norms for one step, to be summed over ranks."""
 
     groups: float = 0.0
@@ -37,7 +37,7 @@ class Squares:
     """Sum of b |g|² over the individually measured micro-batches."""
 
 
-class GradientMeter:
+class GradNormMeter:
     """Accumulates one step's squared gradient norms through hooks in the backward pass.
 
     Args:
@@ -46,20 +46,20 @@ class GradientMeter:
 
     def __init__(self, flat: FlatModel) -> None:
         self._flat = flat
-        self.seconds = 0.0
+        self.elapsed_s = 0.0
         """Total seconds spent measuring."""
-        self._sketch: Sketch | None = None
-        self._seen: list[tuple[int, int]] = []
-        self._whole_sq: list[Tensor] = []
-        self._piece_sq: list[Tensor] = []
-        self._piece_weight = 0.0
-        self.pieces = 0
+        self._sketch: GradientSketch | None = None
+        self._measured_ranges: list[tuple[int, int]] = []
+        self._bucket_sq: list[Tensor] = []
+        self._micro_batch_sq: list[Tensor] = []
+        self._micro_batch_weight = 0.0
+        self.n_micro_batches = 0
         """Number of micro-batches that were measured individually in this step."""
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._batch_replica = 0
 
-    def begin(
-        self, batch_replica: int, *, pieces: bool = False, sketch: Sketch | None = None
+    def begin_step(
+        self, batch_replica: int, *, pieces: bool = False, sketch: GradientSketch | None = None
     ) -> None:
         """Install the hooks that measure the next step's gradient.
 
@@ -69,18 +69,23 @@ class GradientMeter:
             sketch: A sketch to add the gradient to as well.
         """
         self._batch_replica, self._sketch = batch_replica, sketch
-        self._seen, self._whole_sq, self._piece_sq, self.pieces = [], [], [], 0
-        self._flat.on_ready = self._see
+        self._measured_ranges, self._bucket_sq, self._micro_batch_sq, self.n_micro_batches = (
+            [],
+            [],
+            [],
+            0,
+        )
+        self._flat.on_ready = self._measure_bucket
         if pieces:
-            self._hooks = [p.register_hook(self._see_piece) for p in self._flat.parameters]
+            self._hooks = [p.register_hook(self._micro_batch_hook) for p in self._flat.parameters]
 
-    def piece(self, samples: int) -> None:
+    def begin_micro_batch(self, samples: int) -> None:
         """Set the number of samples in the next backward pass, which weights its squared norm."""
         if self._hooks:
-            self.pieces += 1
-            self._piece_weight = self._batch_replica**2 / samples
+            self.n_micro_batches += 1
+            self._micro_batch_weight = self._batch_replica**2 / samples
 
-    def end(self) -> Tensor:
+    def end_step(self) -> Tensor:
         """Remove the hooks after the step's last backward pass, and return the measured norms.
 
         Returns:
@@ -89,48 +94,50 @@ class GradientMeter:
         """
         began = time.perf_counter()
         offset = 0
-        for start, stop in [*sorted(self._seen), (self._flat.n_params,) * 2]:
+        for start, stop in [*sorted(self._measured_ranges), (self._flat.n_params,) * 2]:
             if offset < start:  # not reached by any backward pass: unused parameters, or no samples
-                self._see(offset, start)
+                self._measure_bucket(offset, start)
             offset = stop
         self._flat.on_ready = None
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
         zero = self._flat.grads_P.new_zeros((), dtype=torch.float64)
-        sums = torch.stack([_total(self._whole_sq, zero), _total(self._piece_sq, zero)])
-        self.seconds += time.perf_counter() - began
+        sums = torch.stack(
+            [_sum_or_default(self._bucket_sq, zero), _sum_or_default(self._micro_batch_sq, zero)]
+        )
+        self.elapsed_s += time.perf_counter() - began
         return sums
 
-    def mean_sq(self) -> Tensor:
+    def squared_grad_norm(self) -> Tensor:
         """Return the squared norm of the current flat gradient as (1,) float64 on its device."""
         began = time.perf_counter()
-        square = _square(self._flat.grads_P).view(1)
-        self.seconds += time.perf_counter() - began
+        square = _squared_norm(self._flat.grads_P).view(1)
+        self.elapsed_s += time.perf_counter() - began
         return square
 
-    def _see(self, start: int, stop: int) -> None:
+    def _measure_bucket(self, start: int, stop: int) -> None:
         """Record the squared norm of a completed range of the flat gradient, and sketch it."""
         began = time.perf_counter()
         part = self._flat.grads_P[start:stop]
-        self._seen.append((start, stop))
-        self._whole_sq.append(_square(part))
+        self._measured_ranges.append((start, stop))
+        self._bucket_sq.append(_squared_norm(part))
         if self._sketch is not None:
-            self._sketch.add(start, part)
-        self.seconds += time.perf_counter() - began
+            self._sketch.add_slice(start, part)
+        self.elapsed_s += time.perf_counter() - began
 
-    def _see_piece(self, grad: Tensor) -> None:
+    def _micro_batch_hook(self, grad: Tensor) -> None:
         """Record the weighted squared norm of one parameter's gradient before it is accumulated."""
         began = time.perf_counter()
         dense = grad.to_dense() if grad.is_sparse else grad
-        self._piece_sq.append(_square(dense.flatten()) * self._piece_weight)
-        self.seconds += time.perf_counter() - began
+        self._micro_batch_sq.append(_squared_norm(dense.flatten()) * self._micro_batch_weight)
+        self.elapsed_s += time.perf_counter() - began
 
 
-def _square(vector: Tensor) -> Tensor:
+def _squared_norm(vector: Tensor) -> Tensor:
     """Return the squared Euclidean norm of a vector as a float64 scalar tensor."""
     return vector_ops.dot(vector, vector)
 
 
-def _total(parts: Sequence[Tensor], default: Tensor) -> Tensor:
+def _sum_or_default(parts: Sequence[Tensor], default: Tensor) -> Tensor:
     return torch.stack(list(parts)).sum() if parts else default

@@ -24,17 +24,17 @@ from torch import Tensor
 from hpctrain.noise.estimate import GroupSums
 from hpctrain.transport.communicator import Communicator, Handle
 
-SIZE = 1024
+SKETCH_SIZE = 1024
 """Number m of elements in a sketch. Noise that spreads over more than m directions appears to
 spread over m.
 """
-_CHUNK = 64 * SIZE
+_CHUNK = 64 * SKETCH_SIZE
 """Number of consecutive gradient elements that share one offset into the pool of signs."""
-_AT_ONCE = 64
+_CHUNKS_PER_KERNEL = 64
 """Number of chunks that are processed together on a GPU: 16 MiB."""
 
 
-class Sketch:
+class GradientSketch:
     """A random sign projection of one vector, accumulated from slices in any partition. Local.
 
     Args:
@@ -43,69 +43,69 @@ class Sketch:
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
-        self._signs = self._opposite = torch.empty(0)
+        self._signs = self._negated_signs = torch.empty(0)
         self.sums_M: Tensor | None = None
 
-    def add(self, start: int, part_N: Tensor) -> None:
+    def add_slice(self, start: int, part_N: Tensor) -> None:
         """Add the vector's elements [start, start + N) to the sketch."""
         if self.sums_M is None:
-            self.sums_M = torch.zeros(SIZE, dtype=torch.float64, device=part_N.device)
-            self._signs = self._draw(self._seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
-            self._opposite = -self._signs
+            self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
+            self._signs = self._seeded_randint(self._seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
+            self._negated_signs = -self._signs
         stop = start + len(part_N)
         first, last = -(-start // _CHUNK), stop // _CHUNK
         if part_N.is_cuda and first < last:  # as few and large kernels as memory allows
-            self._add_ends(start, part_N[: first * _CHUNK - start])
-            for chunk in range(first, last, _AT_ONCE):
-                self._add_chunks(chunk, min(chunk + _AT_ONCE, last), part_N, start)
-            self._add_ends(last * _CHUNK, part_N[last * _CHUNK - start :])
+            self._add_chunkwise(start, part_N[: first * _CHUNK - start])
+            for chunk in range(first, last, _CHUNKS_PER_KERNEL):
+                self._add_full_chunks(chunk, min(chunk + _CHUNKS_PER_KERNEL, last), part_N, start)
+            self._add_chunkwise(last * _CHUNK, part_N[last * _CHUNK - start :])
         else:
-            self._add_ends(start, part_N)
+            self._add_chunkwise(start, part_N)
 
-    def _add_ends(self, start: int, part_N: Tensor) -> None:
+    def _add_chunkwise(self, start: int, part_N: Tensor) -> None:
         """Add a slice to the sketch one chunk at a time, zero-padding partial chunks."""
         assert self.sums_M is not None
         stop = start + len(part_N)
         for chunk in range(start // _CHUNK, -(-stop // _CHUNK)):
             first = chunk * _CHUNK
             low, high = max(first, start), min(first + _CHUNK, stop)
-            sign, shift = self._turn(chunk)
+            sign, shift = self._chunk_sign_and_offset(chunk)
             signs = self._signs[shift + low - first : shift + high - first]
             signed = part_N[low - start : high - start] * signs
             if high - low < _CHUNK:
                 signed = F.pad(signed, (low - first, first + _CHUNK - high))
-            self.sums_M += sign * signed.view(-1, SIZE).sum(0)
+            self.sums_M += sign * signed.view(-1, SKETCH_SIZE).sum(0)
 
-    def _add_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
+    def _add_full_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
         """Add the full chunks [first, last) to the sketch in one batched operation."""
         assert self.sums_M is not None
         signs = []
         for chunk in range(first, last):
-            sign, shift = self._turn(chunk)
-            signs.append((self._signs if sign > 0 else self._opposite)[shift : shift + _CHUNK])
+            sign, shift = self._chunk_sign_and_offset(chunk)
+            signs.append((self._signs if sign > 0 else self._negated_signs)[shift : shift + _CHUNK])
         signed = torch.stack(signs).mul_(
             part_N[first * _CHUNK - start :][: len(signs) * _CHUNK].view(-1, _CHUNK)
         )
-        self.sums_M += signed.view(len(signs), -1, SIZE).sum(1).double().sum(0)
+        self.sums_M += signed.view(len(signs), -1, SKETCH_SIZE).sum(1).double().sum(0)
 
-    def _turn(self, chunk: int) -> tuple[int, int]:
+    def _chunk_sign_and_offset(self, chunk: int) -> tuple[int, int]:
         """Return a chunk's random overall sign and its offset into the pool of signs."""
-        drawn = int(self._draw(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
+        drawn = int(self._seeded_randint(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
         return 2 * (drawn // _CHUNK) - 1, drawn % _CHUNK
 
     @staticmethod
-    def _draw(seed: int, count: int, below: int) -> Tensor:
+    def _seeded_randint(seed: int, count: int, below: int) -> Tensor:
         generator = torch.Generator()
         generator.manual_seed(seed % 2**63)
         return torch.randint(0, below, (count,), generator=generator)
 
-    def numpy(self) -> np.ndarray:
+    def to_numpy(self) -> np.ndarray:
         """Return the sketch as an (m,) float64 NumPy array. Local."""
         assert self.sums_M is not None, "no part was added"
         return self.sums_M.cpu().numpy()
 
 
-class Sketches:
+class SketchReducer:
     """All-reduces the gradient sketches of all ranks without blocking.
 
     Construction is collective.
@@ -116,10 +116,10 @@ class Sketches:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm.duplicate()
-        self._message = np.zeros(SIZE + 3)
+        self._message = np.zeros(SKETCH_SIZE + 3)
         self._handle: Handle | None = None
 
-    def start(self, sketch: Sketch, batch_replica: int, batch_local: int) -> None:
+    def start_allreduce(self, sketch: GradientSketch, batch_replica: int, batch_local: int) -> None:
         """Start the non-blocking all-reduce of this rank's gradient sketch. Collective.
 
         The previous one must have been completed with `wait_for_sums`.
@@ -132,12 +132,12 @@ class Sketches:
         assert self._handle is None, "an earlier sketch is still in flight"
         self._message[:] = 0.0
         if batch_local:
-            sum_M = sketch.numpy() * batch_replica
+            sum_M = sketch.to_numpy() * batch_replica
             self._message[:3] = 1.0, batch_local, sum_M @ sum_M / batch_local
             self._message[3:] = sum_M
         self._handle = self._comm.iallreduce(self._message)
 
-    def drain(self) -> GroupSums | None:
+    def wait_for_sums(self) -> GroupSums | None:
         """Wait for the in-flight sketch all-reduce and return its sums, or None. Collective."""
         if self._handle is None:
             return None

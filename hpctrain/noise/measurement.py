@@ -20,58 +20,58 @@ from torch import Tensor
 
 from hpctrain.data.loader import Batch, MicroBatches
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.data_skew import DataSkew, data_skew, within_ranks
+from hpctrain.noise.data_skew import DataSkew, estimate_data_skew, within_rank_variance
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.estimator_choice import Form
-from hpctrain.noise.grad_norms import GradientMeter, Squares
-from hpctrain.noise.gradient_sketches import Sketch, Sketches
+from hpctrain.noise.estimator_choice import NoiseEstimatorKind
+from hpctrain.noise.grad_norms import GradNormMeter, GradNormSums
+from hpctrain.noise.gradient_sketches import GradientSketch, SketchReducer
 from hpctrain.noise.running_average import NoiseAverage
 from hpctrain.state import Counter, Placed, State
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Sums
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 COST_LIMIT = 0.01
 """Maximum fraction of the step time that measuring the gradient noise may take."""
-SELDOM = 64
+MAX_INTERVAL = 64
 """Maximum number of steps between two measured steps."""
 
 
 @dataclass
-class Throttle:
+class MeasurementThrottle:
     """Adapts how often the noise is measured, to keep its cost below `COST_LIMIT`. Local."""
 
-    every: int = 1
+    interval: int = 1
     """Number of steps between two measured steps."""
-    share: float = 0.0
-    """Fraction of the step time spent measuring, over the last `_OVER` steps."""
-    _from: Sums | None = None
+    cost_fraction: float = 0.0
+    """Fraction of the step time spent measuring, over the last `_WINDOW_STEPS` steps."""
+    _window_start: SumStats | None = None
 
-    _OVER: ClassVar[int] = 50
+    _WINDOW_STEPS: ClassVar[int] = 50
 
-    def take_reduced(self, sums: Sums, ranks: int) -> None:
+    def update_interval(self, sums: SumStats, ranks: int) -> None:
         """Adjust the measuring interval from the all-reduced times, identically on all ranks."""
-        if self._from is None:
-            self._from = sums
+        if self._window_start is None:
+            self._window_start = sums
             return
-        if sums.steps_timed - self._from.steps_timed < self._OVER * ranks:
+        if sums.steps_timed - self._window_start.steps_timed < self._WINDOW_STEPS * ranks:
             return
-        spent_s = sums.measure_s - self._from.measure_s
-        self.share = spent_s / max(sums.step_s - self._from.step_s, 1e-9)
-        self._from = sums
-        cost = self.share * self.every  # the share if every step were measured
-        if self.share > COST_LIMIT:
-            while cost > COST_LIMIT * self.every and self.every < SELDOM:
-                self.every *= 2
-        elif self.every > 1 and self.share < COST_LIMIT / 4:
-            self.every //= 2
+        spent_s = sums.measure_s - self._window_start.measure_s
+        self.cost_fraction = spent_s / max(sums.step_s - self._window_start.step_s, 1e-9)
+        self._window_start = sums
+        cost = self.cost_fraction * self.interval  # the share if every step were measured
+        if self.cost_fraction > COST_LIMIT:
+            while cost > COST_LIMIT * self.interval and self.interval < MAX_INTERVAL:
+                self.interval *= 2
+        elif self.interval > 1 and self.cost_fraction < COST_LIMIT / 4:
+            self.interval //= 2
 
 
-PIECES_EVERY = 8
+SPLIT_INTERVAL = 8
 """On a single rank, every this many measured steps the batch is split to estimate the noise."""
-INSIDE_EVERY = 64
+SKEW_INTERVAL = 64
 """Every this many measured steps, the noise between a rank's micro-batches is measured too."""
-_LOOKS = 64
+_SKEW_HISTORY = 64
 """Number of recent within-rank noise measurements that are kept for the data skew test."""
 
 
@@ -79,24 +79,24 @@ _LOOKS = 64
 class MeasuredStep:
     """One step's gradient measurements, which on a GPU may still be copying to the host."""
 
-    numbers: HostCopy
+    host_values: AsyncHostCopy
     """Host copy of the caller's extra values, followed by the measured squared norms."""
     measured: bool = False
     weight: float = 0.0
     """Factor that converts this rank's squared gradient norm to b |g|²; 0 without samples."""
-    pieces: int = 0
+    n_micro_batches: int = 0
     """Number of micro-batches that were measured individually."""
-    mean_sq: HostCopy | None = None
+    mean_sq: AsyncHostCopy | None = None
     """Squared norm of the mean gradient after the gradient exchange."""
 
 
-class Measurement:
+class NoiseMonitor:
     """Measures gradient statistics during training steps and maintains the noise estimate.
 
     Construction is collective.
 
     Args:
-        form: The estimator to use, from `choose_form`.
+        form: The estimator to use, from `choose_noise_estimator`.
         comm: The communicator of all ranks.
         flat: The model.
         seed: Seed of the sketches; identical on all ranks.
@@ -106,7 +106,7 @@ class Measurement:
 
     def __init__(
         self,
-        form: Form,
+        form: NoiseEstimatorKind,
         comm: Communicator,
         flat: FlatModel,
         seed: int,
@@ -116,73 +116,73 @@ class Measurement:
     ) -> None:
         self.form, self.comm, self._seed = form, comm, seed
         self._sketch_every, self._throttled = sketch_every, throttled
-        self._meter = GradientMeter(flat)
-        self._sketches = Sketches(comm) if form == "sketch" else None
-        self._sketch: Sketch | None = None
-        self._arrived: GroupSums | None = None
+        self._meter = GradNormMeter(flat)
+        self._reducer = SketchReducer(comm) if form == "sketch" else None
+        self._sketch: GradientSketch | None = None
+        self._pending_sums: GroupSums | None = None
         self._measuring = False
-        self.step = MeasuredStep(HostCopy(torch.empty(0)))
+        self.current_step = MeasuredStep(AsyncHostCopy(torch.empty(0)))
         """The step that `read` and the methods after it refer to: the latest one, unless the caller
         assigns another.
         """
         self._average = NoiseAverage()
         self._skew: DataSkew | None = None
-        self._looks: deque[tuple[float, float]] = deque(maxlen=_LOOKS)
+        self._skew_history: deque[tuple[float, float]] = deque(maxlen=_SKEW_HISTORY)
         """The recent (between-rank, within-rank) noise measurements."""
-        self._throttle = Throttle()
+        self._throttle = MeasurementThrottle()
         self.latest: GroupSums | None = None
         """Gradient statistics of the last measured step, without averaging."""
         self.samples = 0
         """Number of samples in the last step over the replica's ranks, whether measured or not."""
 
     @property
-    def seconds(self) -> float:
+    def elapsed_s(self) -> float:
         """Total seconds that this rank has spent measuring the gradient noise."""
-        return self._meter.seconds
+        return self._meter.elapsed_s
 
-    def estimate(self) -> NoiseEstimate | None:
+    def estimate_noise(self) -> NoiseEstimate | None:
         """Return the current gradient noise estimate, or None if there are too few steps.
 
         The result is identical on all ranks up to rounding. Local.
         """
         began = time.perf_counter()
         estimate = self._average.estimate()
-        self._meter.seconds += time.perf_counter() - began
+        self._meter.elapsed_s += time.perf_counter() - began
         return estimate
 
-    def begin(self, step: int, batch: Batch) -> MicroBatches | tuple[()]:
+    def begin_step(self, step: int, batch: Batch) -> MicroBatches | tuple[()]:
         """Start measuring this step if one is due, and return the micro-batches to run.
 
         On a single rank this may split the batch in two. Collective when it completes a sketch.
         """
-        every = self._throttle.every
+        every = self._throttle.interval
         nth, rest = divmod(step, every)
-        pieces = (self.form == "pieces" and nth % PIECES_EVERY == 0) or (
-            self.form == "groups" and nth % INSIDE_EVERY == 0
+        pieces = (self.form == "pieces" and nth % SPLIT_INTERVAL == 0) or (
+            self.form == "groups" and nth % SKEW_INTERVAL == 0
         )
         sketch = nth % self._sketch_every == 0
         due = {"off": False, "groups": True, "pieces": pieces, "sketch": sketch}
         self._measuring = rest == 0 and due[self.form]
         if not self._measuring:
             return batch.micro_batches
-        if self._sketches is not None:
+        if self._reducer is not None:
             self.finish_pending()
-            if self._arrived is not None:
-                self._take(self._arrived)
-                self._arrived = None
-            self._sketch = Sketch(self._seed * 1_000_003 + step)
-        self._meter.begin(batch.batch_replica, pieces=pieces, sketch=self._sketch)
+            if self._pending_sums is not None:
+                self._add_to_average(self._pending_sums)
+                self._pending_sums = None
+            self._sketch = GradientSketch(self._seed * 1_000_003 + step)
+        self._meter.begin_step(batch.batch_replica, pieces=pieces, sketch=self._sketch)
         micro_batches = batch.micro_batches
         divides = self.form == "pieces" and batch.batch_local > 3  # a half has 2 samples or more
         if divides and isinstance(micro_batches, MicroBatches) and len(micro_batches) == 1:
-            return micro_batches.halved()
+            return micro_batches.split_in_two()
         return micro_batches
 
-    def piece(self, samples: int) -> None:
+    def begin_micro_batch(self, samples: int) -> None:
         """Declare the number of samples in the next backward pass. Local."""
-        self._meter.piece(samples)
+        self._meter.begin_micro_batch(samples)
 
-    def end(self, batch: Batch, extras: Tensor) -> None:
+    def end_backward(self, batch: Batch, extras: Tensor) -> None:
         """Finish measuring after the last backward pass and start copying results to the host.
 
         Collective when it starts the all-reduce of a sketch.
@@ -193,14 +193,16 @@ class Measurement:
         """
         self.samples = batch.batch_replica
         if self._measuring:
-            extras = torch.cat([extras, self._meter.end()])
+            extras = torch.cat([extras, self._meter.end_step()])
         weight = batch.batch_replica**2 / batch.batch_local if batch.batch_local else 0.0
-        self.step = MeasuredStep(HostCopy(extras), self._measuring, weight, self._meter.pieces)
-        if self._sketches is not None and self._sketch is not None:
-            self._sketches.start(self._sketch, batch.batch_replica, batch.batch_local)
+        self.current_step = MeasuredStep(
+            AsyncHostCopy(extras), self._measuring, weight, self._meter.n_micro_batches
+        )
+        if self._reducer is not None and self._sketch is not None:
+            self._reducer.start_allreduce(self._sketch, batch.batch_replica, batch.batch_local)
             self._sketch = None
 
-    def after_exchange(self, *, needed: bool = False) -> Tensor | None:
+    def measure_mean_gradient(self, *, needed: bool = False) -> Tensor | None:
         """Measure the squared norm of the mean gradient after the gradient exchange. Local.
 
         Args:
@@ -211,36 +213,36 @@ class Measurement:
         """
         if not needed and not (self._measuring and self.form == "groups"):
             return None
-        square = self._meter.mean_sq()
-        self.step.mean_sq = HostCopy(square)
+        square = self._meter.squared_grad_norm()
+        self.current_step.mean_sq = AsyncHostCopy(square)
         return square
 
-    def read(self) -> tuple[list[float], Squares]:
+    def read_results(self) -> tuple[list[float], GradNormSums]:
         """Return the extra values passed to `end_backward` and this rank's gradient norm sums.
 
         On a GPU this is the one host sync, which includes waiting for the gradient exchange if
-        `after_exchange` was called first. Local.
+        `measure_mean_gradient` was called first. Local.
         """
-        step = self.step
+        step = self.current_step
         if step.mean_sq is not None:
             step.mean_sq.read()
-        numbers: list[float] = step.numbers.read().tolist()
+        numbers: list[float] = step.host_values.read().tolist()
         if not step.measured:
-            return numbers, Squares()
+            return numbers, GradNormSums()
         *extras, rank_sq, piece_sq = numbers
         if self.form == "sketch" or not step.weight:
-            return extras, Squares()
-        return extras, Squares(1.0, step.weight * rank_sq, step.pieces, piece_sq)
+            return extras, GradNormSums()
+        return extras, GradNormSums(1.0, step.weight * rank_sq, step.n_micro_batches, piece_sq)
 
     @property
     def mean_is_finite(self) -> bool:
         """False if the exchanged gradient's norm was measured and is inf or NaN, else True."""
-        return self.step.mean_sq is None or math.isfinite(self.step.mean_sq.read())
+        return self.current_step.mean_sq is None or math.isfinite(self.current_step.mean_sq.read())
 
-    def sums_after_exchange(self, sums: Sums, samples: int) -> GroupSums | None:
+    def record_step_sums(self, sums: SumStats, samples: int) -> GroupSums | None:
         """Add a step's all-reduced gradient statistics to the noise estimate, and return them.
 
-        Call it after `after_exchange`. Local.
+        Call it after `measure_mean_gradient`. Local.
 
         Args:
             sums: The step's statistics, summed over the ranks of the replica.
@@ -249,7 +251,7 @@ class Measurement:
         Returns:
             None if the step was not measured by ranks or micro-batches.
         """
-        if not self.step.measured or self.form in ("off", "sketch"):
+        if not self.current_step.measured or self.form in ("off", "sketch"):
             return None
         groups, weighted_sq = sums.groups, sums.weighted_sq
         if self.form == "pieces":
@@ -258,33 +260,33 @@ class Measurement:
             return None
         mean_sq = sums.weighted_sq / samples
         if self.form == "groups":
-            assert self.step.mean_sq is not None, "after_exchange comes first"
-            mean_sq = float(self.step.mean_sq.read())
+            assert self.current_step.mean_sq is not None, "after_exchange comes first"
+            mean_sq = float(self.current_step.mean_sq.read())
         group_sums = GroupSums(groups, samples, weighted_sq, mean_sq)
-        self._take(group_sums)
+        self._add_to_average(group_sums)
         if self.form == "groups" and sums.pieces > groups:
-            within = within_ranks(sums.piece_weighted_sq, weighted_sq, sums.pieces, groups)
-            self._looks.append((group_sums.moments()[0], within))
-            self._compare()
+            within = within_rank_variance(sums.piece_weighted_sq, weighted_sq, sums.pieces, groups)
+            self._skew_history.append((group_sums.moments()[0], within))
+            self._update_data_skew()
         return group_sums
 
-    def take_reduced(self, sums: Sums) -> None:
+    def update_throttle(self, sums: SumStats) -> None:
         """Adjust how often the noise is measured, from the all-reduced measuring times. Local."""
         if self._throttled:
-            self._throttle.take_reduced(sums, self.comm.size)
+            self._throttle.update_interval(sums, self.comm.size)
 
     def finish_pending(self) -> None:
         """Wait for the in-flight sketch all-reduce, if any. Collective.
 
         Its result enters the estimate only when the next sketch is due.
         """
-        sums = self._sketches.drain() if self._sketches is not None else None
+        sums = self._reducer.wait_for_sums() if self._reducer is not None else None
         if sums is not None and sums.groups >= 2:
-            self._arrived = sums
+            self._pending_sums = sums
 
-    def tally(self) -> dict[str, float | None]:
+    def collect_metrics(self) -> dict[str, float | None]:
         """Return the gradient noise metrics for metrics.jsonl. Local."""
-        estimate = self.estimate()
+        estimate = self.estimate_noise()
         if estimate is None:
             return {}
         return {
@@ -294,11 +296,11 @@ class Measurement:
             "noise_s2": estimate.s2,
             "noise_mu2": estimate.mu2,
             "data_skew": self._skew.ratio if self._skew else None,
-            "measure_share": self._throttle.share,
-            "measure_every": self._throttle.every,
+            "measure_share": self._throttle.cost_fraction,
+            "measure_every": self._throttle.interval,
         }
 
-    def remarks(self) -> list[str]:
+    def collect_warnings(self) -> list[str]:
         """Return a warning for the user if the ranks' data distributions differ. Local."""
         if self._skew is None or not self._skew.skewed:
             return []
@@ -309,9 +311,9 @@ class Measurement:
 
     def state(self) -> State:
         """Return the measurement history for the checkpoint; call after `finish_pending`. Local."""
-        history = torch.tensor(list(self._looks), dtype=torch.float64).view(-1, 2)
-        counters: dict[str, Counter] = {"every": self._throttle.every}
-        for name, sums in (("arrived", self._arrived), ("latest", self.latest)):
+        history = torch.tensor(list(self._skew_history), dtype=torch.float64).view(-1, 2)
+        counters: dict[str, Counter] = {"every": self._throttle.interval}
+        for name, sums in (("arrived", self._pending_sums), ("latest", self.latest)):
             if sums is not None:
                 counters |= {f"{name}.{key}": value for key, value in asdict(sums).items()}
         state = State({"looks": Placed(history)}, counters)
@@ -321,23 +323,23 @@ class Measurement:
     def load_state(self, state: State) -> None:
         """Restore the measurement history and the measuring interval from a checkpoint. Local."""
         self._average.load_state(state.below("average"))
-        self._looks.clear()
-        self._looks.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())
-        self._compare()
-        self._throttle.every = int(state.counters["every"] or 1)
-        self._arrived = _group_sums(state.below("arrived"))
-        self.latest = _group_sums(state.below("latest"))
+        self._skew_history.clear()
+        self._skew_history.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())
+        self._update_data_skew()
+        self._throttle.interval = int(state.counters["every"] or 1)
+        self._pending_sums = _load_group_sums(state.below("arrived"))
+        self.latest = _load_group_sums(state.below("latest"))
 
-    def _compare(self) -> None:
+    def _update_data_skew(self) -> None:
         """Re-estimate the data skew from the recent between-rank and within-rank noise."""
-        between_n, within_n = np.array(self._looks).reshape(-1, 2).T
-        self._skew = data_skew(between_n, within_n)
+        between_n, within_n = np.array(self._skew_history).reshape(-1, 2).T
+        self._skew = estimate_data_skew(between_n, within_n)
 
-    def _take(self, sums: GroupSums) -> None:
+    def _add_to_average(self, sums: GroupSums) -> None:
         self._average.add(sums)
         self.latest = sums
 
 
-def _group_sums(state: State) -> GroupSums | None:
+def _load_group_sums(state: State) -> GroupSums | None:
     counters = {name: float(value or 0.0) for name, value in state.counters.items()}
     return GroupSums(**counters) if counters else None

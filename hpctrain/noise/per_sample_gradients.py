@@ -31,10 +31,10 @@ from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from hpctrain import torch_compat
-from hpctrain.data.nested_batch import Nested, Part, map_tensors, tensors_of
+from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
 
-SampleLoss = Callable[[nn.Module, Part, Part], Tensor]
+SampleLoss = Callable[[nn.Module, BatchData, BatchData], Tensor]
 """A function from (module, inputs (B, ...), targets (B, ...)) to the (B,) per-sample losses."""
 
 CHUNK_FLOATS = 1 << 24
@@ -42,7 +42,7 @@ CHUNK_FLOATS = 1 << 24
 
 
 @dataclass(frozen=True)
-class Gradients:
+class SampleGradients:
     """The per-sample gradients of a batch, as one tensor for each model parameter."""
 
     parts: dict[str, Tensor]
@@ -57,7 +57,7 @@ class Gradients:
         """Return the sum of the per-sample gradients as a flat (P,) float64 vector. Local, pure."""
         return torch.cat([g.sum(0, dtype=torch.float64).flatten() for g in self.parts.values()])
 
-    def products(self, other: Gradients) -> Tensor:
+    def products(self, other: SampleGradients) -> Tensor:
         """Return the (B, B') float64 inner products with another batch's gradients. Local, pure."""
         total = torch.zeros((), dtype=torch.float64)
         for name, g in self.parts.items():
@@ -77,8 +77,8 @@ class PerSample:
     """
 
     def __init__(self, module: nn.Module, loss: SampleLoss) -> None:
-        refuse_batch_norm(module)
-        self._whole = _Loss(module, loss)
+        check_no_batch_norm(module)
+        self._module_with_loss = _ModuleWithLoss(module, loss)
         self._names = [name for name, p in module.named_parameters() if p.requires_grad]
         if not self._names:
             raise ConfigError("the model has no trainable parameter; there is no gradient to take")
@@ -91,13 +91,13 @@ class PerSample:
     @property
     def sizes(self) -> list[int]:
         """Number of elements of each trainable parameter; P in total."""
-        return [p.numel() for p in self._parameters().values()]
+        return [p.numel() for p in self._trainable_parameters().values()]
 
     def chunk(self, floats: int = CHUNK_FLOATS) -> int:
         """Return how many samples' gradients fit into `floats` elements; at least one."""
         return max(1, floats // sum(self.sizes))
 
-    def gradients(self, inputs: Part, targets: Part) -> Gradients:
+    def gradients(self, inputs: BatchData, targets: BatchData) -> SampleGradients:
         """Compute the gradient of each sample in a batch, without modifying `.grad`.
 
         Args:
@@ -107,14 +107,14 @@ class PerSample:
         Raises:
             ConfigError: the model cannot be differentiated sample by sample.
         """
-        parameters = {name: p.detach() for name, p in self._parameters().items()}
-        tensors = [*_tensors(inputs), *_tensors(targets)]
+        parameters = {name: p.detach() for name, p in self._trainable_parameters().items()}
+        tensors = [*_flatten_tensors(inputs), *_flatten_tensors(targets)]
 
         def sample_loss(parameters: dict[str, Tensor], *of_sample: Tensor) -> Tensor:
             rest = iter(of_sample)
             renamed = {f"module.{name}": p for name, p in parameters.items()}
-            batch_of_one = (_refilled(inputs, rest), _refilled(targets, rest))
-            loss_1: Tensor = functional_call(self._whole, renamed, batch_of_one)
+            batch_of_one = (_unflatten_sample(inputs, rest), _unflatten_sample(targets, rest))
+            loss_1: Tensor = functional_call(self._module_with_loss, renamed, batch_of_one)
             return loss_1[0]
 
         grad_fn = vmap(
@@ -129,27 +129,31 @@ class PerSample:
                 "must be a function of tensors that torch.func.vmap can map (no .item(), no branch "
                 f"on values, no buffer changed in place). torch says: {error}"
             ) from error
-        return Gradients(parts)
+        return SampleGradients(parts)
 
-    def chunks(self, inputs: Part, targets: Part, chunk: int | None = None) -> Iterator[Gradients]:
+    def chunks(
+        self, inputs: BatchData, targets: BatchData, chunk: int | None = None
+    ) -> Iterator[SampleGradients]:
         """Yield per-sample gradients in order, `chunk` samples at a time (default: `chunk()`)."""
         size = chunk or self.chunk()
         for x, y in zip(inputs.split(size), targets.split(size), strict=True):
             yield self.gradients(x, y)
 
-    def squared_norms(self, inputs: Part, targets: Part, chunk: int | None = None) -> Tensor:
+    def squared_norms(
+        self, inputs: BatchData, targets: BatchData, chunk: int | None = None
+    ) -> Tensor:
         """Return the (B, L) float64 squared gradient norms by sample and parameter tensor.
 
         `.sum(1)` gives the squared norm of each sample's full gradient.
         """
         return torch.cat([part.squares() for part in self.chunks(inputs, targets, chunk)])
 
-    def _parameters(self) -> dict[str, nn.Parameter]:
-        named = dict(self._whole.module.named_parameters())
+    def _trainable_parameters(self) -> dict[str, nn.Parameter]:
+        named = dict(self._module_with_loss.module.named_parameters())
         return {name: named[name] for name in self._names}
 
 
-class _Loss(nn.Module):
+class _ModuleWithLoss(nn.Module):
     """Wraps a module and its loss in one forward pass, so that `functional_call` can run both."""
 
     def __init__(self, module: nn.Module, loss: SampleLoss) -> None:
@@ -157,23 +161,23 @@ class _Loss(nn.Module):
         super().__init__()
         self.module, self.loss = module, loss
 
-    def forward(self, inputs: Part, targets: Part) -> Tensor:
+    def forward(self, inputs: BatchData, targets: BatchData) -> Tensor:
         return self.loss(self.module, inputs, targets)
 
 
-def _tensors(part: Part) -> list[Tensor]:
-    tree = part.tree if isinstance(part, Nested) else part
-    return [tensor for tensor in tensors_of(tree) if isinstance(tensor, Tensor)]
+def _flatten_tensors(part: BatchData) -> list[Tensor]:
+    tree = part.tree if isinstance(part, NestedBatch) else part
+    return [tensor for tensor in iter_leaves(tree) if isinstance(tensor, Tensor)]
 
 
-def _refilled(part: Part, tensors: Iterator[Tensor]) -> Part:
+def _unflatten_sample(part: BatchData, tensors: Iterator[Tensor]) -> BatchData:
     """Rebuild the nested structure of `part` as a batch of one from one sample's tensors."""
-    if isinstance(part, Nested):
-        return Nested(map_tensors(part.tree, lambda _: next(tensors)[None]), 1)
+    if isinstance(part, NestedBatch):
+        return NestedBatch(map_tensors(part.tree, lambda _: next(tensors)[None]), 1)
     return next(tensors)[None]
 
 
-def refuse_batch_norm(module: nn.Module) -> None:
+def check_no_batch_norm(module: nn.Module) -> None:
     """Check that a module has no batch normalization, which per-sample gradients rule out. Local.
 
     Raises:

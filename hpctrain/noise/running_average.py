@@ -11,7 +11,7 @@ m_t      keeps early, large gradients from outweighing later ones. It depends on
 B_t, K_t The variance of mu2_t is proportional to K / ((K - 1) B²) far below B_S and to 1 / B far
          above it. The weight lies between the two inverses.
 window   The candidates are the last 16, 32, 64, ..., 4096 steps, and all stored steps. We use the
-         shortest whose interval spans at most a factor of `NARROW`, or else the one with the
+         shortest whose interval spans at most a factor of `TARGET_INTERVAL_RATIO`, or else the one with the
          smallest error of mu2 / s2. A window whose ratio lies outside a shorter one's interval
          contains outdated steps, so it and all longer ones are excluded.
 lag      A window describes its midpoint. The difference between its halves, if it exceeds their
@@ -19,7 +19,7 @@ lag      A window describes its midpoint. The difference between its halves, if 
          interval is extended to contain both values.
 interval Fieller's, 90 %, over 16 blocks of equal weight (`confidence_interval.py`).
 
-If mu2 is not distinguishable from noise, or the interval spans more than a factor of `WIDEST`, the
+If mu2 is not distinguishable from noise, or the interval spans more than a factor of `MAX_INTERVAL_RATIO`, the
 estimate is not `resolved` and only gives a one-sided 95 % lower bound.
 
 The steps of an epoch sample without replacement, and we do not correct for that. At parameters that
@@ -42,17 +42,22 @@ import math
 import numpy as np
 import torch
 
-from hpctrain.noise.confidence_interval import Array, Places, Ratio, ratio_of
+from hpctrain.noise.confidence_interval import (
+    FloatArray,
+    IndexArray,
+    RatioIntervals,
+    windowed_ratio_intervals,
+)
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Placed, State
 
-REMEMBERED = 4096
+MAX_WINDOW = 4096
 """Number of measured steps that are stored, which is also the longest averaging window."""
-SHORTEST = 16
-FEWEST = 8
+MIN_WINDOW = 16
+MIN_MEASURED_STEPS = 8
 """Number of measured steps needed before the first noise estimate."""
-NARROW = 3.0
-WIDEST = 4.0
+TARGET_INTERVAL_RATIO = 3.0
+MAX_INTERVAL_RATIO = 4.0
 
 _MEAN_SQUARE_STEPS = 16
 
@@ -65,9 +70,9 @@ class NoiseAverage:
     """
 
     def __init__(self) -> None:
-        self._rows = np.zeros((2 * REMEMBERED, 3))
+        self._rows = np.zeros((2 * MAX_WINDOW, 3))
         """The (s2, mu2, weight) of each measured step, oldest first."""
-        self._end = 0
+        self._n_rows = 0
         self.skipped = 0
 
     def add(self, sums: GroupSums) -> None:
@@ -80,48 +85,50 @@ class NoiseAverage:
         if not (math.isfinite(s2) and math.isfinite(mu2)):
             self.skipped += 1
             return
-        if self._end == len(self._rows):
-            self._rows[:REMEMBERED] = self._rows[REMEMBERED:]
-            self._end = REMEMBERED
+        if self._n_rows == len(self._rows):
+            self._rows[:MAX_WINDOW] = self._rows[MAX_WINDOW:]
+            self._n_rows = MAX_WINDOW
         weight = sums.samples * (1.0 - 1.0 / sums.groups)
-        self._rows[self._end] = s2, mu2, weight
-        self._end += 1
+        self._rows[self._n_rows] = s2, mu2, weight
+        self._n_rows += 1
 
     def estimate(self) -> NoiseEstimate | None:
         """Estimate B_S at the current parameters, without changing any state. Local.
 
         Returns None before `FEWEST` steps have been measured, and while all gradients are zero.
         """
-        s2_n, mu2_n, weight_n = self._recent().T
+        s2_n, mu2_n, weight_n = self._recent_rows().T
         n = len(s2_n)
-        if n < FEWEST:
+        if n < MIN_MEASURED_STEPS:
             return None
-        square_n, latest = mean_squares(s2_n + mu2_n)
+        square_n, latest = trailing_mean_squares(s2_n + mu2_n)
         nonzero = square_n > 0.0
-        if not nonzero[-SHORTEST:].any():
+        if not nonzero[-MIN_WINDOW:].any():
             return None
-        scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
-        starts = windows(n)
-        ratio = ratio_of(weight_n * nonzero, s2_n * scale_n, mu2_n * scale_n, starts)
-        return choose(ratio, n - starts, latest)
+        scale_n = np.divide(1.0, square_n, out=np.zeros(n), region=nonzero)
+        starts = window_starts(n)
+        ratio = windowed_ratio_intervals(
+            weight_n * nonzero, s2_n * scale_n, mu2_n * scale_n, starts
+        )
+        return estimate_from_best_window(ratio, n - starts, latest)
 
     def state(self) -> State:
         """Return the stored (s2, mu2, weight) rows, oldest first, for the checkpoint. Local."""
-        rows = torch.from_numpy(self._recent().copy())
+        rows = torch.from_numpy(self._recent_rows().copy())
         return State({"steps": Placed(rows)}, {"skipped": self.skipped})
 
     def load_state(self, state: State) -> None:
         """Restore the stored steps from a checkpoint. Local."""
         rows = state.tensors["steps"].tensor.numpy()
-        self._end = len(rows)
-        self._rows[: self._end] = rows
+        self._n_rows = len(rows)
+        self._rows[: self._n_rows] = rows
         self.skipped = int(state.counters["skipped"] or 0)
 
-    def _recent(self) -> Array:
-        return self._rows[max(self._end - REMEMBERED, 0) : self._end]
+    def _recent_rows(self) -> FloatArray:
+        return self._rows[max(self._n_rows - MAX_WINDOW, 0) : self._n_rows]
 
 
-def mean_squares(square_n: Array) -> tuple[Array, float]:
+def trailing_mean_squares(square_n: FloatArray) -> tuple[FloatArray, float]:
     """Return each step's normalizer m_t, the mean of s2 + mu2 over the 16 preceding steps.
 
     The second result is the normalizer of the next step. Local, pure.
@@ -136,16 +143,18 @@ def mean_squares(square_n: Array) -> tuple[Array, float]:
     return np.concatenate([others, past[:-1]]), float(past[-1])
 
 
-def windows(n: int) -> Places:
+def window_starts(n: int) -> IndexArray:
     """Return the first step of each averaging window, shortest first; the last covers all n.
 
     Local, pure.
     """
-    lengths = [SHORTEST << k for k in range(n.bit_length()) if SHORTEST << k < n]
+    lengths = [MIN_WINDOW << k for k in range(n.bit_length()) if MIN_WINDOW << k < n]
     return n - np.array([*lengths, n])
 
 
-def choose(ratio: Ratio, lengths: Places, unit: float) -> NoiseEstimate:
+def estimate_from_best_window(
+    ratio: RatioIntervals, lengths: IndexArray, unit: float
+) -> NoiseEstimate:
     """Estimate B_S from the shortest window with a narrow interval, else the most precise one.
 
     Local, pure.
@@ -155,30 +164,30 @@ def choose(ratio: Ratio, lengths: Places, unit: float) -> NoiseEstimate:
         lengths: (windows,) the number of steps in each window.
         unit: The normalizer that converts the averages in `ratio` back to squared gradients.
     """
-    drift = np.exp(ratio.shift)
+    drift = np.exp(ratio.log_drift)
     low = 1.0 + ratio.low * np.minimum(drift, 1.0)
     high = 1.0 + ratio.high * np.maximum(drift, 1.0)
-    mu2 = ratio.bottom / drift
+    mu2 = ratio.denominator / drift
     with np.errstate(divide="ignore", invalid="ignore"):
-        b_s = 1.0 + np.where(mu2 > 0.0, np.maximum(ratio.top, 0.0) / mu2, np.inf)
+        b_s = 1.0 + np.where(mu2 > 0.0, np.maximum(ratio.numerator, 0.0) / mu2, np.inf)
     at_least, at_most, best = 0.0, np.inf, 0
     for window in range(len(lengths)):
         point = b_s[window] if ratio.resolved[window] else at_least
         if not at_least <= point <= at_most or low[window] > at_most:
             break
-        narrow = high[window] <= NARROW * low[window]
-        if narrow or ratio.error[window] < ratio.error[best]:
+        narrow = high[window] <= TARGET_INTERVAL_RATIO * low[window]
+        if narrow or ratio.reciprocal_error[window] < ratio.reciprocal_error[best]:
             best = window
         if narrow:
             break
         at_least, at_most = max(at_least, low[window]), min(at_most, high[window])
-    resolved = bool(high[best] <= WIDEST * low[best])
+    resolved = bool(high[best] <= MAX_INTERVAL_RATIO * low[best])
     return NoiseEstimate(
         b_s=float(b_s[best]),
         low=float(low[best]),
         high=float(high[best]) if resolved else math.inf,
         resolved=resolved,
-        s2=unit * float(ratio.top[best]),
+        s2=unit * float(ratio.numerator[best]),
         mu2=unit * float(mu2[best]),
         steps=int(lengths[best]),
     )

@@ -15,7 +15,7 @@ from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
 
-_Kind = tuple[float, float, float]
+_GroupKey = tuple[float, float, float]
 """The values that a kernel group shares: weight decay, missed updates and missed samples."""
 
 
@@ -36,13 +36,13 @@ class AdamWOptimiser(Optimiser):
         super().__init__(flat, ["exp_avg", "exp_avg_sq"], clip_norm, half_life_batch, shard)
         (self._b1, self._b2), self._eps = betas, eps
         self._decays = [weight_decay * (len(shape) >= 2) for shape in flat.shapes]
-        self._groups: list[_Group] = []
-        self._grouped_by: np.ndarray | None = None
+        self._groups: list[_KernelGroup] = []
+        self._grouped_missed: np.ndarray | None = None
         """The parameters' missed updates at the time when the kernel groups were built."""
 
-    def _update(self, lr: float, batch: int | None) -> None:
-        if self._grouped_by is None or not np.array_equal(self._grouped_by, self._missed):
-            self._group()
+    def _apply_update(self, lr: float, batch: int | None) -> None:
+        if self._grouped_missed is None or not np.array_equal(self._grouped_missed, self._missed):
+            self._build_kernel_groups()
         for group in self._groups:
             updates, factor = self._updates - group.missed, 1.0
             t = float(updates)
@@ -51,7 +51,7 @@ class AdamWOptimiser(Optimiser):
                 # b2'^t right, and compensate its effect on 1 - b1^t in the learning rate.
                 t = (self._samples - group.samples_missed) / batch
                 factor = (1.0 - self._b1**t) / (1.0 - self._b1**updates)
-            group.before_R.fill_(t - 1.0)
+            group.steps_R.fill_(t - 1.0)
             params, grads, exp_avgs, exp_avg_sqs = group.pieces
             adamw(
                 params,
@@ -59,16 +59,16 @@ class AdamWOptimiser(Optimiser):
                 exp_avgs,
                 exp_avg_sqs,
                 [],
-                group.before,
+                group.state_steps,
                 fused=True,
                 amsgrad=False,
                 beta1=self._b1,
-                beta2=self._b2 ** self._power(batch),
+                beta2=self._b2 ** self._decay_exponent(batch),
                 lr=lr * factor,
                 weight_decay=group.weight_decay / factor,
                 eps=self._eps,
                 maximize=False,
-                found_inf=self._left_out,
+                found_inf=self._found_inf,
             )
 
     def state(self) -> State:
@@ -85,13 +85,17 @@ class AdamWOptimiser(Optimiser):
             state.tensors["missed"] = Placed(torch.from_numpy(self._missed))
         return state
 
-    def _group(self) -> None:
+    def _build_kernel_groups(self) -> None:
         """Group the parameters that have the same weight decay and number of updates."""
-        flat, self._grouped_by = self._flat, self._missed.copy()
-        runs = _runs(flat, list(zip(self._decays, *self._missed.tolist(), strict=True)))
+        flat, self._grouped_missed = self._flat, self._missed.copy()
+        runs = _merge_adjacent_params(
+            flat, list(zip(self._decays, *self._missed.tolist(), strict=True))
+        )
         self._groups = []
         for key in sorted({key for _, key in runs}):
-            owned = [pair for run, other in runs if other == key for pair in self._owned(run)]
+            owned = [
+                pair for run, other in runs if other == key for pair in self._local_slices(run)
+            ]
             if not owned:
                 continue
             pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]
@@ -99,18 +103,18 @@ class AdamWOptimiser(Optimiser):
                 [vector[in_state] for _, in_state in owned] for vector in self.vectors.values()
             ]
             steps_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
-            self._groups.append(_Group(pieces, steps_R, list(steps_R), *key))
+            self._groups.append(_KernelGroup(pieces, steps_R, list(steps_R), *key))
 
 
 @dataclass(frozen=True)
-class _Group:
+class _KernelGroup:
     """The parameter slices that one call of the fused AdamW kernel updates."""
 
     pieces: list[list[Tensor]]
     """Four lists of views: parameters, gradients, first moments and second moments."""
-    before_R: Tensor
+    steps_R: Tensor
     """The number of previous updates, once for each slice."""
-    before: list[Tensor]
+    state_steps: list[Tensor]
     """Scalar views of `steps_R`, in the form that the kernel takes."""
     weight_decay: float
     missed: float
@@ -118,9 +122,9 @@ class _Group:
     samples_missed: float
 
 
-def _runs(flat: FlatModel, keys: list[_Kind]) -> list[tuple[slice, _Kind]]:
+def _merge_adjacent_params(flat: FlatModel, keys: list[_GroupKey]) -> list[tuple[slice, _GroupKey]]:
     """Merge adjacent parameters with equal keys into one slice of the flat vector each."""
-    runs: list[tuple[slice, _Kind]] = []
+    runs: list[tuple[slice, _GroupKey]] = []
     for region, key in zip(flat.slices, keys, strict=True):
         if runs and runs[-1][1] == key:
             runs[-1] = (slice(runs[-1][0].start, region.stop), key)

@@ -36,7 +36,7 @@ class Optimiser(ABC):
             `clip_norm`. On a GPU it is a device tensor, which avoids a host sync.
     """
 
-    leaves_out: ClassVar[bool] = True
+    skips_non_finite: ClassVar[bool] = True
     """True if `step` can skip a non-finite update on the device, given `mean_sq`."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Optimiser(ABC):
         self._samples = 0
         self._missed = np.zeros((2, len(flat.parameters)))
         """(2, parameters): the updates, and their samples, in which a parameter had no gradient."""
-        self._left_out: Tensor | None = None
+        self._found_inf: Tensor | None = None
         """The fused kernels' `found_inf`: a float32 device scalar that is 1 to skip the update."""
 
     def step(
@@ -87,20 +87,20 @@ class Optimiser(ABC):
             ValueError: `batch` is required but missing.
         """
         if self._clip_norm is not None:
-            self.norm = self._clip(self._clip_norm)
+            self.norm = self._clip_grad_norm(self._clip_norm)
         if self._half_life_batch is None:
             batch = None
         elif batch is None:
             raise ValueError("half_life_batch needs the batch of every update")
-        self._left_out = None if mean_sq is None else (~mean_sq.isfinite()).float().squeeze()
+        self._found_inf = None if mean_sq is None else (~mean_sq.isfinite()).float().squeeze()
         self._updates += 1
         self._samples += batch or 0
         self._flat.adopt_parameters()
         with torch.no_grad():
-            self._update_but(unreached, lr, batch)
+            self._update_except_unused(unreached, lr, batch)
         return self.norm
 
-    def divide(self, comm: Communicator) -> None:  # noqa: B027 - optional
+    def distribute_work(self, comm: Communicator) -> None:  # noqa: B027 - optional
         """Split expensive update work among ranks that make identical updates. Collective."""
 
     def reset(self) -> None:
@@ -110,40 +110,40 @@ class Optimiser(ABC):
         self._updates = self._samples = 0
         self._missed[:] = 0
 
-    def _clip(self, max_norm: float) -> float | Tensor:
+    def _clip_grad_norm(self, max_norm: float) -> float | Tensor:
         """Clip the gradient to `max_norm` in place, and return its norm before clipping."""
         shard, grads_P = self._shard, self._flat.grads_P
         if shard is None and grads_P.is_cuda:
             on_device: Tensor = torch.linalg.vector_norm(grads_P)
             grads_P.mul_((max_norm / on_device).clamp(max=1.0))
             return on_device
-        norm = self._flat.grad_norm() if shard is None else shard.norm(grads_P)
+        norm = self._flat.grad_norm() if shard is None else shard.global_norm(grads_P)
         if norm > max_norm:
             grads_P.mul_(max_norm / norm)
         return norm
 
-    def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         """Update all parameters, then restore the unused ones, which decay and momentum moved."""
         slices = self._flat.slices
-        owned = [pair for position in unreached for pair in self._owned(slices[position])]
+        owned = [pair for position in unreached for pair in self._local_slices(slices[position])]
         parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]
         parts += [vector[in_state] for vector in self.vectors.values() for _, in_state in owned]
         before = [part.clone() for part in parts]
-        self._update(lr, batch)
+        self._apply_update(lr, batch)
         for part, values in zip(parts, before, strict=True):
             part.copy_(values)
         if unreached:
             self._missed[:, list(unreached)] += np.array([[1], [batch or 0]])
 
     @abstractmethod
-    def _update(self, lr: float, batch: int | None) -> None:
+    def _apply_update(self, lr: float, batch: int | None) -> None:
         """Apply the update rule; `batch` is None unless `half_life_batch` is set."""
 
-    def _owned(self, region: slice) -> list[tuple[slice, slice]]:
+    def _local_slices(self, region: slice) -> list[tuple[slice, slice]]:
         """Return this rank's share of a region, as slices of the flat vector and the state."""
-        return [(region, region)] if self._shard is None else list(self._shard.within(region))
+        return [(region, region)] if self._shard is None else list(self._shard.intersect(region))
 
-    def _power(self, batch: int | None) -> float:
+    def _decay_exponent(self, batch: int | None) -> float:
         """Return batch / `half_life_batch`, the power to which momentum or beta2 is raised."""
         return batch / self._half_life_batch if batch and self._half_life_batch else 1.0
 
@@ -153,7 +153,7 @@ class Optimiser(ABC):
         The keys are "<vector>.<parameter>", with identical values on all ranks. A sharded optimizer
         instead has one key "<vector>" with this rank's pieces.
         """
-        pieces = self._shard.placed() if self._shard else None
+        pieces = self._shard.checkpoint_layout() if self._shard else None
         if pieces is not None:
             return State({n: Placed(v, "pieces", "sum", pieces) for n, v in self.vectors.items()})
         flat = self._flat
@@ -161,7 +161,7 @@ class Optimiser(ABC):
             f"{vector_name}.{name}": Placed(flat.view(position, vector[in_state]))
             for vector_name, vector in self.vectors.items()
             for position, name in enumerate(flat.names)
-            for _, in_state in self._owned(flat.slices[position])
+            for _, in_state in self._local_slices(flat.slices[position])
         }
         return State(tensors)
 
@@ -192,12 +192,12 @@ class Optimiser(ABC):
         self._samples = round(samples or updates * (self._half_life_batch or 0))
 
 
-class AppliedUpdate:
+class NoOpOptimiser:
     """Placeholder for an `Optimiser` when the gradient exchange applies the update itself."""
 
     vectors: ClassVar[dict[str, Tensor]] = {}
     norm: ClassVar[None] = None
-    leaves_out: ClassVar[bool] = False
+    skips_non_finite: ClassVar[bool] = False
 
     def step(self, *_: object) -> None:
         """Do nothing, because the exchange has already updated the parameters. Local."""
@@ -205,7 +205,7 @@ class AppliedUpdate:
     def reset(self) -> None:
         """Do nothing; the exchange owns the momentum, and the configuration forbids a reset."""
 
-    def divide(self, comm: Communicator) -> None:
+    def distribute_work(self, comm: Communicator) -> None:
         """Do nothing, because there is no update work to split among ranks. Local."""
 
     def state(self) -> State:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from hpctrain.config_base import PATTERN, Kinds, Table
+from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
 
 if TYPE_CHECKING:
     from hpctrain.models.flat import FlatModel
@@ -38,7 +38,7 @@ class OptimiserTable(Table):
     """
 
     @property
-    def remembers_vectors(self) -> bool:
+    def has_flat_state(self) -> bool:
         """True if the optimizer state consists only of flat vectors as long as the parameters."""
         return True
 
@@ -71,7 +71,7 @@ class Sgd(OptimiserTable):
     """
 
     @model_validator(mode="after")
-    def _what_needs_momentum(self) -> Sgd:
+    def _check_momentum_options(self) -> Sgd:
         if self.nesterov and self.momentum == 0.0:
             raise ValueError("nesterov = true needs momentum > 0, for example momentum = 0.9")
         if self.half_life_batch is not None and self.momentum == 0.0:
@@ -120,7 +120,7 @@ class MuonGroup(Group):
 class ClassGroup(Group):
     """Configuration of a parameter group with its own `torch.optim.Optimizer` class."""
 
-    kind: Annotated[str, Field(pattern=PATTERN)]
+    kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     """The optimizer class, as "package.module:Class"."""
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
@@ -133,10 +133,10 @@ class ClassGroup(Group):
         Raises:
             ConfigError: the class cannot be imported or used.
         """
-        from hpctrain.optimiser.torch_wrapper import make_optimiser
+        from hpctrain.optimiser.torch_wrapper import build_torch_optimiser
 
         group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
-        return make_optimiser("optimiser.group.kind", self.kind, self.args, [group], flat)
+        return build_torch_optimiser("optimiser.group.kind", self.kind, self.args, [group], flat)
 
 
 class SameGroup(Group):
@@ -177,26 +177,26 @@ class AdamW(OptimiserTable):
     """The reference batch size for `betas[1]`; at other batch sizes it is raised to the power batch
     / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
     """
-    group: list[Annotated[MuonGroup | ClassGroup, Kinds("optimiser.group")]] = []
+    group: list[Annotated[MuonGroup | ClassGroup, KindUnion("optimiser.group")]] = []
     """Parameter groups that use another optimizer."""
 
     @model_validator(mode="after")
-    def _one_for_all_where_divided(self) -> AdamW:
+    def _check_no_sharded_groups(self) -> AdamW:
         if self.group and self.sharded:
             raise ValueError("sharded = true shards one optimizer: drop it, or [[optimiser.group]]")
         return self
 
     @property
-    def remembers_vectors(self) -> bool:
+    def has_flat_state(self) -> bool:
         """True if the state consists only of flat vectors, which holds without groups."""
         return not self.group
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
         """Create AdamW for a model's parameters or this rank's shard, and its groups. Local."""
         if self.group:
-            from hpctrain.optimiser.param_groups import make_grouped
+            from hpctrain.optimiser.param_groups import build_grouped_optimiser
 
-            return make_grouped(self, flat)
+            return build_grouped_optimiser(self, flat)
         from hpctrain.optimiser.adamw import AdamWOptimiser
 
         return AdamWOptimiser(flat, shard, **self.model_dump(exclude={"kind", "sharded", "group"}))
@@ -209,25 +209,25 @@ class CustomOptimiser(OptimiserTable):
     parameters one by one. Its per-parameter state is checkpointed.
     """
 
-    kind: Annotated[str, Field(pattern=PATTERN)]
+    kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     """The optimizer class: an importable module, a colon, and the class name."""
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
     group: list[
-        Annotated[SameGroup | MuonGroup | ClassGroup, Kinds("optimiser.group", default="same")]
+        Annotated[SameGroup | MuonGroup | ClassGroup, KindUnion("optimiser.group", default="same")]
     ] = []
     """Parameter groups with their own arguments or their own optimizer."""
 
     _check_args = field_validator("args")(_reject_lr)
 
     @model_validator(mode="after")
-    def _divides_nothing(self) -> CustomOptimiser:
+    def _check_not_sharded(self) -> CustomOptimiser:
         if self.sharded:
             raise ValueError('sharded = true is for kind = "sgd" and "adamw"')
         return self
 
     @property
-    def remembers_vectors(self) -> bool:
+    def has_flat_state(self) -> bool:
         """False, because a torch optimizer keeps its state per parameter, not in flat vectors."""
         return False
 
@@ -237,10 +237,10 @@ class CustomOptimiser(OptimiserTable):
         Raises:
             ConfigError: a class cannot be imported or used, or a group matches no parameter.
         """
-        from hpctrain.optimiser.param_groups import make_grouped
+        from hpctrain.optimiser.param_groups import build_grouped_optimiser
 
-        return make_grouped(self, flat)
+        return build_grouped_optimiser(self, flat)
 
 
-OptimiserConfig = Annotated[Sgd | AdamW | CustomOptimiser, Kinds("optimiser", default="sgd")]
+OptimiserConfig = Annotated[Sgd | AdamW | CustomOptimiser, KindUnion("optimiser", default="sgd")]
 """The [optimiser] section: the union of all configuration classes, selected by `kind`."""

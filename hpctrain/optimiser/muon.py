@@ -44,7 +44,7 @@ class MuonOptimiser(Optimiser):
         ConfigError: not all of them are matrices of hidden layers.
     """
 
-    leaves_out = False
+    skips_non_finite = False
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class MuonOptimiser(Optimiser):
         nesterov: bool,
         weight_decay: float,
     ) -> None:
-        require_hidden_matrices(flat, positions)
+        check_hidden_matrices(flat, positions)
         shard = ParameterShard([flat.slices[i] for i in positions], None)
         super().__init__(flat, ["momentum_buffer"], None, None, shard)
         self._lr_scale, self._momentum = lr_scale, momentum
@@ -69,67 +69,67 @@ class MuonOptimiser(Optimiser):
                 buffer[in_state].view(flat.shapes[i]),
             )
             for i in positions
-            for _, in_state in shard.within(flat.slices[i])
+            for _, in_state in shard.intersect(flat.slices[i])
         ]
         self._owners = [0] * len(positions)
         """For each matrix, the rank in the node that updates it."""
-        self._node: Communicator | None = None
+        self._node_comm: Communicator | None = None
         """Communicator of the ranks that split the matrices; None if this rank updates all."""
 
-    def divide(self, comm: Communicator) -> None:
+    def distribute_work(self, comm: Communicator) -> None:
         """Assign the matrices to the node's ranks, balancing their cost; CPUs only. Collective."""
         if self._flat.grads_P.is_cuda or comm.node().size == 1:
             return
-        self._node = comm.node().duplicate()
+        self._node_comm = comm.node().duplicate()
         weights = [weight for weight, _, _ in self._matrices]
         costs = [weight.numel() * min(weight.shape) for weight in weights]
-        loads, sizes = [0] * self._node.size, [0] * self._node.size
+        loads, sizes = [0] * self._node_comm.size, [0] * self._node_comm.size
         starts = [0] * len(weights)
         for index in sorted(range(len(weights)), key=costs.__getitem__, reverse=True):
             owner = self._owners[index] = loads.index(min(loads))
             starts[index] = sizes[owner]
             loads[owner] += costs[index]
             sizes[owner] += weights[index].numel()
-        self._sent = weights[0].new_zeros(self._node.size, max(sizes))
+        self._gather_buffer = weights[0].new_zeros(self._node_comm.size, max(sizes))
         """All-gather buffer with one row per rank, holding the matrices that it updates."""
         self._copies = [
-            self._sent[owner, start : start + weight.numel()].view_as(weight)
+            self._gather_buffer[owner, start : start + weight.numel()].view_as(weight)
             for owner, start, weight in zip(self._owners, starts, weights, strict=True)
         ]
 
-    def _update(self, lr: float, batch: int | None) -> None:
+    def _apply_update(self, lr: float, batch: int | None) -> None:
         lr *= self._lr_scale
-        rank = self._node.rank if self._node else 0
+        rank = self._node_comm.rank if self._node_comm else 0
         for owner, (weight, grad, buffer) in zip(self._owners, self._matrices, strict=True):
             buffer.lerp_(grad, 1 - self._momentum)
             if owner == rank:
                 update = grad.lerp(buffer, self._momentum) if self._nesterov else buffer
                 size = lr * (0.2 * math.sqrt(max(weight.shape)))
-                add_orthogonal(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
-        if self._node:
-            self._gather(self._node)
+                add_orthogonalized(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
+        if self._node_comm:
+            self._allgather_weights(self._node_comm)
 
-    def _gather(self, node: Communicator) -> None:
+    def _allgather_weights(self, node: Communicator) -> None:
         """All-gather the updated weight matrices within the node. Collective."""
         updated = list(zip(self._owners, self._matrices, self._copies, strict=True))
         for owner, (weight, _, _), copy in updated:
             if owner == node.rank:
                 copy.copy_(weight)
-        node.allgather(self._sent.numpy())
+        node.allgather(self._gather_buffer.numpy())
         for owner, (weight, _, _), copy in updated:
             if owner != node.rank:
                 weight.copy_(copy)
 
 
-_STEPS = ((8.3837, -24.7659, 18.3571), (4.0434, -3.0114, 0.5695), (3.5056, -2.6267, 0.5257))
+_COEFFICIENTS = ((8.3837, -24.7659, 18.3571), (4.0434, -3.0114, 0.5695), (3.5056, -2.6267, 0.5257))
 """Coefficients a, b, c of the Newton-Schulz iterations x <- (a + b x xᵀ + c (x xᵀ)²) x. Each is the
 polynomial that brings closest to 1 the singular values that began at 0.003 to 1 of the largest.
 """
-_LARGEST = 1.02
+_SAFETY_FACTOR = 1.02
 """Margin for bfloat16 rounding in a singular value; the iteration diverges well above 1."""
 
 
-def add_orthogonal(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
+def add_orthogonalized(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
     """Set weight <- beta * weight + alpha * orthogonal(matrix) in place, both (m, n). Local.
 
     The orthogonalized matrix has the same singular vectors, and singular values from 0.3 to 1.7.
@@ -138,54 +138,54 @@ def add_orthogonal(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float)
     if len(matrix) > matrix.shape[1]:
         weight, matrix = weight.T, matrix.T
     if matrix.is_cuda:
-        weight.mul_(beta).add_(_by_steps(matrix.bfloat16()), alpha=alpha)
+        weight.mul_(beta).add_(_newton_schulz(matrix.bfloat16()), alpha=alpha)
     else:  # one addmm applies the factor, the weight decay and the update
-        gram, length = _scaled_gram(matrix)
-        weight.addmm_(_factor(gram), matrix, beta=beta, alpha=alpha / float(length))
+        gram, length = _normalized_gram(matrix)
+        weight.addmm_(_newton_schulz_factor(gram), matrix, beta=beta, alpha=alpha / float(length))
 
 
-def _scaled_gram(x: Tensor) -> tuple[Tensor, Tensor]:
+def _normalized_gram(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return the Gram matrix y yᵀ of y = x / scale, and the scale. Local.
 
     x is (m, n), and the scale bounds its singular values, so those of y are at most 1.
     """
     gram = x @ x.T
-    size = _LARGEST * gram.norm().clamp(min=1e-14)  # bounds the top singular value²
+    size = _SAFETY_FACTOR * gram.norm().clamp(min=1e-14)  # bounds the top singular value²
     return gram.div_(size), size.sqrt()
 
 
-def _by_steps(x: Tensor) -> Tensor:
+def _newton_schulz(x: Tensor) -> Tensor:
     """Orthogonalize an (m, n) matrix by applying the Newton-Schulz steps one by one. Local."""
-    gram, length = _scaled_gram(x)
+    gram, length = _normalized_gram(x)
     x = x / length
-    for number, (a, b, c) in enumerate(_STEPS):
+    for number, (a, b, c) in enumerate(_COEFFICIENTS):
         gram = x @ x.T if number else gram
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
     return x
 
 
-def _factor(gram: Tensor) -> Tensor:
+def _newton_schulz_factor(gram: Tensor) -> Tensor:
     """Return the (m, m) matrix by which all Newton-Schulz steps together multiply x. Local.
 
     It is computed from the Gram matrix x xᵀ, which halves the work for a wide x, but needs more
     precision than bfloat16.
     """
-    product = factor = _polynomial(gram, *_STEPS[0])
-    for step in _STEPS[1:]:
+    product = factor = _matrix_polynomial(gram, *_COEFFICIENTS[0])
+    for step in _COEFFICIENTS[1:]:
         gram = factor @ gram @ factor
-        factor = _polynomial(gram, *step)
+        factor = _matrix_polynomial(gram, *step)
         product = factor @ product
     return product
 
 
-def _polynomial(gram: Tensor, a: float, b: float, c: float) -> Tensor:
+def _matrix_polynomial(gram: Tensor, a: float, b: float, c: float) -> Tensor:
     """Return a I + b G + c G² for the Gram matrix G."""
     result = torch.addmm(gram, gram, gram, beta=b, alpha=c)
     result.diagonal().add_(a)
     return result
 
 
-def require_hidden_matrices(flat: FlatModel, positions: Sequence[int]) -> None:
+def check_hidden_matrices(flat: FlatModel, positions: Sequence[int]) -> None:
     """Check that Muon's parameters are 2-D matrices and not embeddings. Local.
 
     Raises:

@@ -11,12 +11,12 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
 from hpctrain.optimiser.param_shard import ParameterShard
-from hpctrain.optimiser.torch_wrapper import make_optimiser
+from hpctrain.optimiser.torch_wrapper import build_torch_optimiser
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
 
-def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
+def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
     """Create the main optimizer, and one more for each group that names a `kind`. Local.
 
     Raises:
@@ -26,7 +26,7 @@ def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
     param_groups: list[dict[str, Any]] = []
     others: dict[str, Optimiser] = {}
     for number, group in enumerate(config.group):
-        positions = [rest.pop(name) for name in _found(group, list(rest))]
+        positions = [rest.pop(name) for name in _match_parameter_names(group, list(rest))]
         if isinstance(group, SameGroup):
             params = [flat.parameters[i] for i in positions]
             param_groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
@@ -43,14 +43,16 @@ def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
         params = [flat.parameters[i] for i in rest.values()]
         param_groups.append({"params": params, "lr_scale": 1.0})
     if param_groups:
-        main = make_optimiser("optimiser", config.kind, config.args, param_groups, flat, clip_norm)
+        main = build_torch_optimiser(
+            "optimiser", config.kind, config.args, param_groups, flat, clip_norm
+        )
         if not others:
             return main
         others = {"rest": main} | others
     return GroupedOptimiser(flat, others, config.clip_norm, None)
 
 
-def _found(group: Group, names: Sequence[str]) -> list[str]:
+def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     """Return the names that match a group's patterns; raise ConfigError if there are none."""
     matches = [name for name in names if any(fnmatchcase(name, p) for p in group.match)]
     if not matches:
@@ -71,7 +73,7 @@ class GroupedOptimiser(Optimiser):
         half_life_batch: The reference batch size of the moments' decay.
     """
 
-    leaves_out = False
+    skips_non_finite = False
 
     def __init__(
         self,
@@ -81,28 +83,30 @@ class GroupedOptimiser(Optimiser):
         half_life_batch: int | None,
     ) -> None:
         super().__init__(flat, [], clip_norm, half_life_batch, None)
-        self._parts = parts
+        self._optimizers = parts
 
-    def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
-        for optimizer in self._parts.values():
+    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+        for optimizer in self._optimizers.values():
             optimizer.step(lr, batch, unreached=unreached)
 
-    def _update(self, lr: float, batch: int | None) -> None:
-        self._update_but((), lr, batch)
+    def _apply_update(self, lr: float, batch: int | None) -> None:
+        self._update_except_unused((), lr, batch)
 
-    def divide(self, comm: Communicator) -> None:
+    def distribute_work(self, comm: Communicator) -> None:
         """Let each group's optimizer split its update work among the ranks. Collective."""
-        for optimizer in self._parts.values():
-            optimizer.divide(comm)
+        for optimizer in self._optimizers.values():
+            optimizer.distribute_work(comm)
 
     def reset(self) -> None:
         """Zero the state of every group's optimizer. Local."""
-        for optimizer in self._parts.values():
+        for optimizer in self._optimizers.values():
             optimizer.reset()
 
     def state(self) -> State:
         """Return all optimizers' states for a checkpoint, keyed "<optimizer>.<name>". Local."""
-        return State.nested({name: optimizer.state() for name, optimizer in self._parts.items()})
+        return State.nested(
+            {name: optimizer.state() for name, optimizer in self._optimizers.items()}
+        )
 
     def load_state(self, state: State) -> None:
         """Restore the state of every group's optimizer from a checkpoint. Local.
@@ -111,11 +115,11 @@ class GroupedOptimiser(Optimiser):
             ConfigError: the state belongs to another model or to other optimizers.
         """
         stored = {name.partition(".")[0] for name in (*state.tensors, *state.counters)}
-        if unknown := sorted(stored - self._parts.keys()):
+        if unknown := sorted(stored - self._optimizers.keys()):
             raise ConfigError(
                 f"the stored optimiser state has {unknown[0]}, and this run has "
-                f"{', '.join(self._parts)}; resume with the [optimiser] and [[optimiser.group]] "
+                f"{', '.join(self._optimizers)}; resume with the [optimiser] and [[optimiser.group]] "
                 "tables the run was started with"
             )
-        for name, optimizer in self._parts.items():
+        for name, optimizer in self._optimizers.items():
             optimizer.load_state(state.below(name))

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.models import vector_ops
-from hpctrain.state import Pieces, Span
+from hpctrain.state import PieceLayout, StridedRange
 from hpctrain.transport.communicator import Communicator
 
 
@@ -36,13 +36,15 @@ class ParameterShard:
         self.size = sum(piece.stop - piece.start for piece in slices)
         self._comm = comm
 
-    def placed(self) -> Pieces | None:
+    def checkpoint_layout(self) -> PieceLayout | None:
         """Return the shard's spans for a checkpoint; None if all ranks have the same shard."""
         if self._comm is None:
             return None
-        return Pieces(0, 1, tuple(Span.whole(piece.start, piece.stop) for piece in self.slices))
+        return PieceLayout(
+            0, 1, tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
+        )
 
-    def within(self, region: slice) -> Iterator[tuple[slice, slice]]:
+    def intersect(self, region: slice) -> Iterator[tuple[slice, slice]]:
         """Yield the overlap of `region` with the shard, as flat-vector and shard slices."""
         offset = 0
         for piece in self.slices:
@@ -52,7 +54,7 @@ class ParameterShard:
                 yield slice(start, stop), slice(first, first + stop - start)
             offset += piece.stop - piece.start
 
-    def norm(self, vector_P: Tensor) -> float:
+    def global_norm(self, vector_P: Tensor) -> float:
         """Return the Euclidean norm of a vector that is sharded over the ranks. Collective."""
         parts = [vector_ops.norm(vector_P[piece]) for piece in self.slices]
         squares = np.zeros(1)

@@ -25,24 +25,24 @@ class SgdOptimiser(Optimiser):
     ) -> None:
         state_names = ["momentum_buffer"] if momentum else []
         super().__init__(flat, state_names, clip_norm, half_life_batch, shard)
-        owned = self._owned(slice(0, flat.n_params))
+        owned = self._local_slices(slice(0, flat.n_params))
         self._params = [flat.params_P[in_flat] for in_flat, _ in owned]
         self._grads = [flat.grads_P[in_flat] for in_flat, _ in owned]
         velocity = self.vectors.get("momentum_buffer")
         self._velocities = [None if velocity is None else velocity[part] for _, part in owned]
         self._momentum, self._nesterov, self._weight_decay = momentum, nesterov, weight_decay
 
-    def _update(self, lr: float, batch: int | None) -> None:
+    def _apply_update(self, lr: float, batch: int | None) -> None:
         sgd(
             self._params,
             self._grads,
             self._velocities,
             fused=True,
             weight_decay=self._weight_decay,
-            momentum=self._momentum ** self._power(batch),
+            momentum=self._momentum ** self._decay_exponent(batch),
             lr=lr,
             dampening=0.0,
             nesterov=self._nesterov,
             maximize=False,
-            found_inf=self._left_out,
+            found_inf=self._found_inf,
         )

@@ -13,16 +13,16 @@ from torch import Tensor
 from hpctrain.config_base import load_function
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import lay_like_parameters
+from hpctrain.models.memory_format import match_state_strides
 from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.muon import require_hidden_matrices
+from hpctrain.optimiser.muon import check_hidden_matrices
 from hpctrain.state import Counter, Placed, State
 
-_ANY_LR = 1e-3
+_PLACEHOLDER_LR = 1e-3
 """The learning rate at construction; every step overrides it, but some classes reject 0."""
 
 
-def make_optimiser(
+def build_torch_optimiser(
     key: str,
     kind: str,
     args: Mapping[str, Any],
@@ -44,12 +44,12 @@ def make_optimiser(
         ConfigError: the class is missing, rejects its arguments or parameters, or cannot step
             without a closure.
     """
-    cls = load_function(key, kind, groups, lr=_ANY_LR, **args)
+    cls = load_function(key, kind, groups, lr=_PLACEHOLDER_LR, **args)
     if cls is getattr(torch.optim, "Muon", None):  # since torch 2.9
         params = {p for group in groups for p in group["params"]}
-        require_hidden_matrices(flat, [i for i, p in enumerate(flat.parameters) if p in params])
+        check_hidden_matrices(flat, [i for i, p in enumerate(flat.parameters) if p in params])
     try:
-        optimizer = cls(groups, lr=_ANY_LR, **args)
+        optimizer = cls(groups, lr=_PLACEHOLDER_LR, **args)
     except ValueError as error:
         raise ConfigError(f'"{kind}" in [optimiser]: {error}') from error
     closure = inspect.signature(optimizer.step).parameters.get("closure")
@@ -72,29 +72,29 @@ class TorchOptimiser(Optimiser):
         clip_norm: Maximum gradient norm, or None.
     """
 
-    leaves_out = False
+    skips_non_finite = False
 
     def __init__(
         self, flat: FlatModel, optimizer: torch.optim.Optimizer, clip_norm: float | None
     ) -> None:
         super().__init__(flat, [], clip_norm, None, None)
         self._optimizer = optimizer
-        self._fresh = deepcopy(optimizer.state_dict())
+        self._initial_state = deepcopy(optimizer.state_dict())
         params = {p for group in optimizer.param_groups for p in group["params"]}
         named = zip(flat.names, flat.parameters, strict=True)
-        self._named = {name: parameter for name, parameter in named if parameter in params}
+        self._named_params = {name: parameter for name, parameter in named if parameter in params}
         self._resumed = False
         """True until the first step after loading a checkpointed state."""
 
-    def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         """Set the unused parameters' `.grad` to None for the step, so that torch skips them."""
         for position in unreached:
             self._flat.parameters[position].grad = None
-        self._update(lr, batch)
+        self._apply_update(lr, batch)
         if unreached:
             self._flat.attach_gradients()
 
-    def _update(self, lr: float, batch: int | None) -> None:
+    def _apply_update(self, lr: float, batch: int | None) -> None:
         for group in self._optimizer.param_groups:
             group["lr"] = lr * group["lr_scale"]
         try:
@@ -110,7 +110,7 @@ class TorchOptimiser(Optimiser):
 
     def reset(self) -> None:
         """Restore the wrapped optimizer's initial state. Local."""
-        self._optimizer.load_state_dict(deepcopy(self._fresh))
+        self._optimizer.load_state_dict(deepcopy(self._initial_state))
 
     def state(self) -> State:
         """Return the wrapped optimizer's state for a checkpoint, identical on all ranks. Local.
@@ -120,13 +120,13 @@ class TorchOptimiser(Optimiser):
         """
         tensors: dict[str, Placed] = {}
         counters: dict[str, Counter] = {}
-        for name, parameter in self._named.items():
+        for name, parameter in self._named_params.items():
             for key, value in self._optimizer.state.get(parameter, {}).items():
                 if isinstance(value, Tensor):
                     tensors[f"{key}.{name}"] = Placed(value)
                 elif value is not None:
                     counters[f"{key}.{name}"] = value
-        for name, entries, initial in self._shared():
+        for name, entries, initial in self._iter_group_states():
             for key, value in entries.items():
                 if isinstance(value, Tensor):
                     tensors[f"{key}.{name}"] = Placed(value)
@@ -141,8 +141,8 @@ class TorchOptimiser(Optimiser):
         Raises:
             ConfigError: the state belongs to another model.
         """
-        params = self._named
-        shared = {name: entries for name, entries, _ in self._shared()}
+        params = self._named_params
+        shared = {name: entries for name, entries, _ in self._iter_group_states()}
         tensors: dict[str, Any] = {n: placed.tensor for n, placed in state.tensors.items()}
         for name, value in (tensors | state.counters).items():
             key, _, owner = name.partition(".")
@@ -157,12 +157,12 @@ class TorchOptimiser(Optimiser):
                 self._optimizer.state[params[owner]][key] = value
             else:
                 shared[owner][key] = value if value.dim() else value.item()
-        lay_like_parameters(self._optimizer)
+        match_state_strides(self._optimizer)
         self._resumed = True
 
-    def _shared(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
+    def _iter_group_states(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
         """Yield the name, live dict and initial dict of each state that is not per parameter."""
-        pairs = zip(self._optimizer.param_groups, self._fresh["param_groups"], strict=True)
+        pairs = zip(self._optimizer.param_groups, self._initial_state["param_groups"], strict=True)
         for number, (group, initial) in enumerate(pairs):
             yield f"group {number}", group, initial
-        yield "all groups", self._optimizer.state, self._fresh["state"]
+        yield "all groups", self._optimizer.state, self._initial_state["state"]

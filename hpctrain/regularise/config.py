@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from hpctrain.config_base import Kinds, Method
+from hpctrain.config_base import KindConfig, KindUnion
 
 if TYPE_CHECKING:
     from hpctrain.models.flat import FlatModel
     from hpctrain.regularise.regularisers import Regulariser
 
 
-class RegulariserTable(Method):
+class RegulariserTable(KindConfig):
     """Base class of the `[[regulariser]]` configuration sections."""
 
     adjusts_gradient: ClassVar[bool] = True
@@ -60,9 +60,9 @@ class Sam(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the sharpness-aware minimization regularizer for one model. Local."""
-        from hpctrain.regularise.sam import Perturbation
+        from hpctrain.regularise.sam import SamPerturbation
 
-        return Perturbation(self, flat, replica_seed)
+        return SamPerturbation(self, flat, replica_seed)
 
 
 class Spectral(RegulariserTable):
@@ -129,6 +129,6 @@ class Noise(RegulariserTable):
 
 
 RegulariserConfig = Annotated[
-    Sam | Spectral | Wasserstein | Noise | RegulariserTable, Kinds("regulariser")
+    Sam | Spectral | Wasserstein | Noise | RegulariserTable, KindUnion("regulariser")
 ]
 """Type of one `[[regulariser]]` configuration section: the union of all kinds."""

@@ -38,7 +38,7 @@ from hpctrain.regularise.regularisers import Regulariser
 if TYPE_CHECKING:
     from hpctrain.regularise.config import Noise
 
-_STREAM = 0x6E6F697365
+_RNG_STREAM = 0x6E6F697365
 """RNG stream id that separates this noise from other random numbers with the same seed and step."""
 
 
@@ -54,20 +54,20 @@ class GradientNoise(Regulariser):
     def __init__(self, config: Noise, flat: FlatModel, replica_seed: int) -> None:
         self._config, self._flat = config, flat
         self._seed = replica_seed
-        self._told: float | None = None
+        self._last_variance: float | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
         """Add this step's Gaussian noise to the flat gradient in place."""
         config, grads_P = self._config, self._flat.grads_P
         variance = config.variance / (1.0 + step) ** config.decay
-        self._told = variance / (samples if config.per == "sample" else 1)
+        self._last_variance = variance / (samples if config.per == "sample" else 1)
         generator = torch.Generator(grads_P.device)
-        sequence = np.random.SeedSequence((_STREAM, self._seed, step))
+        sequence = np.random.SeedSequence((_RNG_STREAM, self._seed, step))
         generator.manual_seed(int(sequence.generate_state(1, np.uint64)[0]))
         noise_P = torch.empty_like(grads_P).normal_(generator=generator)
-        grads_P.add_(noise_P, alpha=(self._told / len(grads_P)) ** 0.5)
+        grads_P.add_(noise_P, alpha=(self._last_variance / len(grads_P)) ** 0.5)
 
     def tally(self) -> dict[str, float]:
         """Return the expected squared norm of the last step's noise, for metrics.jsonl."""
-        return {} if self._told is None else {"variance": self._told}
+        return {} if self._last_variance is None else {"variance": self._last_variance}

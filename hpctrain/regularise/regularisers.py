@@ -52,7 +52,7 @@ class Regulariser:
         """Restore the regularizer's state from a checkpoint."""
 
 
-class Regularisers:
+class RegulariserChain:
     """Applies a run's regularizers in configuration order; the list may be empty. Local.
 
     Args:
@@ -60,34 +60,34 @@ class Regularisers:
     """
 
     def __init__(self, regularisers: Sequence[tuple[str, Regulariser]]) -> None:
-        self._running = dict(regularisers)
+        self._by_kind = dict(regularisers)
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
         """Let each regularizer move the parameters before the gradient is computed."""
-        for regulariser in self._running.values():
+        for regulariser in self._by_kind.values():
             regulariser.perturb(step, gradient)
 
     def restore(self) -> None:
         """Undo the regularizers' parameter perturbations, in reverse order."""
-        for regulariser in reversed(self._running.values()):
+        for regulariser in reversed(self._by_kind.values()):
             regulariser.restore()
 
     def adjust_gradient(self, step: int, samples: int) -> None:
         """Add each regularizer's term to the all-reduced flat gradient."""
-        for regulariser in self._running.values():
+        for regulariser in self._by_kind.values():
             regulariser.adjust_gradient(step, samples)
 
-    def tally(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """Return all regularizers' metrics, with keys of the form KIND.NAME."""
         return {
             f"{kind}.{name}": value
-            for kind, regulariser in self._running.items()
+            for kind, regulariser in self._by_kind.items()
             for name, value in regulariser.tally().items()
         }
 
     def state(self) -> State:
         """Return all regularizers' checkpoint state, with keys of the form KIND.NAME."""
-        return State.nested({kind: part.state() for kind, part in self._running.items()})
+        return State.nested({kind: part.state() for kind, part in self._by_kind.items()})
 
     def load_state(self, state: State) -> None:
         """Restore all regularizers from a checkpoint.
@@ -95,5 +95,5 @@ class Regularisers:
         Raises:
             ConfigError: the checkpoint was written with other regularizers or another model.
         """
-        for kind, regulariser in self._running.items():
+        for kind, regulariser in self._by_kind.items():
             regulariser.load_state(state.below(kind))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from hpctrain.regularise.config import Sam
 
 
-class Perturbation(Regulariser):
+class SamPerturbation(Regulariser):
     """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
 
     Args:
@@ -40,7 +40,7 @@ class Perturbation(Regulariser):
     def __init__(self, config: Sam, flat: FlatModel, replica_seed: int) -> None:
         self._config, self._flat = config, flat
         self._seed = replica_seed
-        self._own_P: Tensor | None = None
+        self._saved_P: Tensor | None = None
 
     @torch.no_grad()
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
@@ -52,7 +52,7 @@ class Perturbation(Regulariser):
                 zeroes the flat gradient afterwards.
         """
         params_P = self._flat.params_P
-        self._own_P = params_P.clone()
+        self._saved_P = params_P.clone()
         if self._config.form == "average":
             generator = torch.Generator(params_P.device)
             generator.manual_seed((self._seed * 1_000_003 + step) % 2**63)
@@ -69,5 +69,5 @@ class Perturbation(Regulariser):
     @torch.no_grad()
     def restore(self) -> None:
         """Restore the parameters that were saved before the perturbation."""
-        assert self._own_P is not None
-        self._flat.params_P.copy_(self._own_P)
+        assert self._saved_P is not None
+        self._flat.params_P.copy_(self._saved_P)

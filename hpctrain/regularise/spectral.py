@@ -35,7 +35,7 @@ from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import as_matrix
+from hpctrain.models.memory_format import view_as_matrix
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.state import Placed, State
 
@@ -54,12 +54,12 @@ class SpectralPenalty(Regulariser):
     def __init__(self, config: Spectral, flat: FlatModel) -> None:
         self._config, self._flat = config, flat
         self._u = {
-            name: _direction(index, len(view)).to(flat.params_P)
-            for index, (name, view) in enumerate(self._named(flat.params_P))
+            name: _seeded_unit_vector(index, len(view)).to(flat.params_P)
+            for index, (name, view) in enumerate(self._named_views(flat.params_P))
             if view.ndim >= 2
         }
-        self._scales = {name for name in flat.names if _is_scale(flat.module, name)}
-        self._told: tuple[Tensor, Tensor] | None = None
+        self._scales = {name for name in flat.names if _is_norm_scale(flat.module, name)}
+        self._last_metrics: tuple[Tensor, Tensor] | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
@@ -67,14 +67,14 @@ class SpectralPenalty(Regulariser):
         k, strength = self._config.power, self._config.strength
         total = largest = self._flat.params_P.new_zeros(())
         gradients = self._flat.views(self._flat.grads_P)
-        for (name, w), g in zip(self._named(self._flat.params_P), gradients, strict=True):
+        for (name, w), g in zip(self._named_views(self._flat.params_P), gradients, strict=True):
             if name in self._u:
-                sigma, v = iterate(as_matrix(w), self._u[name])
-                value, slope = pull_to_one(sigma, k)
-                as_matrix(g).addr_(self._u[name] * (strength * slope), v)
+                sigma, v = power_iteration_step(view_as_matrix(w), self._u[name])
+                value, slope = penalty_and_derivative(sigma, k)
+                view_as_matrix(g).addr_(self._u[name] * (strength * slope), v)
                 largest = torch.maximum(largest, sigma)
             elif name in self._scales:
-                values, slopes = pull_to_one(w.abs(), k)
+                values, slopes = penalty_and_derivative(w.abs(), k)
                 value = values.sum()
                 g.add_(slopes * w.sign(), alpha=strength)
             else:
@@ -82,13 +82,13 @@ class SpectralPenalty(Regulariser):
                 value = square**k
                 g.add_(w * (2 * k * square ** (k - 1)), alpha=strength)
             total = total + value
-        self._told = (strength * total, largest)
+        self._last_metrics = (strength * total, largest)
 
     def tally(self) -> dict[str, float]:
         """Return the weighted penalty and the largest singular value over all matrices."""
-        if self._told is None:
+        if self._last_metrics is None:
             return {}
-        penalty, largest = self._told
+        penalty, largest = self._last_metrics
         return {"penalty": float(penalty), "sigma_max": float(largest)}
 
     def state(self) -> State:
@@ -110,11 +110,11 @@ class SpectralPenalty(Regulariser):
         for name, u in self._u.items():
             u.copy_(state.tensors[f"u.{name}"].tensor)
 
-    def _named(self, vector_P: Tensor) -> list[tuple[str, Tensor]]:
+    def _named_views(self, vector_P: Tensor) -> list[tuple[str, Tensor]]:
         return list(zip(self._flat.names, self._flat.views(vector_P), strict=True))
 
 
-def iterate(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
+def power_iteration_step(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
     """Run one step of power iteration, updating `u_R` in place unless sigma is 0. Local.
 
     Returns:
@@ -129,13 +129,13 @@ def iterate(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
     return sigma, v_C
 
 
-def pull_to_one(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
+def penalty_and_derivative(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return (size^k - 1)^2 and its derivative, elementwise, for size >= 0. Local, pure."""
     deviation = size.pow(k) - 1.0
     return deviation.square(), deviation * size.pow(k - 1) * (2 * k)
 
 
-_NORMS = (
+_NORM_LAYERS = (
     nn.BatchNorm1d,
     nn.BatchNorm2d,
     nn.BatchNorm3d,
@@ -149,13 +149,13 @@ _NORMS = (
 )
 
 
-def _is_scale(module: nn.Module, name: str) -> bool:
+def _is_norm_scale(module: nn.Module, name: str) -> bool:
     """Return True if the named parameter is the elementwise scale of a normalization layer."""
     owner, _, attribute = name.rpartition(".")
-    return attribute == "weight" and isinstance(module.get_submodule(owner), _NORMS)
+    return attribute == "weight" and isinstance(module.get_submodule(owner), _NORM_LAYERS)
 
 
-def _direction(seed: int, n: int) -> Tensor:
+def _seeded_unit_vector(seed: int, n: int) -> Tensor:
     """Return a random (n,) float64 unit vector that depends only on `seed`."""
     generator = torch.Generator().manual_seed(seed)
     return F.normalize(torch.randn(n, generator=generator, dtype=torch.float64), dim=0)

@@ -48,7 +48,7 @@ class WassersteinPenalty(Regulariser):
     def __init__(self, config: Wasserstein, flat: FlatModel) -> None:
         self._config, self._flat = config, flat
         self._initial_P = torch.cat([flat.params_P[span].sort().values for span in flat.slices])
-        self._told: Tensor | None = None
+        self._last_penalty: Tensor | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
@@ -57,17 +57,17 @@ class WassersteinPenalty(Regulariser):
         total = self._flat.params_P.new_zeros(())
         for span in self._flat.slices:
             values_D = self._flat.params_P[span]
-            order_D = ascending(values_D)
+            order_D = fast_argsort(values_D)
             diff_D = values_D[order_D] - self._initial_P[span]
             total = total + diff_D.square().mean()
             self._flat.grads_P[span].index_add_(
                 0, order_D, diff_D, alpha=2.0 * strength / len(diff_D)
             )
-        self._told = strength * total
+        self._last_penalty = strength * total
 
     def tally(self) -> dict[str, float]:
         """Return the weighted Wasserstein penalty before the last update, for metrics.jsonl."""
-        return {} if self._told is None else {"penalty": float(self._told)}
+        return {} if self._last_penalty is None else {"penalty": float(self._last_penalty)}
 
     def state(self) -> State:
         """Return each parameter's sorted initial values, which are identical on all ranks."""
@@ -91,7 +91,7 @@ class WassersteinPenalty(Regulariser):
             placed.tensor.copy_(state.tensors[name].tensor)
 
 
-def ascending(values_D: Tensor) -> Tensor:
+def fast_argsort(values_D: Tensor) -> Tensor:
     """Return the (D,) int64 indices that sort the values in ascending order. Local, pure."""
     if values_D.device.type == "cpu":  # NumPy's sort is vectorised, five times as fast as torch's.
         return torch.from_numpy(np.argsort(values_D.numpy()))

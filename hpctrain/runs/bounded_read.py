@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import BinaryIO
 
 from hpctrain.errors import DataError
-from hpctrain.units import memory_text
+from hpctrain.units import format_memory
 
 MAX_JSON_BYTES = 64 << 20
 """The limit for a JSON file, and for one line of a metrics log or a rank's log."""
 _CHUNK_BYTES = 1 << 20
 
 
-class RefusedFile(OSError, DataError):
+class RejectedFileError(OSError, DataError):
     """A file is too large or is not a regular file. As an OSError it counts as unreadable."""
 
 
-def open_file(path: Path, *, pipe: bool = False) -> BinaryIO:
+def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
     """Open a regular file for reading, without waiting for a device or a named pipe. Local.
 
     Args:
@@ -37,7 +37,7 @@ def open_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         os.set_blocking(descriptor, True)
         return open(descriptor, "rb")
     if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
-        raise RefusedFile(f"{path}: is a device, pipe or socket; it must be a regular file")
+        raise RejectedFileError(f"{path}: is a device, pipe or socket; it must be a regular file")
     return open(path, "rb")
 
 
@@ -48,37 +48,39 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
         RefusedFile: A line is too long.
     """
     while line := file.readline(MAX_JSON_BYTES + 1):
-        require_short_line(file, len(line))
+        check_line_length(file, len(line))
         yield line
 
 
-def require_short_line(file: BinaryIO, n_bytes: int) -> None:
+def check_line_length(file: BinaryIO, n_bytes: int) -> None:
     """Raise `RejectedFileError` if a line of `n_bytes` exceeds the length limit. Local."""
     if n_bytes > MAX_JSON_BYTES:
-        raise RefusedFile(
-            f"{file.name}: a line is longer than {memory_text(MAX_JSON_BYTES)}, the limit, so the "
+        raise RejectedFileError(
+            f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so the "
             "file is damaged; delete that line or the file"
         )
 
 
-def read_small(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False) -> bytes:
-    """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_file`.
+def read_bounded(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False) -> bytes:
+    """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_regular_file`.
 
     Raises:
         RefusedFile: The file is larger, is not a regular file, or is an empty pipe.
         OSError: The file is missing or cannot be read.
     """
     content = bytearray()
-    with open_file(path, pipe=pipe) as file:
+    with open_regular_file(path, pipe=pipe) as file:
         info = os.fstat(file.fileno())
         while max(info.st_size, len(content)) <= max_bytes:
             if chunk := file.read(_CHUNK_BYTES):
                 content += chunk
             elif not content and stat.S_ISFIFO(info.st_mode):
-                raise RefusedFile(f"{path}: is a pipe that nothing writes to; give a regular file")
+                raise RejectedFileError(
+                    f"{path}: is a pipe that nothing writes to; give a regular file"
+                )
             else:
                 return bytes(content)
-    raise RefusedFile(
-        f"{path}: is larger than {memory_text(max_bytes)}, the limit for such a file; check that "
+    raise RejectedFileError(
+        f"{path}: is larger than {format_memory(max_bytes)}, the limit for such a file; check that "
         "it is the right file"
     )

@@ -25,13 +25,20 @@ from typing import Literal, TextIO
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 
-from hpctrain.errors import printable
+from hpctrain.errors import escape_controls
 
-Display = Literal["bar", "plain", "none"]
+DisplayMode = Literal["bar", "plain", "none"]
 
 _LAUNCHERS = {"mpirun", "mpiexec", "mpiexec.hydra", "orterun", "prterun", "mpiexec.mpich"}
-_LABELLING = ("--tag-output", "--output", "--timestamp-output", "-prepend-rank", "-l", "--xterm")
-_ANCESTORS = 8
+_TAG_OUTPUT_OPTIONS = (
+    "--tag-output",
+    "--output",
+    "--timestamp-output",
+    "-prepend-rank",
+    "-l",
+    "--xterm",
+)
+_MAX_ANCESTORS = 8
 _WIDTH, _HEIGHT = 120, 25
 
 
@@ -44,19 +51,21 @@ class Terminal:
     height: int
 
 
-class _Console(Console):
+class _EscapingConsole(Console):
     """A rich console that escapes control characters, since text may come from untrusted files."""
 
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterator[Segment]:
         for segment in super().render(renderable, options):
-            yield segment if segment.control else segment._replace(text=printable(segment.text))
+            yield (
+                segment if segment.control else segment._replace(text=escape_controls(segment.text))
+            )
 
 
 def choose_display(
-    mode: Literal["auto"] | Display, terminal: Terminal | None, environment: Mapping[str, str]
-) -> Display:
+    mode: Literal["auto"] | DisplayMode, terminal: Terminal | None, environment: Mapping[str, str]
+) -> DisplayMode:
     """Resolve `record.progress = "auto"` to a live bar if interactive, else to plain lines.
 
     Local.
@@ -75,9 +84,9 @@ def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None
         launched: True if an MPI launcher started this process; its streams are checked then.
         proc: The mount point of procfs.
     """
-    launchers = (p for p in _ancestors(proc) if _name(p) in _LAUNCHERS)
+    launchers = (p for p in _iter_parent_processes(proc) if _read_process_name(p) in _LAUNCHERS)
     process = next(launchers, None) if launched else proc / "self"
-    if process is None or (launched and _labels_output(process)):
+    if process is None or (launched and _launcher_tags_output(process)):
         return None
     try:
         path, stderr_path = (os.readlink(process / "fd" / number) for number in ("1", "2"))
@@ -85,11 +94,11 @@ def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None
         return None
     if not path.startswith(("/dev/pts/", "/dev/tty")) or stderr_path != path:
         return None
-    return Terminal(path, *_size(path))
+    return Terminal(path, *_get_terminal_size(path))
 
 
 def make_console(
-    display: Display,
+    display: DisplayMode,
     terminal: Terminal | None,
     environment: Mapping[str, str],
     stream: TextIO | None = None,
@@ -100,13 +109,13 @@ def make_console(
     with a bar, and no colors under NO_COLOR. Output is ASCII if the locale is not UTF-8.
     """
     stream = stream or sys.stdout
-    if not speaks_utf8(environment) and isinstance(stream, io.TextIOWrapper):
+    if not is_utf8_locale(environment) and isinstance(stream, io.TextIOWrapper):
         # rich draws with ASCII characters if the stream's encoding is ASCII.
         stream.reconfigure(encoding="ascii", errors="backslashreplace")
     columns = environment.get("COLUMNS", "")
     width = int(columns) if columns.isdigit() and int(columns) > 0 else None
     no_color = display != "bar" or bool(environment.get("NO_COLOR"))
-    return _Console(
+    return _EscapingConsole(
         file=stream,
         width=width or (terminal.width if terminal else _WIDTH),
         height=terminal.height if terminal else _HEIGHT,
@@ -121,7 +130,7 @@ def make_console(
     )
 
 
-def speaks_utf8(environment: Mapping[str, str]) -> bool:
+def is_utf8_locale(environment: Mapping[str, str]) -> bool:
     """Return True if the locale in the environment uses UTF-8. Local.
 
     Python itself sets LC_CTYPE=C.UTF-8 under a POSIX locale (PEP 538), which says nothing about
@@ -134,10 +143,10 @@ def speaks_utf8(environment: Mapping[str, str]) -> bool:
     return locale.lower().replace("-", "").partition(".")[2].startswith("utf8")
 
 
-def _ancestors(proc: Path) -> Iterator[Path]:
+def _iter_parent_processes(proc: Path) -> Iterator[Path]:
     """Yield the /proc folders of this process's ancestors, starting with its parent."""
     process = proc / "self"
-    for _ in range(_ANCESTORS):
+    for _ in range(_MAX_ANCESTORS):
         try:
             parent = (process / "stat").read_text().rsplit(")", 1)[1].split()[1]
         except (OSError, IndexError):
@@ -148,14 +157,14 @@ def _ancestors(proc: Path) -> Iterator[Path]:
         yield process
 
 
-def _name(process: Path) -> str:
+def _read_process_name(process: Path) -> str:
     try:
         return (process / "comm").read_text().strip()
     except OSError:
         return ""
 
 
-def _labels_output(launcher: Path) -> bool:
+def _launcher_tags_output(launcher: Path) -> bool:
     """Return True if the launcher has an option such as --tag-output, or if that is unknown."""
     try:
         arguments = (launcher / "cmdline").read_bytes().decode(errors="replace").split("\0")
@@ -163,10 +172,10 @@ def _labels_output(launcher: Path) -> bool:
         return True
     # Arguments after the program's name belong to the program.
     options = arguments[: next((i for i, a in enumerate(arguments) if "hpctrain" in a), None)]
-    return any(argument in _LABELLING for argument in options)
+    return any(argument in _TAG_OUTPUT_OPTIONS for argument in options)
 
 
-def _size(path: str) -> tuple[int, int]:
+def _get_terminal_size(path: str) -> tuple[int, int]:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOCTTY)
     except OSError:

@@ -9,15 +9,15 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.text_escaping import one_line
+from hpctrain.runs.text_escaping import escape_line
 
-RECORD = "metrics.jsonl"
-_NEARBY = 8
-_DEEP = 3
+METRICS_FILE = "metrics.jsonl"
+_MAX_SUGGESTIONS = 8
+_MAX_DEPTH = 3
 """The number of folder levels that are searched. runs/cv/1 is two levels below runs."""
 
 
-def runs_below(root: Path, *markers: str, deep: int = _DEEP) -> list[Path]:
+def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list[Path]:
     """Return the folders below `root` that contain one of the `markers` files, sorted. Local.
 
     The search does not descend into a folder that matches.
@@ -31,12 +31,12 @@ def runs_below(root: Path, *markers: str, deep: int = _DEEP) -> list[Path]:
         path = root / name
         if any(os.path.exists(path / marker) for marker in markers):  # False if unreadable
             runs.append(path)
-        elif deep > 1 and path.suffix != ".job" and not name.startswith("."):
-            runs += runs_below(path, *markers, deep=deep - 1)
+        elif depth > 1 and path.suffix != ".job" and not name.startswith("."):
+            runs += find_run_folders(path, *markers, depth=depth - 1)
     return runs
 
 
-def recorded_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
+def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
     """Expand paths and glob patterns to the run folders that have a readable metrics file. Local.
 
     Args:
@@ -56,20 +56,24 @@ def recorded_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path
         if not pattern.exists():
             folders = [Path(folder) for folder in sorted(glob.glob(str(pattern), recursive=True))]
             if not folders:
-                raise UsageError(f"{text}: does not exist; {nearby(pattern)}")
+                raise UsageError(f"{text}: does not exist; {suggest_runs(pattern)}")
         for folder in folders:
-            runs = [folder] if os.path.isfile(folder / RECORD) else runs_below(folder, RECORD)
-            readable = [run for run in runs if _opens(run / RECORD)]
+            runs = (
+                [folder]
+                if os.path.isfile(folder / METRICS_FILE)
+                else find_run_folders(folder, METRICS_FILE)
+            )
+            readable = [run for run in runs if _is_readable(run / METRICS_FILE)]
             resolved += readable
             skipped += [run for run in runs if run not in readable]
             skipped += [] if runs or folder.suffix == ".job" or not folder.is_dir() else [folder]
     if not resolved:
-        missing = ", ".join(map(one_line, skipped)) or "nothing given"
-        raise UsageError(f"{missing}: no run with a metrics.jsonl; {nearby(Path(missing))}")
+        missing = ", ".join(map(escape_line, skipped)) or "nothing given"
+        raise UsageError(f"{missing}: no run with a metrics.jsonl; {suggest_runs(Path(missing))}")
     return list({path.resolve(): path for path in resolved}.values()), skipped
 
 
-def _opens(file: Path) -> bool:
+def _is_readable(file: Path) -> bool:
     try:
         file.open("rb").close()
     except OSError:  # such as another user's file
@@ -77,18 +81,18 @@ def _opens(file: Path) -> bool:
     return True
 
 
-def nearby(path: Path) -> str:
+def suggest_runs(path: Path) -> str:
     """Return a hint for error messages: the newest runs in `path`, its parent or ./runs. Local."""
     folders = dict.fromkeys([path, path.parent, Path("runs")])
     status_files = [
         p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")
     ]
     newest = sorted(status_files, key=lambda file: file.stat().st_mtime, reverse=True)
-    runs = list(dict.fromkeys(one_line(file.parent) for file in newest))[:_NEARBY]
+    runs = list(dict.fromkeys(escape_line(file.parent) for file in newest))[:_MAX_SUGGESTIONS]
     return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
 
 
-def names_of(runs: Sequence[Path]) -> list[str]:
+def unique_run_names(runs: Sequence[Path]) -> list[str]:
     """Return each run's folder name, with as many parent folders as make it unique. Local.
 
     Args:

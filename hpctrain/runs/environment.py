@@ -14,19 +14,19 @@ from pathlib import Path
 from typing import Any
 
 import hpctrain
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.status import job_id
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.status import get_job_id
 from hpctrain.transport.topology import Topology
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "horovod", "safetensors", "pydantic")
-_CONTAINER = ("APPTAINER_CONTAINER", "APPTAINER_NAME", "SINGULARITY_CONTAINER")
-_SETTINGS = ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "HPCTRAIN_DATA")
-_GIT_WITHIN_S = 10.0
+_CONTAINER_VARIABLES = ("APPTAINER_CONTAINER", "APPTAINER_NAME", "SINGULARITY_CONTAINER")
+_LOGGED_VARIABLES = ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "HPCTRAIN_DATA")
+_GIT_TIMEOUT_S = 10.0
 _ARGV = tuple(sys.argv)
 """The command line, copied at import because the script may change `sys.argv` later."""
 
 
-def collect(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
+def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of env.json, with null for whatever cannot be determined. Local, rank 0.
 
     Only a few harmless environment variables are included, since others may hold passwords. So may
@@ -39,33 +39,33 @@ def collect(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "command": list(_ARGV),
         "working_directory": os.getcwd(),
-        "versions": versions(),
+        "versions": get_versions(),
         "ranks": topology.size,
         "nodes": topology.n_nodes,
         "hosts": list(topology.hosts),
         "node_of": list(topology.node_of),
         "topology": topology.describe(),
-        "job_id": job_id(),
-        "git": git_state(Path.cwd()),
+        "job_id": get_job_id(),
+        "git": get_git_state(Path.cwd()),
         "system": platform.platform(),
-        "processor": processor(),
+        "processor": get_cpu_model(),
         "cores_of_rank_0": len(os.sched_getaffinity(0)),
         "cores_of_node": os.cpu_count(),
-        "container": container(os.environ),
-        "settings": {name: os.environ.get(name) for name in _SETTINGS},
+        "container": detect_container(os.environ),
+        "settings": {name: os.environ.get(name) for name in _LOGGED_VARIABLES},
         **facts,
     }
 
 
-def data_files(path: Path) -> Any:
+def read_data_entry(path: Path) -> Any:
     """Return the description of the data files in an env.json, or None if there is none. Local."""
     try:
-        return json.loads(read_small(path))["data"]
+        return json.loads(read_bounded(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
 
 
-def versions() -> dict[str, str | None]:
+def get_versions() -> dict[str, str | None]:
     """Return the versions of hpctrain, Python and the dependencies; None if not installed.
 
     Local.
@@ -73,28 +73,28 @@ def versions() -> dict[str, str | None]:
     return {
         "hpctrain": hpctrain.__version__,
         "python": platform.python_version(),
-        **{package: _version(package) for package in _PACKAGES},
+        **{package: _package_version(package) for package in _PACKAGES},
     }
 
 
-def container(environment: Mapping[str, str]) -> dict[str, str] | None:
+def detect_container(environment: Mapping[str, str]) -> dict[str, str] | None:
     """Return the Apptainer or Singularity variables that name the image, or None if unset.
 
     Local.
     """
-    return {name: environment[name] for name in _CONTAINER if name in environment} or None
+    return {name: environment[name] for name in _CONTAINER_VARIABLES if name in environment} or None
 
 
-def git_state(folder: Path) -> dict[str, Any] | None:
+def get_git_state(folder: Path) -> dict[str, Any] | None:
     """Return the commit and dirty flag of the git repository around `folder`, or None. Local."""
-    commit = _git(folder, "rev-parse", "HEAD")
-    changes = _git(folder, "status", "--porcelain", "--untracked-files=no")
+    commit = _run_git(folder, "rev-parse", "HEAD")
+    changes = _run_git(folder, "status", "--porcelain", "--untracked-files=no")
     if commit is None:
         return None
     return {"commit": commit, "dirty": None if changes is None else bool(changes)}
 
 
-def processor() -> str | None:
+def get_cpu_model() -> str | None:
     """Return the CPU's model name, or None if the system does not report it. Local."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
@@ -105,18 +105,18 @@ def processor() -> str | None:
 
 
 @cache
-def _version(package: str) -> str | None:
+def _package_version(package: str) -> str | None:
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
 
 
-def _git(folder: Path, *arguments: str) -> str | None:
+def _run_git(folder: Path, *arguments: str) -> str | None:
     command = ["git", "-C", str(folder), *arguments]
     try:
         result = subprocess.run(
-            command, capture_output=True, text=True, timeout=_GIT_WITHIN_S, check=True
+            command, capture_output=True, text=True, timeout=_GIT_TIMEOUT_S, check=True
         )
     except (OSError, subprocess.SubprocessError):
         return None

@@ -12,9 +12,9 @@ import re
 from pathlib import Path
 
 from hpctrain import __version__
-from hpctrain.errors import require_format
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.metrics.reverse_reader import newest_first
+from hpctrain.errors import check_format
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.metrics.reverse_reader import read_reversed
 
 FORMATS = {
     "config.toml": 1,
@@ -25,21 +25,21 @@ FORMATS = {
 }
 """The format version of each file that this hpctrain writes, which is also the newest it reads."""
 
-_SIGNATURE = re.compile(r"# hpctrain \S+, format (\d+)\r?\n")
+_VERSION_HEADER = re.compile(r"# hpctrain \S+, format (\d+)\r?\n")
 
 
-def signed(config_text: str) -> str:
+def add_version_header(config_text: str) -> str:
     """Prefix the text of config.toml with a comment that gives the hpctrain and format versions."""
     return f"# hpctrain {__version__}, format {FORMATS['config.toml']}\n{config_text}"
 
 
-def signed_format(config_text: str) -> int | None:
+def parse_version_header(config_text: str) -> int | None:
     """Return the format version in a config.toml's header, or None if it has no header. Local."""
-    match = _SIGNATURE.match(config_text)
+    match = _VERSION_HEADER.match(config_text)
     return int(match[1]) if match else None
 
 
-def format_of(path: Path, name: str) -> object:
+def _read_format_version(path: Path, name: str) -> object:
     """Return the format version that a file states, or None if absent or unreadable. Local.
 
     In a JSON lines file the last line counts, since every attempt appends its own lines.
@@ -50,17 +50,17 @@ def format_of(path: Path, name: str) -> object:
     """
     try:
         if name.endswith(".toml"):
-            return signed_format(read_small(path).decode("utf-8-sig"))
+            return parse_version_header(read_bounded(path).decode("utf-8-sig"))
         if name.endswith(".jsonl"):
-            text = next((line for _, line in newest_first(path) if line.endswith(b"\n")), b"{}")
+            text = next((line for _, line in read_reversed(path) if line.endswith(b"\n")), b"{}")
         else:
-            text = read_small(path)
+            text = read_bounded(path)
         return json.loads(text).get("format")
     except (OSError, ValueError, AttributeError, RecursionError):
         return None
 
 
-def require_known(path: Path, name: str) -> None:
+def check_file_format(path: Path, name: str) -> None:
     """Raise an error if a newer hpctrain wrote this file of a run folder. Local.
 
     Args:
@@ -70,10 +70,10 @@ def require_known(path: Path, name: str) -> None:
     Raises:
         NewerFormatError: The file's format is too new.
     """
-    require_format(format_of(path, name), FORMATS[name], path)
+    check_format(_read_format_version(path, name), FORMATS[name], path)
 
 
-def require_known_run(folder: Path) -> None:
+def check_run_formats(folder: Path) -> None:
     """Raise an error if a newer hpctrain has written to the run folder. Local.
 
     Call it before changing anything in the folder.
@@ -82,4 +82,4 @@ def require_known_run(folder: Path) -> None:
         NewerFormatError: The message names the file.
     """
     for name in FORMATS:
-        require_known(folder / name, name)
+        check_file_format(folder / name, name)

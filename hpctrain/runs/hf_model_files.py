@@ -13,20 +13,20 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from hpctrain.errors import UsageError, say
-from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
 
-FOLDER = "pretrained"
+PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
-_CONFIG = "config.json"
+_CONFIG_FILE = "config.json"
 
 
 def has_pretrained_files(run_folder: Path) -> bool:
     """Return whether the run trains a Hugging Face model. Local."""
-    return (run_folder / FOLDER / _CONFIG).is_file()
+    return (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
 
 
-def keep_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, step: int) -> None:
+def save_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, step: int) -> None:
     """Save a Hugging Face model's config and tokenizer; do nothing for other models. Local.
 
     Args:
@@ -49,15 +49,17 @@ def keep_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, 
         config.architectures = [type(module).__name__]
     parts = [config, getattr(module, "generation_config", None)]
     parts.append(load_tokenizer(tokenizer) if tokenizer else None)
-    partial = run_folder / f"{FOLDER}.tmp"
+    partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
         for part in parts:
             if part is not None:
                 part.save_pretrained(partial)
-        shutil.rmtree(run_folder / FOLDER, ignore_errors=True)
-        os.replace(partial, run_folder / FOLDER)
+        shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
+        os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
-        say(f"warning: the files for from_pretrained could not be saved: {reason(error)}")
+        warn_user(
+            f"warning: the files for from_pretrained could not be saved: {describe_error(error)}"
+        )
     finally:
         shutil.rmtree(partial, ignore_errors=True)
 
@@ -71,13 +73,13 @@ def copy_pretrained_files(run_folder: Path, out: Path) -> None:
     """
     if not has_pretrained_files(run_folder):
         return
-    if (out / _CONFIG).is_file() and b'"model_type"' not in (out / _CONFIG).read_bytes():
+    if (out / _CONFIG_FILE).is_file() and b'"model_type"' not in (out / _CONFIG_FILE).read_bytes():
         raise UsageError(
-            f"{out / _CONFIG} is not a model's and would be overwritten; name another folder"
+            f"{out / _CONFIG_FILE} is not a model's and would be overwritten; name another folder"
         )
-    for file in sorted((run_folder / FOLDER).rglob("*")):
+    for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
         if file.is_file():
-            target, content = out / file.relative_to(run_folder / FOLDER), file.read_bytes()
+            target, content = out / file.relative_to(run_folder / PRETRAINED_DIR), file.read_bytes()
             if not target.is_file() or target.read_bytes() != content:
                 target.parent.mkdir(parents=True, exist_ok=True)
-                write_durably(target, content)
+                write_atomic(target, content)

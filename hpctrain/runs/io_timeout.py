@@ -11,15 +11,15 @@ from hpctrain.errors import WriteError
 
 log = logging.getLogger(__name__)
 
-SAYS_AFTER_S = 10.0
-LONGEST_S = 3600.0
+WARN_AFTER_S = 10.0
+IO_TIMEOUT_S = 3600.0
 """Seconds after which an unfinished file operation is treated as failed."""
 
-_under_way = [""]
+_activities = [""]
 """The descriptions of the open `warn_if_slow` blocks, the most recent last."""
 
 
-def until(wait: Callable[[float], bool], activity: str) -> None:
+def wait_for_io(wait: Callable[[float], bool], activity: str) -> None:
     """Block until a file operation finishes. Log a warning after 10 s, and fail after 1 h. Local.
 
     Args:
@@ -29,41 +29,41 @@ def until(wait: Callable[[float], bool], activity: str) -> None:
     Raises:
         WriteError: The operation has not finished after an hour.
     """
-    if wait(SAYS_AFTER_S):
+    if wait(WARN_AFTER_S):
         return
     log.warning("still %s", activity)
-    if not wait(LONGEST_S - SAYS_AFTER_S):
+    if not wait(IO_TIMEOUT_S - WARN_AFTER_S):
         raise WriteError(
-            f"{activity}: not done after {LONGEST_S / 60:.0f} minutes, the file system does not "
+            f"{activity}: not done after {IO_TIMEOUT_S / 60:.0f} minutes, the file system does not "
             "answer. Once it does, run the same command again with --resume auto"
         )
 
 
 @contextmanager
-def told(activity: str) -> Iterator[None]:
+def warn_if_slow(activity: str) -> Iterator[None]:
     """Log "still ACTIVITY" if the enclosed block or decorated function takes over 10 s. Local.
 
     `activity` is a phrase such as "reading the data". Rank 0 also prints the warning; the other
     ranks only log it, so the log of a hanging node shows where it hangs. If the watchdog aborts a
     hang before the first step, it uses the same phrase.
     """
-    timer = threading.Timer(SAYS_AFTER_S, log.warning, ("still %s", activity))
+    timer = threading.Timer(WARN_AFTER_S, log.warning, ("still %s", activity))
     timer.daemon = True
     timer.start()
-    _under_way.append(activity)
+    _activities.append(activity)
     try:
         yield
     finally:
-        _under_way.remove(activity)
+        _activities.remove(activity)
         timer.cancel()
 
 
-def doing() -> str:
+def current_activity() -> str:
     """Return the description of the most recent open `warn_if_slow` block, or "" if none. Local."""
-    return _under_way[-1]
+    return _activities[-1]
 
 
-def ended(thread: threading.Thread) -> Callable[[float], bool]:
+def make_thread_waiter(thread: threading.Thread) -> Callable[[float], bool]:
     """Return a function that joins `thread` with a timeout and reports whether it ended. Local."""
 
     def wait(timeout_s: float) -> bool:

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from hpctrain.runs.bounded_read import read_small
+from hpctrain.runs.bounded_read import read_bounded
 
 
 def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
@@ -23,14 +23,16 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
     exchange = tree.get("exchange")
     if not isinstance(exchange, dict) or exchange.get("dense_backend") != "horovod":
         return
-    if not any(line.startswith("#") for line in text.splitlines()) and _is_of(path, "0.1.0"):
+    if not any(line.startswith("#") for line in text.splitlines()) and _is_from_release(
+        path, "0.1.0"
+    ):
         del exchange["dense_backend"]
 
 
-def _is_of(path: Path, release: str) -> bool:
+def _is_from_release(path: Path, release: str) -> bool:
     """Return True if the env.json next to `path` names the given hpctrain release."""
     try:
-        environment = json.loads(read_small(path.with_name("env.json")))
+        environment = json.loads(read_bounded(path.with_name("env.json")))
         return bool(environment["versions"]["hpctrain"] == release)
     except (OSError, ValueError, KeyError, TypeError):
         return False

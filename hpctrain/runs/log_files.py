@@ -10,25 +10,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hpctrain.errors import printable
-from hpctrain.runs.checkpoint.atomic_io import reason
-from hpctrain.runs.run_folder import cannot_write
+from hpctrain.errors import escape_controls
+from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.run_folder import make_write_error
 
-_ROOT = "hpctrain"
-_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
+_LOGGER_NAME = "hpctrain"
+_LOG_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 
 
-class _ForPeople(logging.Formatter):
+class _EscapingFormatter(logging.Formatter):
     """A log formatter that escapes control characters, since messages may quote untrusted text."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return printable(super().format(record))
+        return escape_controls(super().format(record))
 
 
-class _File(logging.FileHandler):
+class _WarnOnceFileHandler(logging.FileHandler):
     """A file handler that reports a write error once, instead of a traceback for every line."""
 
-    silent = False
+    has_warned = False
 
     def close(self) -> None:
         with suppress(OSError):  # handleError has already reported a full disk
@@ -36,13 +36,13 @@ class _File(logging.FileHandler):
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
         error = sys.exc_info()[1]
-        if not self.silent and error is not None:
-            self.silent = True
-            print(f"hpctrain: {self.baseFilename}: {reason(error)}", file=sys.stderr)
+        if not self.has_warned and error is not None:
+            self.has_warned = True
+            print(f"hpctrain: {self.baseFilename}: {describe_error(error)}", file=sys.stderr)
 
 
 @contextmanager
-def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[logging.Logger]:
+def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[logging.Logger]:
     """Send hpctrain's log, and any exception that ends the block, to this rank's log file. Local.
 
     Each rank must be a process of its own.
@@ -50,18 +50,18 @@ def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[lo
     Raises:
         WriteError: The file cannot be opened.
     """
-    logger = logging.getLogger(_ROOT)
+    logger = logging.getLogger(_LOGGER_NAME)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        handlers: list[logging.Handler] = [_File(path)]
+        handlers: list[logging.Handler] = [_WarnOnceFileHandler(path)]
     except OSError as error:
-        raise cannot_write(path, error) from None
-    handlers[0].setFormatter(logging.Formatter(_FORMAT))
+        raise make_write_error(path, error) from None
+    handlers[0].setFormatter(logging.Formatter(_LOG_FORMAT))
     if rank == 0:
         handlers.append(logging.StreamHandler(sys.stderr))
-        handlers[1].setFormatter(_ForPeople("hpctrain: %(message)s"))
+        handlers[1].setFormatter(_EscapingFormatter("hpctrain: %(message)s"))
         handlers[1].setLevel(logging.WARNING)
-        handlers[1].addFilter(_without_traceback)
+        handlers[1].addFilter(_strip_traceback)
     old_level, old_propagate = logger.level, logger.propagate
     logger.setLevel(logging.INFO)
     logger.propagate = False
@@ -84,10 +84,10 @@ def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[lo
         logger.propagate = old_propagate
 
 
-def _without_traceback(record: logging.LogRecord) -> bool:
+def _strip_traceback(record: logging.LogRecord) -> bool:
     # The traceback goes to the log file; the terminal gets only the message.
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
-        record.msg = f"{record.getMessage()}: {reason(error)}"
+        record.msg = f"{record.getMessage()}: {describe_error(error)}"
         record.args, record.exc_info, record.exc_text = None, None, None
     return True

@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpctrain.errors import DataError, say
-from hpctrain.runs.checkpoint.atomic_io import error_number, sync_folder
+from hpctrain.errors import DataError, warn_user
+from hpctrain.runs.checkpoint.atomic_io import fsync_folder, get_errno
 from hpctrain.state import EXTRA, PER_RANK
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-MODEL = "model.safetensors"
+MODEL_FILE = "model.safetensors"
 """The name of the final model's file in the folder of a completed run."""
-BEST = "best.safetensors"
+BEST_MODEL_FILE = "best.safetensors"
 """The name of the best model's file in the run folder, if `evaluate.keep_best` is set."""
 
 
@@ -36,26 +36,30 @@ def export_model(checkpoint: Path, out: Path) -> None:
     """
     import torch
 
-    from hpctrain.models.module_state import FSDP1, stored_extra
+    from hpctrain.models.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.checkpoint import restore
 
     state = restore.load_model(checkpoint)
-    if state.counters.get(FSDP1):
+    if state.counters.get(FSDP1_KEY):
         raise DataError(
             f"{checkpoint}: holds the flat shards of FSDP1, which only the script can join. Let "
             "it save model.state_dict() after its loop, or shard the model with fully_shard"
         )
     if name := state.counters.get(PER_RANK):
-        say(f"warning: the ranks have parameters of their own, such as {name}; these are rank 0's")
+        warn_user(
+            f"warning: the ranks have parameters of their own, such as {name}; these are rank 0's"
+        )
     tensors = {
         name.partition(".")[2]: placed.tensor
         for name, placed in state.tensors.items()
         if not name.startswith(f"{EXTRA}.")
     }
-    extra = stored_extra(state)
+    extra = unpack_extra_state(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
     if non_tensors := sorted(extra.keys() - tensors.keys()):
-        say(f"warning: {', '.join(non_tensors[:3])} is left out: safetensors holds only tensors")
+        warn_user(
+            f"warning: {', '.join(non_tensors[:3])} is left out: safetensors holds only tensors"
+        )
     for name, source in state.counters.items():
         kind, _, tied = name.partition(".")
         if kind == "tied":  # safetensors cannot store tensors that share memory
@@ -79,7 +83,7 @@ def write_model(tensors: Mapping[str, Tensor], out: Path) -> None:
         write_tensors(temporary, contiguous, {"format": "pt"})
         os.replace(temporary, out)
     except SafetensorError as error:  # a full disk, among others
-        raise OSError(error_number(error), str(error)) from error
+        raise OSError(get_errno(error), str(error)) from error
     finally:
         temporary.unlink(missing_ok=True)
-    sync_folder(out.parent)
+    fsync_folder(out.parent)

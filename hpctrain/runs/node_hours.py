@@ -20,24 +20,24 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
-from hpctrain.errors import require_format
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
-from hpctrain.runs.lock.lease import CLAIMS, newest
-from hpctrain.runs.status import job_id
+from hpctrain.errors import check_format
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
+from hpctrain.runs.status import get_job_id
 
 log = logging.getLogger(__name__)
 
-ALLOCATION = "HPCTRAIN_ALLOCATION"
+ALLOCATION_ENV = "HPCTRAIN_ALLOCATION"
 """The environment variable in which job scripts pass the job id, node count and Unix start time."""
-_FILE = "node_hours.json"
+_USAGE_FILE = "node_hours.json"
 _FORMAT = 1
-_EVERY_S = 5.0
-_LAST_WORD_S = 5.0
+_WRITE_INTERVAL_S = 5.0
+_FINAL_WRITE_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
-class Start:
+class AttemptUsage:
     """The nodes and wall time used by one attempt of a run.
 
     The fields are node_hours.json's keys.
@@ -54,7 +54,7 @@ class Start:
     format: int = _FORMAT
 
 
-def node_seconds_of(attempts: Iterable[Start]) -> float:
+def sum_node_seconds(attempts: Iterable[AttemptUsage]) -> float:
     """Return the node-seconds of all attempts, counting overlaps within a job once. Local, pure."""
     total_s, ended_s = 0.0, dict[str, float]()
     for usage in sorted(attempts, key=lambda usage: usage.began_s):
@@ -64,7 +64,7 @@ def node_seconds_of(attempts: Iterable[Start]) -> float:
     return total_s
 
 
-def used(run: Path) -> float:
+def read_node_seconds(run: Path) -> float:
     """Return the node-seconds that the jobs of a run have used, or 0 if none has started. Local.
 
     Attempts made with releases that did no accounting are not included.
@@ -72,10 +72,12 @@ def used(run: Path) -> float:
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the files.
     """
-    return node_seconds_of(_starts(run).values())
+    return sum_node_seconds(_read_attempts(run).values())
 
 
-def this_job(began_s: float, nodes: int, environment: Mapping[str, str] = os.environ) -> Start:
+def current_job_usage(
+    began_s: float, nodes: int, environment: Mapping[str, str] = os.environ
+) -> AttemptUsage:
     """Return the job id, node count and elapsed time of the job that this process runs in. Local.
 
     Args:
@@ -83,17 +85,17 @@ def this_job(began_s: float, nodes: int, environment: Mapping[str, str] = os.env
         nodes: The number of nodes that the ranks run on.
         environment: The variables set by the job script and the scheduler, which take precedence.
     """
-    job = job_id(environment) or ""
-    parts = environment.get(ALLOCATION, "").split()
+    job = get_job_id(environment) or ""
+    parts = environment.get(ALLOCATION_ENV, "").split()
     if job and parts[:1] == [job] and all(part.isdigit() for part in parts[1:]) and len(parts) == 3:
-        return Start(job, int(parts[1]), float(parts[2]), time.time())
+        return AttemptUsage(job, int(parts[1]), float(parts[2]), time.time())
     slurm_nodes = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
-    return Start(
+    return AttemptUsage(
         job, max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1), began_s, time.time()
     )
 
 
-class Meter:
+class NodeHourMeter:
     """Records this job's node-hours from a background thread. A context manager for rank 0 only.
 
     Args:
@@ -101,50 +103,54 @@ class Meter:
         job: The result of `current_job_usage`.
     """
 
-    def __init__(self, run: Path, job: Start) -> None:
+    def __init__(self, run: Path, job: AttemptUsage) -> None:
         self.nodes = job.nodes
         self._run, self._job = run, job
-        self._file = run / CLAIMS / f"{newest(run):08d}" / _FILE
+        self._file = run / LEASES_DIR / f"{latest_lease_number(run):08d}" / _USAGE_FILE
         self._warned = False
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="node-hours", daemon=True)
+        self._stop_event = threading.Event()
+        self._thread = threading.Thread(
+            target=self._write_periodically, name="node-hours", daemon=True
+        )
 
-    def __enter__(self) -> Meter:
-        self._write()
+    def __enter__(self) -> NodeHourMeter:
+        self._write_usage()
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
-        self._thread.join(_LAST_WORD_S)
+        self._stop_event.set()
+        self._thread.join(_FINAL_WRITE_TIMEOUT_S)
 
-    def used(self) -> float:
+    def total_node_seconds(self) -> float:
         """Return the node-seconds that all jobs of the run have used until now. Local."""
-        return node_seconds_of((_starts(self._run) | {self._file: self._now()}).values())
+        return sum_node_seconds(
+            (_read_attempts(self._run) | {self._file: self._current_usage()}).values()
+        )
 
-    def _keep(self) -> None:
-        while not self._ended.wait(_EVERY_S):
-            self._write()
-        self._write()
+    def _write_periodically(self) -> None:
+        while not self._stop_event.wait(_WRITE_INTERVAL_S):
+            self._write_usage()
+        self._write_usage()
 
-    def _now(self) -> Start:
+    def _current_usage(self) -> AttemptUsage:
         return replace(self._job, seen_s=time.time())
 
-    def _write(self) -> None:
+    def _write_usage(self) -> None:
         try:
-            write_durably(self._file, (json.dumps(asdict(self._now())) + "\n").encode())
+            write_atomic(self._file, (json.dumps(asdict(self._current_usage())) + "\n").encode())
         except OSError as error:
             if not self._warned:
-                log.warning("%s is out of date: %s", self._file, reason(error))
+                log.warning("%s is out of date: %s", self._file, describe_error(error))
             self._warned = True
 
 
-def _starts(run: Path) -> dict[Path, Start]:
+def _read_attempts(run: Path) -> dict[Path, AttemptUsage]:
     """Read the node_hours.json of every attempt, by path. Damaged files are skipped."""
     attempts = {}
-    for file in (run / CLAIMS).glob(f"[0-9]*/{_FILE}"):
+    for file in (run / LEASES_DIR).glob(f"[0-9]*/{_USAGE_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):
-            content = json.loads(read_small(file))
-            require_format(content["format"], _FORMAT, file)
-            attempts[file] = Start(**{f.name: content[f.name] for f in fields(Start)})
+            content = json.loads(read_bounded(file))
+            check_format(content["format"], _FORMAT, file)
+            attempts[file] = AttemptUsage(**{f.name: content[f.name] for f in fields(AttemptUsage)})
     return attempts

@@ -13,16 +13,16 @@ from rich.progress import Progress as Bar
 from rich.table import Table as Grid
 
 from hpctrain.noise.estimate import NoiseEstimate
-from hpctrain.noise.formatting import efficiency_in_words, noise_in_words
-from hpctrain.runs.console import Display
-from hpctrain.runs.metrics.jsonl import MEASURED, Line
-from hpctrain.runs.metrics.metrics_file import shown
-from hpctrain.runs.text_escaping import one_line
-from hpctrain.units import clock_text, size_text
+from hpctrain.noise.formatting import format_noise_estimate, format_sample_efficiency
+from hpctrain.runs.console import DisplayMode
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line
+from hpctrain.runs.metrics.metrics_file import format_metric
+from hpctrain.runs.text_escaping import escape_line
+from hpctrain.units import format_hms, format_size
 
 
 @dataclass(frozen=True)
-class Summary:
+class RunSummary:
     """The results, timings and traffic totals that are printed at the end of a run."""
 
     results: dict[str, float]
@@ -40,13 +40,13 @@ class Summary:
     bytes_sent_inter: int | None
     bytes_source: str | None
     folder: str
-    following: Sequence[str] = ()
+    next_steps: Sequence[str] = ()
     """Suggestions for what to try next, one command or sentence each."""
     after_step: int = 0
     """The step after which samples, seconds and bytes are counted, if earlier lines are missing."""
 
 
-class Progress:
+class ProgressDisplay:
     """Prints training progress as a live bar or as plain lines. Does nothing on ranks other than 0.
 
     Use it as a context manager around the training loop.
@@ -63,7 +63,7 @@ class Progress:
     def __init__(
         self,
         console: Console | None,
-        display: Display,
+        display: DisplayMode,
         *,
         fraction: float = 0.0,
         total_steps: int | None = None,
@@ -72,14 +72,14 @@ class Progress:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._console = console
-        self._display: Display = display if console else "none"
+        self._display: DisplayMode = display if console else "none"
         self._total_steps = total_steps
         self._every_s = plain_every_s
         self._ranks = ranks
         self._clock = clock
         self._first_fraction = fraction
-        self._began_s = clock()
-        self._shown_s = float("-inf")
+        self._start_s = clock()
+        self._last_print_s = float("-inf")
         self._line: Line = {}
         self._bar: Bar | None = None
         if console and self._display == "bar":
@@ -87,7 +87,7 @@ class Progress:
             self._bar = Bar(*columns, console=console, refresh_per_second=4, expand=False)
             self._bar.update(self._bar.add_task("starting", total=1.0), completed=fraction)
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressDisplay:
         if self._bar:
             self._bar.start()
         return self
@@ -96,20 +96,20 @@ class Progress:
         if self._bar:
             self._bar.stop()
 
-    def say(self, lines: Sequence[str]) -> None:
+    def print_lines(self, lines: Sequence[str]) -> None:
         """Print lines of text, such as the startup header, unless the display is off. Local."""
         if self._console and self._display != "none":
             for line in lines:
                 self._console.print(line, soft_wrap=True)
 
-    def show(self, line: Line) -> None:
+    def show_metrics(self, line: Line) -> None:
         """Display a line of metrics.jsonl: a step's at the next `update`, others at once. Local."""
         if line["kind"] == "step":
             self._line = line
         else:
-            self.say([one_line(describe(line))])
+            self.print_lines([escape_line(format_event(line))])
 
-    def tick(self, step: int, fraction: float) -> None:
+    def update(self, step: int, fraction: float) -> None:
         """Advance the progress bar, or print a progress line if one is due. Local.
 
         Call it after every step, with the completed `fraction` of the run.
@@ -117,34 +117,34 @@ class Progress:
         if self._display == "none":
             return
         now = self._clock()
-        eta_s = self._eta_s(now, fraction)
+        eta_s = self._estimate_eta_s(now, fraction)
         if self._bar:
-            text = step_text(step, self._total_steps, self._line, eta_s, self._ranks)
+            text = format_step(step, self._total_steps, self._line, eta_s, self._ranks)
             self._bar.update(self._bar.task_ids[0], completed=fraction, description=text)
-        elif self._line and now - self._shown_s >= self._every_s:
-            self._shown_s = now
-            self.say([step_text(step, self._total_steps, self._line, eta_s, self._ranks)])
+        elif self._line and now - self._last_print_s >= self._every_s:
+            self._last_print_s = now
+            self.print_lines([format_step(step, self._total_steps, self._line, eta_s, self._ranks)])
             self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
-    def summary(self, summary: Summary) -> None:
+    def print_summary(self, summary: RunSummary) -> None:
         """Print the final summary table of the run, even with `progress = "none"`. Local."""
         if self._console is None:
             return
         grid = Grid(show_header=False, pad_edge=True)
-        for name, value in summary_rows(summary):
+        for name, value in build_summary_rows(summary):
             grid.add_row(name, value)
         self._console.print(grid)
-        self._console.print(f"run folder: {one_line(summary.folder)}", soft_wrap=True)
-        for position, text in enumerate(summary.following):
+        self._console.print(f"run folder: {escape_line(summary.folder)}", soft_wrap=True)
+        for position, text in enumerate(summary.next_steps):
             prefix = "      " if position else "next: "
-            self._console.print(prefix + one_line(text), soft_wrap=True)
+            self._console.print(prefix + escape_line(text), soft_wrap=True)
 
-    def _eta_s(self, now: float, fraction: float) -> float | None:
+    def _estimate_eta_s(self, now: float, fraction: float) -> float | None:
         gained = fraction - self._first_fraction
-        return (now - self._began_s) * (1 - fraction) / gained if gained > 0 else None
+        return (now - self._start_s) * (1 - fraction) / gained if gained > 0 else None
 
 
-def step_text(
+def format_step(
     step: int, total_steps: int | None, line: Line, eta_s: float | None, ranks: int = 1
 ) -> str:
     """Format a progress line: the step, the metrics of the last logged step, and the ETA. Local."""
@@ -152,15 +152,17 @@ def step_text(
     for field, pattern in _STEP_FIELDS.items():
         if line.get(field) is not None:
             value = line[field]
-            parts.append(pattern.format(shown(field, value) if field == "accuracy" else value))
+            parts.append(
+                pattern.format(format_metric(field, value) if field == "accuracy" else value)
+            )
     if line.get("step_s") and line.get("exchange_s") is not None:
         parts.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
     if eta_s is not None:
-        parts.append(f"eta {clock_text(eta_s)}")
-    return " ".join(parts) + noise_text(line, ranks)
+        parts.append(f"eta {format_hms(eta_s)}")
+    return " ".join(parts) + _format_noise(line, ranks)
 
 
-def noise_text(line: Line, ranks: int) -> str:
+def _format_noise(line: Line, ranks: int) -> str:
     """Format the batch size and the gradient noise estimate for a progress line. Local.
 
     An example is " | B 512 = 8x4x16 | B_S 3.1k [2.2k-4.6k] | ...". The product is ranks x
@@ -181,7 +183,7 @@ def noise_text(line: Line, ranks: int) -> str:
         mu2=line["noise_mu2"],
         steps=line["step"],
     )
-    parts += [noise_in_words(noise), efficiency_in_words(noise, batch)]
+    parts += [format_noise_estimate(noise), format_sample_efficiency(noise, batch)]
     parts.append(f"cost {line['measure_share'] or 0.0:.1%}")
     return "".join(f" | {part}" for part in parts)
 
@@ -195,11 +197,11 @@ _STEP_FIELDS = {
 }
 
 
-def describe(line: Line) -> str:
+def format_event(line: Line) -> str:
     """Format an evaluation, checkpoint or note line of metrics.jsonl for the console. Local."""
     if line["kind"] == "eval":
         custom = line.get("metrics") or {}
-        measured = _numbers({key: line.get(key) for key in MEASURED} | custom)
+        measured = _format_metrics({key: line.get(key) for key in EVAL_METRICS} | custom)
         duration = f" ({line['eval_s']:.1f} s)" if line.get("eval_s") is not None else ""
         best = " (the best so far)" if line.get("since_best") == 0 else ""
         return f"evaluation at step {line['step']}: {measured}{best}{duration}"
@@ -212,25 +214,26 @@ def describe(line: Line) -> str:
     return str(line["text"])
 
 
-def _result_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
+def _evaluation_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
     """Return summary rows for each metric: the averaged model's value and the replicas' range."""
     rows = []
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
-        rows.append((f"held-out {name}", shown(name, results[name])))
+        rows.append((f"held-out {name}", format_metric(name, results[name])))
         if f"replica_{name}_mean" in results:
             low, mean, high = (
-                shown(name, results[f"replica_{name}_{stat}"]) for stat in ("min", "mean", "max")
+                format_metric(name, results[f"replica_{name}_{stat}"])
+                for stat in ("min", "mean", "max")
             )
             text = f"{low} to {high}, mean {mean}"
             if f"leader_{name}" in results:
-                text += f"; leader {shown(name, results[f'leader_{name}'])}"
+                text += f"; leader {format_metric(name, results[f'leader_{name}'])}"
             rows.append((f"{name} of replicas", text))
     return rows
 
 
-def summary_rows(summary: Summary) -> list[tuple[str, str]]:
+def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     """Return the label and value of each row in the run's final summary table. Local."""
-    rows = _result_rows(summary.results)
+    rows = _evaluation_rows(summary.results)
     duration_s = summary.duration_s
     if summary.steps and duration_s > 0:
         speed = f"{summary.samples / duration_s:,.0f} samples/s, {summary.steps:,} steps"
@@ -242,9 +245,9 @@ def summary_rows(summary: Summary) -> list[tuple[str, str]]:
         }
         parts["other"] = max(duration_s - sum(parts.values()), 0.0)
         shares = ", ".join(f"{name} {part / duration_s:.0%}" for name, part in parts.items())
-        rows += [("speed", speed), ("time", f"{clock_text(duration_s)}: {shares}")]
+        rows += [("speed", speed), ("time", f"{format_hms(duration_s)}: {shares}")]
     sent = (summary.bytes_sent_intra, summary.bytes_sent_inter)
-    intra, inter = ("unknown" if n is None else size_text(n) for n in sent)
+    intra, inter = ("unknown" if n is None else format_size(n) for n in sent)
     source = f" ({summary.bytes_source})" if summary.bytes_source else ""
     rows.append(("bytes sent", f"{intra} inside nodes, {inter} between nodes{source}"))
     if summary.after_step:
@@ -253,12 +256,12 @@ def summary_rows(summary: Summary) -> list[tuple[str, str]]:
     return rows
 
 
-def batch_equation(batch_global: int, size: int) -> str:
+def format_batch_split(batch_global: int, size: int) -> str:
     """Format how the batch is split over ranks: "batch_global 1,024 = 8 ranks x 128". Local."""
     per_rank, remainder = divmod(batch_global, size)
     ranks = f"{size} rank{'s' if size > 1 else ''} x {per_rank:,}"
     return f"batch_global {batch_global:,} = {ranks}" + (f" + {remainder}" if remainder else "")
 
 
-def _numbers(values: dict[str, float | None]) -> str:
-    return " ".join(f"{k} {shown(k, v)}" for k, v in values.items() if v is not None)
+def _format_metrics(values: dict[str, float | None]) -> str:
+    return " ".join(f"{k} {format_metric(k, v)}" for k, v in values.items() if v is not None)

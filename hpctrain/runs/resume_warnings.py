@@ -10,13 +10,13 @@ import logging
 from collections.abc import Collection
 from pathlib import Path
 
-from hpctrain.errors import UsageError, say
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
 
 log = logging.getLogger(__name__)
 
-FILE = "warnings.json"
+WARNINGS_FILE = "warnings.json"
 FORMAT = 1
 CATEGORIES = (
     "scheduler",
@@ -56,14 +56,14 @@ class ResumeWarnings:
         self._folder: Path | None = None
         self._reported: list[tuple[str, str]] = []
 
-    def open(self, folder: Path) -> None:
+    def load_previous(self, folder: Path) -> None:
         """Load the warnings of earlier attempts from the run folder, whose lease this job holds."""
         if self._rank == 0:
             earlier = read_warnings(folder)
             self._folder = folder
             self._reported = [entry for entry in earlier if entry[0] not in self._ignored]
             if self._reported != earlier:
-                self._write()
+                self._write_file()
 
     def warn(self, category: str, text: str) -> None:
         """Print a warning, unless it is ignored or a repeat. Call `load_previous` first.
@@ -76,24 +76,24 @@ class ResumeWarnings:
         if self._rank or category in self._ignored or (category, text) in self._reported:
             return
         self._reported.append((category, text))
-        say(f'warning: {text}. (To silence this: ignore_warnings=["{category}"])')
+        warn_user(f'warning: {text}. (To silence this: ignore_warnings=["{category}"])')
         log.info("warning: %s", text)
-        self._write()
+        self._write_file()
 
-    def _write(self) -> None:
+    def _write_file(self) -> None:
         assert self._folder is not None
         entries = [{"category": category, "text": text} for category, text in self._reported]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         try:
-            write_durably(self._folder / FILE, content.encode())
+            write_atomic(self._folder / WARNINGS_FILE, content.encode())
         except OSError as error:  # the warning has been printed, and training can continue
-            log.warning("%s was not written: %s", FILE, reason(error))
+            log.warning("%s was not written: %s", WARNINGS_FILE, describe_error(error))
 
 
 def read_warnings(folder: Path) -> list[tuple[str, str]]:
     """Return a run's warnings as (category, text); none if the file cannot be read. Local."""
     try:
-        entries = json.loads(read_small(folder / FILE))["warnings"]
+        entries = json.loads(read_bounded(folder / WARNINGS_FILE))["warnings"]
         return [(str(entry["category"]), str(entry["text"])) for entry in entries]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return []

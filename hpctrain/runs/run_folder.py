@@ -25,16 +25,21 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.checkpoint.atomic_io import NO_ROOM, OWNER_ONLY, reason, write_durably
-from hpctrain.runs.metrics.async_writer import Ask, at_once
-from hpctrain.runs.status import Status, read_status, this_process
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.checkpoint.atomic_io import (
+    DISK_FULL_ERRNOS,
+    PRIVATE_MODE,
+    describe_error,
+    write_atomic,
+)
+from hpctrain.runs.metrics.async_writer import Submit, run_inline
+from hpctrain.runs.status import RunStatus, get_process_fields, read_status
 
 log = logging.getLogger(__name__)
 
 _STATUS_EVERY_S = 5.0
 
-Ending = Literal["stopped", "complete", "failed"]
+FinalState = Literal["stopped", "complete", "failed"]
 """The state in status.json of a run that has ended."""
 
 
@@ -47,10 +52,10 @@ class RunFolder:
 
     path: Path
     attempt: int = 1
-    ask: Ask = at_once
+    submit: Submit = run_inline
     """Schedules a write of status.json, on a `BackgroundWriter` during training."""
-    _told_s: float = float("-inf")
-    _latest: Status | None = None
+    _last_update_s: float = float("-inf")
+    _latest: RunStatus | None = None
 
     @property
     def config(self) -> Path:
@@ -65,7 +70,7 @@ class RunFolder:
         return self.path / "metrics.jsonl"
 
     @property
-    def plan(self) -> Path:
+    def batch_plan(self) -> Path:
         return self.path / "batch_plan.jsonl"
 
     @property
@@ -80,11 +85,11 @@ class RunFolder:
     def tensorboard(self) -> Path:
         return self.path / "tensorboard"
 
-    def log(self, rank: int) -> Path:
+    def rank_log_path(self, rank: int) -> Path:
         """Return the path of one rank's log file. Local."""
         return log_path(self.path, rank)
 
-    def begin(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
+    def start_attempt(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
         """Write config.toml and env.json, and set the status to "running". Local, rank 0.
 
         If `config_text` is None, as for a custom training loop, config.toml is not touched.
@@ -97,17 +102,17 @@ class RunFolder:
             for path in (self.checkpoints, self.path / "logs"):
                 path.mkdir(parents=True, exist_ok=True)
             if config_text is not None:
-                self.keep_config(config_text)
-            self._replace(self.environment, environment_text, OWNER_ONLY)
+                self.write_config(config_text)
+            self._write_with_backup(self.environment, environment_text, PRIVATE_MODE)
             previous = read_status(self.path)
             progress = (
                 (previous.step, previous.samples, previous.epoch) if previous else (0, 0, 0.0)
             )
-            self._write(self._status("running", *progress, None))
+            self._write_status(self._make_status("running", *progress, None))
         except OSError as error:
-            raise cannot_write(self.path, error) from None
+            raise make_write_error(self.path, error) from None
 
-    def keep_config(self, text: str) -> None:
+    def write_config(self, text: str) -> None:
         """Write the resolved configuration to config.toml. Local, rank 0.
 
         A differing file from an earlier attempt is kept, for example as `config.attempt-1.toml`.
@@ -116,19 +121,21 @@ class RunFolder:
             WriteError: The folder cannot be written.
         """
         try:
-            self._replace(self.config, text)
+            self._write_with_backup(self.config, text)
         except OSError as error:
-            raise cannot_write(self.config, error) from None
+            raise make_write_error(self.config, error) from None
 
-    def running(self, step: int, samples: int, epoch: float) -> None:
+    def update_status(self, step: int, samples: int, epoch: float) -> None:
         """Write the current progress to status.json, at most every 5 s. Local, rank 0.
 
         A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
-        if time.monotonic() - self._told_s >= _STATUS_EVERY_S:
-            self._tell(self._status("running", step, samples, epoch, None))
+        if time.monotonic() - self._last_update_s >= _STATUS_EVERY_S:
+            self._submit_status(self._make_status("running", step, samples, epoch, None))
 
-    def end(self, state: Ending, step: int, samples: int, epoch: float, exit_code: int) -> None:
+    def write_final_status(
+        self, state: FinalState, step: int, samples: int, epoch: float, exit_code: int
+    ) -> None:
         """Write the run's final state and exit code to status.json. Local, rank 0.
 
         A full disk is logged. If another rank has aborted the job and recorded its failure, that
@@ -136,11 +143,11 @@ class RunFolder:
         """
         status = read_status(self.path) if state == "failed" else None
         is_reported = status and status.rank and status.attempt == self.attempt
-        if status and is_reported and not _is_cause(exit_code, status):
+        if status and is_reported and not _is_root_cause(exit_code, status):
             return
-        self._tell(self._status(state, step, samples, epoch, exit_code))
+        self._submit_status(self._make_status(state, step, samples, epoch, exit_code))
 
-    def cut_short(self, rank: int, exit_code: int) -> None:
+    def record_abort(self, rank: int, exit_code: int) -> None:
         """Mark the run as failed in status.json before a rank other than 0 aborts the job. Local.
 
         The aborting rank calls this, because rank 0 will be killed before it can write.
@@ -148,46 +155,46 @@ class RunFolder:
         status = read_status(self.path)
         if not status or status.attempt != self.attempt:
             return
-        if status.state == "running" or _is_cause(exit_code, status):
+        if status.state == "running" or _is_root_cause(exit_code, status):
             self._latest = replace(
                 status, state="failed", exit_code=exit_code, rank=rank, updated_s=time.time()
             )
-            self._write_latest()
+            self._write_latest_status()
 
-    def _replace(self, path: Path, text: str, mode: int = 0o666) -> None:
+    def _write_with_backup(self, path: Path, text: str, mode: int = 0o666) -> None:
         """Replace a file, and back up differing old content under the previous attempt's name."""
         backup = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")
         try:
-            if path.exists() and (old := read_small(path)) != text.encode():
-                write_durably(backup, old, mode)  # a copy, so that `path` always exists
+            if path.exists() and (old := read_bounded(path)) != text.encode():
+                write_atomic(backup, old, mode)  # a copy, so that `path` always exists
         except PermissionError:  # another user's env.json, whose run is resumed here
             os.replace(path, backup)
-        write_durably(path, text.encode(), mode)
+        write_atomic(path, text.encode(), mode)
 
-    def _status(
+    def _make_status(
         self, state: str, step: int, samples: int, epoch: float, exit_code: int | None
-    ) -> Status:
-        self._told_s = time.monotonic()
-        fields = this_process() | {"updated_s": time.time()}
-        return Status(state, step, samples, epoch, self.attempt, exit_code, **fields)
+    ) -> RunStatus:
+        self._last_update_s = time.monotonic()
+        fields = get_process_fields() | {"updated_s": time.time()}
+        return RunStatus(state, step, samples, epoch, self.attempt, exit_code, **fields)
 
-    def _tell(self, status: Status) -> None:
+    def _submit_status(self, status: RunStatus) -> None:
         self._latest = status
-        self.ask(self._write_latest)
+        self.submit(self._write_latest_status)
 
-    def _write_latest(self) -> None:
+    def _write_latest_status(self) -> None:
         assert self._latest is not None
         try:
-            self._write(self._latest)
+            self._write_status(self._latest)
         except OSError as error:
-            log.warning("%s/status.json is out of date: %s", self.path, reason(error))
+            log.warning("%s/status.json is out of date: %s", self.path, describe_error(error))
 
-    def _write(self, status: Status) -> None:
+    def _write_status(self, status: RunStatus) -> None:
         path, text = self.path / "status.json", status.to_json().encode()
         try:
-            write_durably(path, text)
+            write_atomic(path, text)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
             # On a full disk, overwrite in place: the file's existing block needs no new space.
             with open(path, "r+b", buffering=0) as file:
@@ -195,12 +202,12 @@ class RunFolder:
                 file.truncate()
 
 
-def _is_cause(exit_code: int, status: Status) -> bool:
+def _is_root_cause(exit_code: int, status: RunStatus) -> bool:
     """Return True if a rank's own failure explains the lost process that status.json reports."""
     return status.exit_code == EXIT_PROCESS_LOST != exit_code
 
 
-def shortest_path(path: Path) -> Path:
+def relative_to_cwd(path: Path) -> Path:
     """Return a path below the working directory as a relative one, others unchanged. Local."""
     try:
         return path.relative_to(Path.cwd())
@@ -213,13 +220,13 @@ def log_path(path: Path, rank: int) -> Path:
     return path / "logs" / f"rank-{rank:05d}.log"
 
 
-def cannot_write(path: Path, error: OSError) -> WriteError:
+def make_write_error(path: Path, error: OSError) -> WriteError:
     """Build the `WriteError`, with advice, for a path in the run folder that is unwritable.
 
     Local.
     """
     where = error.filename or path
     return WriteError(
-        f"cannot write {where}: {reason(error)}. Free space, correct the permissions, or choose "
+        f"cannot write {where}: {describe_error(error)}. Free space, correct the permissions, or choose "
         "another place with --out DIR"
     )

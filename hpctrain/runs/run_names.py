@@ -8,18 +8,18 @@ import re
 import unicodedata
 from pathlib import Path
 
-NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
+RUN_NAME_RE = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
 """The regular expression that a run name given by the user must match."""
 
 
-def name_for(stem: str, runs: Path = Path("runs")) -> str:
+def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
     """Derive an ASCII run name from any text, such as the stem of the configuration file. Local.
 
     A name that had to change much ends in a hash of the whole text, so that different texts make
     different folders. Both Unicode forms of an accent give the same name, except where `runs`
     already has a folder that release 0.2.0 or earlier named after the decomposed form.
     """
-    name, as_written = _in_ascii(unicodedata.normalize("NFC", stem)), _in_ascii(stem)
+    name, as_written = _to_ascii_slug(unicodedata.normalize("NFC", stem)), _to_ascii_slug(stem)
     if name != as_written:
         for path in runs.glob(f"{as_written}*"):
             rest = path.name.removeprefix(as_written)
@@ -28,9 +28,9 @@ def name_for(stem: str, runs: Path = Path("runs")) -> str:
     return name
 
 
-def _in_ascii(stem: str) -> str:
+def _to_ascii_slug(stem: str) -> str:
     name = "".join(c if c.isalnum() or c in "._-" else "-" for c in stem)
-    if re.match(NAME, name):
+    if re.match(RUN_NAME_RE, name):
         return name
     plain = unicodedata.normalize("NFKD", stem).encode("ascii", "ignore").decode()
     slug = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:50]

@@ -16,14 +16,14 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from hpctrain.errors import require_format
-from hpctrain.runs.bounded_read import read_small
+from hpctrain.errors import check_format
+from hpctrain.runs.bounded_read import read_bounded
 
 FORMAT = 1
 
 
 @dataclass(frozen=True)
-class Status:
+class RunStatus:
     """The content of status.json: a run's state, progress and process. The fields are its keys."""
 
     state: str
@@ -55,10 +55,10 @@ class Status:
         return json.dumps({**asdict(self), "updated": updated}, indent=1) + "\n"
 
 
-_STATUS = TypeAdapter(Status)
+_STATUS_ADAPTER = TypeAdapter(RunStatus)
 
 
-def read_status(path: Path) -> Status | None:
+def read_status(path: Path) -> RunStatus | None:
     """Read a run folder's status.json; return None if it is missing or damaged. Local.
 
     Raises:
@@ -66,48 +66,48 @@ def read_status(path: Path) -> Status | None:
     """
     file = path / "status.json"
     try:
-        content = {"format": None, **json.loads(read_small(file))}
+        content = {"format": None, **json.loads(read_bounded(file))}
     except (OSError, ValueError, TypeError, RecursionError):
         return None
-    require_format(content["format"], FORMAT, file)
-    return None if misfits(content) else _STATUS.validate_python(content)
+    check_format(content["format"], FORMAT, file)
+    return None if describe_invalid_fields(content) else _STATUS_ADAPTER.validate_python(content)
 
 
-def misfits(content: Mapping[str, Any]) -> str:
+def describe_invalid_fields(content: Mapping[str, Any]) -> str:
     """Describe the missing or wrongly typed fields of a status.json; "" if it is valid. Local."""
     try:
-        _STATUS.validate_python({"format": None, **content})
+        _STATUS_ADAPTER.validate_python({"format": None, **content})
     except ValidationError as error:
         problems = [f"{e['loc'][0]}: {e['msg']}" for e in error.errors() if e["type"] != "missing"]
         return "; ".join(problems) or "fields are missing"
     return ""
 
 
-def is_running(status: Status) -> bool | None:
+def is_running(status: RunStatus) -> bool | None:
     """Return whether the run's process is alive, or None if this host cannot check that. Local."""
     if status.state != "running":
         return False
     if status.host != socket.gethostname() or not Path("/proc/self/stat").exists():
         return None
-    return status.pid != os.getpid() and start_of(status.pid) == status.pid_start
+    return status.pid != os.getpid() and get_start_ticks(status.pid) == status.pid_start
 
 
-def this_process(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
+def get_process_fields(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
     """Return the status.json fields that identify this process: pid, start, host and job. Local."""
     return {
         "pid": os.getpid(),
-        "pid_start": start_of(os.getpid()),
+        "pid_start": get_start_ticks(os.getpid()),
         "host": socket.gethostname(),
-        "job_id": job_id(environment),
+        "job_id": get_job_id(environment),
     }
 
 
-def job_id(environment: Mapping[str, str] = os.environ) -> str | None:
+def get_job_id(environment: Mapping[str, str] = os.environ) -> str | None:
     """Return the id of the SLURM or PBS job that this process runs in, or None. Local."""
     return environment.get("SLURM_JOB_ID") or environment.get("PBS_JOBID")
 
 
-def start_of(pid: int) -> int | None:
+def get_start_ticks(pid: int) -> int | None:
     """Return a process's start time in clock ticks since boot, or None if it has exited. Local."""
     try:
         state, *rest = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()

@@ -39,47 +39,47 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import FourBits
-from hpctrain.compress.quantised_allreduce import allreduce
+from hpctrain.compress.int4 import Int4Codec
+from hpctrain.compress.quantised_allreduce import quantized_allreduce
 from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
+from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
 
 _GRADIENT_NORM_DECAY = 0.9**8
-_LONGEST = 4
+_MAX_PERIOD_FACTOR = 4
 
 
 class AverageRule(PeriodicRule):
     """Local SGD: periodically averages the replicas, optionally with an outer optimizer."""
 
     def __init__(self, config: Average, context: RuleContext) -> None:
-        super().__init__(config, context, self._follow_schedule)
+        super().__init__(config, context, self._adapted_period)
         self._config = config
         self._context = context
-        self._factor = 1.0
-        self._first: tuple[float, float] | None = None
+        self._period_factor = 1.0
+        self._reference: tuple[float, float] | None = None
         """Reference values for adapting the period: the first round's gradient diversity, and the
         largest mean learning rate of any round.
         """
-        self._round = torch.zeros(2, dtype=torch.float64, device="cpu")
+        self._lr_sums = torch.zeros(2, dtype=torch.float64, device="cpu")
         """Sum of the learning rates and number of steps since the last synchronization round."""
-        self._norm = torch.zeros(1, dtype=torch.float64, device="cpu")
+        self._grad_norm = torch.zeros(1, dtype=torch.float64, device="cpu")
         """Moving average over rounds of this replica's gradient norm; 0 before the first round."""
         params_P = context.payload.pack()[: context.payload.n_params]
-        self._few_bits: FourBits | None = None
+        self._codec: Int4Codec | None = None
         if config.wire_dtype == "int4":
-            require_dtype(config, params_P)
-            self._few_bits = FourBits(len(params_P) if self.members.size > 1 else 0)
-        needs_start = config.outer or config.adapt == "diversity" or self._few_bits
+            check_param_dtype(config, params_P)
+            self._codec = Int4Codec(len(params_P) if self.members.size > 1 else 0)
+        needs_start = config.outer or config.adapt == "diversity" or self._codec
         self._start_P = params_P.clone() if needs_start else None
-        self._slow_P = torch.zeros_like(params_P) if config.outer else None
+        self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None
 
     def observe(self, at: StepInfo) -> None:
         """Accumulate this step's learning rate for the mean over the round. Local."""
-        self._round += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
+        self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
         """Average the replicas' parameters in place, then apply the outer optimizer, if any.
@@ -87,13 +87,13 @@ class AverageRule(PeriodicRule):
         Logs the consensus distance, sqrt(mean of |x_i - mean|^2). Collective over the group.
         """
         n_params, members = self._context.payload.n_params, self.members
-        mean_N = self._mean(vector_N)
+        mean_N = self._weighted_average(vector_N)
         local_P, mean_P = vector_N[:n_params], mean_N[:n_params]
         local_stats = [float(vector_ops.distance(local_P, mean_P) ** 2)]
         if self._start_P is not None:
-            lr = float(self._round[0] / self._round[1])
+            lr = float(self._lr_sums[0] / self._lr_sums[1])
             local_stats += [float(vector_ops.distance(local_P, self._start_P) ** 2), lr]
-            self._round.zero_()
+            self._lr_sums.zero_()
         stats_MK = members.gather(local_stats)
         squares = stats_MK.mean(0).tolist()
         metrics = {"consensus_distance": math.sqrt(squares[0])}
@@ -104,10 +104,10 @@ class AverageRule(PeriodicRule):
             metrics["replica_diversity"] = squares[1] / mean_square if mean_square else 1.0
             # The replicas' rates may differ with their samples, but all must take the same step.
             lr = float(stats_MK[:, 2].max())
-            self._follow_diversity(metrics["replica_diversity"], lr)
+            self._update_period_factor(metrics["replica_diversity"], lr)
             if self._config.outer is not None:
-                assert self._slow_P is not None
-                self._config.outer.step(self._start_P, mean_P, self._slow_P, lr)
+                assert self._outer_momentum_P is not None
+                self._config.outer.step(self._start_P, mean_P, self._outer_momentum_P, lr)
             else:
                 self._start_P.copy_(mean_P)
         if self._config.pull == 1.0:
@@ -116,11 +116,11 @@ class AverageRule(PeriodicRule):
             vector_N.lerp_(mean_N, self._config.pull)
         self.held(at, metrics)
 
-    def _mean(self, vector_N: Tensor) -> Tensor:
+    def _weighted_average(self, vector_N: Tensor) -> Tensor:
         """Return the (N,) weighted average of the replicas' payloads. Collective over the group."""
         # NumPy requests huge pages, so it copies 124 million elements 4 times faster than torch.
         mean_N = torch.from_numpy(vector_N.numpy().copy())
-        weight, codec = self._weigh(), self._few_bits
+        weight, codec = self._replica_weight(), self._codec
         if codec is None or self._start_P is None or self.members.size == 1:
             if weight != 1.0:
                 mean_N *= weight
@@ -132,7 +132,7 @@ class AverageRule(PeriodicRule):
             mean_N *= weight
 
         def allreduce_int4(comm: Communicator, part_K: np.ndarray) -> None:
-            allreduce(comm, codec, torch.from_numpy(part_K))
+            quantized_allreduce(comm, codec, torch.from_numpy(part_K))
 
         self.members.mean(delta_P.numpy(), allreduce_int4)
         delta_P += self._start_P
@@ -145,14 +145,14 @@ class AverageRule(PeriodicRule):
         tensors = {}
         if self._start_P is not None:
             tensors["start"] = Placed(self._start_P)
-            tensors["round"] = Placed(self._round, "per_rank", "reset")
+            tensors["round"] = Placed(self._lr_sums, "per_rank", "reset")
         if self._config.weights == "inverse_gradient_norm":
-            tensors["gradient_norm"] = Placed(self._norm)
-        if self._slow_P is not None:
-            tensors["slow"] = Placed(self._slow_P)
-        counters = self._trigger.counters() | {"factor": self._factor}
-        if self._first is not None:
-            counters |= {"first_diversity": self._first[0], "first_lr": self._first[1]}
+            tensors["gradient_norm"] = Placed(self._grad_norm)
+        if self._outer_momentum_P is not None:
+            tensors["slow"] = Placed(self._outer_momentum_P)
+        counters = self._trigger.counters() | {"factor": self._period_factor}
+        if self._reference is not None:
+            counters |= {"first_diversity": self._reference[0], "first_lr": self._reference[1]}
         return State(tensors, counters)
 
     def load_state(self, state: State) -> None:
@@ -162,26 +162,26 @@ class AverageRule(PeriodicRule):
                 placed.tensor.copy_(state.tensors[name].tensor)
         counters = state.counters
         self._trigger.load_counters(counters)
-        self._factor = float(counters.get("factor") or 1.0)
+        self._period_factor = float(counters.get("factor") or 1.0)
         if "first_lr" in counters:
-            self._first = (
+            self._reference = (
                 float(counters["first_diversity"] or 1.0),
                 float(counters["first_lr"] or 1.0),
             )
 
-    def _follow_schedule(self, epoch: float) -> int:
+    def _adapted_period(self, epoch: float) -> int:
         """Return the configured synchronization period times the diversity factor, at least 1."""
-        return max(1, round(self._config.period(epoch) * self._factor))
+        return max(1, round(self._config.period(epoch) * self._period_factor))
 
-    def _follow_diversity(self, diversity: float, lr: float) -> None:
+    def _update_period_factor(self, diversity: float, lr: float) -> None:
         """Scale the next synchronization period by this round's diversity and learning rate."""
         if self._config.adapt == "diversity" and lr:
-            first_diversity, largest_lr = self._first or (diversity, lr)
-            self._first = first_diversity, max(largest_lr, lr)
-            factor = first_diversity / diversity * self._first[1] / lr
-            self._factor = min(max(factor, 0.0), _LONGEST)
+            first_diversity, largest_lr = self._reference or (diversity, lr)
+            self._reference = first_diversity, max(largest_lr, lr)
+            factor = first_diversity / diversity * self._reference[1] / lr
+            self._period_factor = min(max(factor, 0.0), _MAX_PERIOD_FACTOR)
 
-    def _weigh(self) -> float:
+    def _replica_weight(self) -> float:
         """Return this replica's weight in the average, times the number of replicas.
 
         A replica that has had no gradient yet (no samples) gets weight 0. Collective over the
@@ -191,9 +191,9 @@ class AverageRule(PeriodicRule):
             return 1.0
         norm = self._context.gradient_norm()
         if norm:
-            share = 1.0 - _GRADIENT_NORM_DECAY if float(self._norm) else 1.0
-            self._norm += share * (norm - self._norm)
-        norms_M = self.members.gather(self._norm.tolist())[:, 0]
-        inverse_M = np.divide(1.0, norms_M, out=np.zeros_like(norms_M), where=norms_M > 0.0)
+            share = 1.0 - _GRADIENT_NORM_DECAY if float(self._grad_norm) else 1.0
+            self._grad_norm += share * (norm - self._grad_norm)
+        norms_M = self.members.gather(self._grad_norm.tolist())[:, 0]
+        inverse_M = np.divide(1.0, norms_M, out=np.zeros_like(norms_M), region=norms_M > 0.0)
         mean = float(inverse_M.mean())
         return float(inverse_M[self.members.rank]) / mean if mean else 1.0

@@ -21,12 +21,12 @@ from torch import Tensor
 
 from hpctrain.state import Placed, State, shard_bounds
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import PolledRule, RuleContext, StepInfo
+from hpctrain.sync.rule import AsyncRule, RuleContext, StepInfo
 
-_ASK, _PIECE, _ADD = 0, 1, 2
+_MSG_REQUEST, _MSG_SHARD, _MSG_UPDATE = 0, 1, 2
 
 
-class Centre:
+class ShardedParameterServer:
     """One replica's shard of the centre variable, and its last fetched copy of all shards.
 
     Construction is collective over the group.
@@ -45,42 +45,42 @@ class Centre:
 
     def __init__(self, members: ReplicaGroup, start_N: Tensor, n_params: int, share: float) -> None:
         self._members = members
-        self._box = members.mailbox()
+        self._mailbox = members.mailbox()
         n = start_N.numel()
-        self._where = [slice(*shard_bounds(n, k, members.size)) for k in range(members.size)]
-        self._mine = self._where[members.rank]
-        self._added = max(n_params - self._mine.start, 0)
-        self._share = share
-        self.piece_K = start_N[self._mine].clone()
-        self.arrived_N = start_N.clone()
+        self._shard_slices = [slice(*shard_bounds(n, k, members.size)) for k in range(members.size)]
+        self._local_slice = self._shard_slices[members.rank]
+        self._n_shard_params = max(n_params - self._local_slice.start, 0)
+        self._lerp_weight = share
+        self.shard_K = start_N[self._local_slice].clone()
+        self.fetched_N = start_N.clone()
         self.version = 0
-        self._missing: set[int] = set()
+        self._pending_owners: set[int] = set()
 
     @property
-    def asking(self) -> bool:
+    def fetch_pending(self) -> bool:
         """True while a fetch of the centre variable still waits for some shards."""
-        return bool(self._missing)
+        return bool(self._pending_owners)
 
-    def ask(self) -> None:
+    def start_fetch(self) -> None:
         """Request every shard from its owner without blocking; one fetch at a time. Local."""
-        assert not self._missing
-        self._missing = set(range(self._members.size)) - {self._members.rank}
-        for owner in self._missing:
-            self._post(owner, _ASK, None)
+        assert not self._pending_owners
+        self._pending_owners = set(range(self._members.size)) - {self._members.rank}
+        for owner in self._pending_owners:
+            self._post_message(owner, _MSG_REQUEST, None)
 
-    def add(self, update_N: Tensor) -> None:
+    def push_update(self, update_N: Tensor) -> None:
         """Send an update to all shard owners, who apply it when they next poll. Local.
 
         Args:
             update_N: (N,) increments for the parameters, then this replica's buffers and momentum.
         """
-        for owner, shard in enumerate(self._where):
+        for owner, shard in enumerate(self._shard_slices):
             if owner == self._members.rank:
-                self._apply(update_N[shard])
+                self._apply_update(update_N[shard])
             else:
-                self._post(owner, _ADD, update_N[shard])
+                self._post_message(owner, _MSG_UPDATE, update_N[shard])
 
-    def poll(self) -> bool:
+    def poll_messages(self) -> bool:
         """Serve requests and apply the updates that have arrived, without blocking.
 
         Collective over the replica.
@@ -88,64 +88,64 @@ class Centre:
         Returns:
             True if this call completed a fetch; the centre is then in `fetched_N`.
         """
-        return self._take(self._box.poll())
+        return self._handle_messages(self._mailbox.poll())
 
-    def finish_pending(self) -> None:
+    def drain_messages(self) -> None:
         """Process all in-flight messages and abandon a pending fetch. Collective over the group."""
         # Twice: handling a request posts a reply, which must be received too.
-        self._take(self._box.drain())
-        self._take(self._box.drain())
-        self._missing = set()
+        self._handle_messages(self._mailbox.drain())
+        self._handle_messages(self._mailbox.drain())
+        self._pending_owners = set()
 
-    def gather(self) -> Tensor:
+    def gather_shards(self) -> Tensor:
         """Return the full (N,) centre variable, identical on all replicas.
 
         Call it after `drain_messages`. Collective over the group.
         """
-        centre_N = torch.zeros_like(self.arrived_N)
-        centre_N[self._mine] = self.piece_K
+        centre_N = torch.zeros_like(self.fetched_N)
+        centre_N[self._local_slice] = self.shard_K
         self._members.sum(centre_N.numpy())
         return centre_N
 
-    def load(self, centre_N: Tensor) -> None:
+    def load_centre(self, centre_N: Tensor) -> None:
         """Set the local shard and the fetched copy from a full (N,) centre variable. Local."""
-        self.piece_K.copy_(centre_N[self._mine])
-        self.arrived_N.copy_(centre_N)
+        self.shard_K.copy_(centre_N[self._local_slice])
+        self.fetched_N.copy_(centre_N)
 
-    def _take(self, messages: list[tuple[int, np.ndarray]]) -> bool:
+    def _handle_messages(self, messages: list[tuple[int, np.ndarray]]) -> bool:
         """Handle requests, updates and shard replies; return True if a fetch completed."""
         complete = False
         for source, payload in messages:
-            kind, content = int(payload[0]), payload[8:].view(self.piece_K.numpy().dtype)
-            if kind == _ASK:
-                self._post(source, _PIECE, self.piece_K)
-            elif kind == _ADD:
-                self._apply(torch.from_numpy(content))
-            elif source in self._missing:
-                self.arrived_N[self._where[source]] = torch.from_numpy(content)
-                self._missing.remove(source)
-                if not self._missing:
-                    self.arrived_N[self._mine] = self.piece_K
+            kind, content = int(payload[0]), payload[8:].view(self.shard_K.numpy().dtype)
+            if kind == _MSG_REQUEST:
+                self._post_message(source, _MSG_SHARD, self.shard_K)
+            elif kind == _MSG_UPDATE:
+                self._apply_update(torch.from_numpy(content))
+            elif source in self._pending_owners:
+                self.fetched_N[self._shard_slices[source]] = torch.from_numpy(content)
+                self._pending_owners.remove(source)
+                if not self._pending_owners:
+                    self.fetched_N[self._local_slice] = self.shard_K
                     complete = True
         return complete
 
-    def _apply(self, update_K: Tensor) -> None:
+    def _apply_update(self, update_K: Tensor) -> None:
         """Add an update to the local shard's parameters; interpolate its buffers and momentum."""
-        n_params = self._added
-        self.piece_K[:n_params] += update_K[:n_params]
-        self.piece_K[n_params:].lerp_(update_K[n_params:], self._share)
+        n_params = self._n_shard_params
+        self.shard_K[:n_params] += update_K[:n_params]
+        self.shard_K[n_params:].lerp_(update_K[n_params:], self._lerp_weight)
         self.version += 1
 
-    def _post(self, dest: int, kind: int, content: Tensor | None) -> None:
+    def _post_message(self, dest: int, kind: int, content: Tensor | None) -> None:
         """Send an 8-byte header with the message type, followed by the tensor's bytes."""
         body = b"" if content is None else content.contiguous().numpy().tobytes()
         message = np.empty(8 + len(body), np.uint8)
         message[:8] = kind
         message[8:] = np.frombuffer(body, np.uint8)
-        self._box.post(dest, message)
+        self._mailbox.post(dest, message)
 
 
-class CentredRule(PolledRule, ABC):
+class ParameterServerRule(AsyncRule, ABC):
     """Base class of asynchronous rules that fetch the centre variable while training continues.
 
     Args:
@@ -159,15 +159,15 @@ class CentredRule(PolledRule, ABC):
         self._payload = context.payload
         self.members = context.members
         start_N, n_params = context.payload.pack(), context.payload.n_params
-        self.centre = Centre(context.members, start_N, n_params, share)
-        self._asked = 0
-        self._exchanges = 0
+        self.centre = ShardedParameterServer(context.members, start_N, n_params, share)
+        self._last_fetch_step = 0
+        self._n_exchanges = 0
 
     @abstractmethod
-    def follow(self, vector_N: Tensor) -> None:
+    def apply_centre(self, vector_N: Tensor) -> None:
         """Update the (N,) payload in place from the newly fetched centre variable. Local."""
 
-    def push(self) -> None:
+    def push_before_fetch(self) -> None:
         """Send this replica's update before a fetch starts; by default there is none.
 
         Collective over the replica.
@@ -180,14 +180,17 @@ class CentredRule(PolledRule, ABC):
         """
         if self.members.size == 1:
             return
-        if self.centre.poll():
-            self.follow(self._payload.pack())
+        if self.centre.poll_messages():
+            self.apply_centre(self._payload.pack())
             self._payload.unpack()
-            self._exchanges += 1
-        if at.step - self._asked >= self._period(at.epoch) and not self.centre.asking:
-            self._asked = at.step
-            self.push()
-            self.centre.ask()
+            self._n_exchanges += 1
+        if (
+            at.step - self._last_fetch_step >= self._period(at.epoch)
+            and not self.centre.fetch_pending
+        ):
+            self._last_fetch_step = at.step
+            self.push_before_fetch()
+            self.centre.start_fetch()
 
     def finish_pending(self) -> None:
         """Process all in-flight messages; a pending fetch is abandoned and repeated later.
@@ -195,18 +198,18 @@ class CentredRule(PolledRule, ABC):
         Collective over the group.
         """
         if self.members.size > 1:
-            self.centre.finish_pending()
+            self.centre.drain_messages()
 
     def tally(self) -> dict[str, float]:
         """Return the numbers of completed fetches and of updates to the local shard. Local."""
-        return {"exchanges": self._exchanges, "centre_version": self.centre.version}
+        return {"exchanges": self._n_exchanges, "centre_version": self.centre.version}
 
     def state(self) -> State:
         """Return this replica's shard of the centre variable; call after `finish_pending`.
 
         Local.
         """
-        return State({"centre": Placed(self.centre.piece_K, "per_rank", "reset")})
+        return State({"centre": Placed(self.centre.shard_K, "per_rank", "reset")})
 
     def load_state(self, state: State) -> None:
         """Restore the centre variable; if the replicas changed, start it at their average.
@@ -216,6 +219,6 @@ class CentredRule(PolledRule, ABC):
         start_N = self._payload.pack().clone()
         if "centre" not in state.tensors:
             self.members.mean(start_N.numpy())
-        self.centre.load(start_N)
+        self.centre.load_centre(start_N)
         if "centre" in state.tensors:
-            self.centre.piece_K.copy_(state.tensors["centre"].tensor)
+            self.centre.shard_K.copy_(state.tensors["centre"].tensor)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from hpctrain.config_base import Kinds, Method
+from hpctrain.config_base import KindConfig, KindUnion
 from hpctrain.errors import ConfigError
 from hpctrain.sync.outer_optimiser import OuterConfig
 from hpctrain.sync.sync_schedule import Unit
@@ -29,7 +29,7 @@ its NUMA domain; cross: those with the same local index on the other nodes.
 """
 
 
-class RuleTable(Method):
+class RuleTable(KindConfig):
     """Base class of the `[[sync]]` configuration sections, with the keys that all rules share."""
 
     scope: Scope = "world"
@@ -54,7 +54,7 @@ class RuleTable(Method):
     """
 
     @model_validator(mode="after")
-    def _schedule_rises(self) -> RuleTable:
+    def _check_schedule(self) -> RuleTable:
         if self.schedule:
             epochs = [epoch for epoch, _ in self.schedule]
             if epochs[0] != 0 or sorted(set(epochs)) != epochs:
@@ -63,19 +63,19 @@ class RuleTable(Method):
                 )
             if any(every < 1 or every != int(every) for _, every in self.schedule):
                 raise ValueError(f"every must be a positive integer; got schedule {self.schedule}")
-            if self._changed("every"):
+            if self._differs_from_default("every"):
                 raise ValueError("give every or schedule, not both")
         return self
 
     @model_validator(mode="after")
-    def _counts_own_steps(self) -> RuleTable:
+    def _check_async_unit(self) -> RuleTable:
         if getattr(self, "asynchronous", False) and self.unit != "steps":
             raise ValueError(
                 f'asynchronous = true counts every replica\'s own steps; drop unit = "{self.unit}"'
             )
         return self
 
-    def _changed(self, key: str) -> bool:
+    def _differs_from_default(self, key: str) -> bool:
         """Return True if a key differs from its default value.
 
         Checking that the key was set is not enough, because a dumped configuration sets every key.
@@ -163,7 +163,7 @@ class Average(RuleTable):
     """
 
     @model_validator(mode="after")
-    def _combinations(self) -> Average:
+    def _check_outer_optimizer(self) -> Average:
         if self.outer is not None and self.pull != 1.0:
             raise ValueError("[sync.outer] restarts all replicas at one point; drop pull")
         if self.outer is not None and self.weights != "equal":
@@ -225,10 +225,10 @@ class Leader(RuleTable):
     """Number of training samples held out as the probe batch."""
 
     @model_validator(mode="after")
-    def _used(self) -> Leader:
-        if self.score == "probe" and self._changed("window"):
+    def _check_key_combinations(self) -> Leader:
+        if self.score == "probe" and self._differs_from_default("window"):
             raise ValueError('window has no effect with score = "probe"; drop it')
-        if self.score == "train_loss" and self._changed("probe_samples"):
+        if self.score == "train_loss" and self._differs_from_default("probe_samples"):
             raise ValueError('probe_samples has no effect with score = "train_loss"; drop it')
         if self.asynchronous and self.drip:
             raise ValueError("asynchronous = true does not support drip; drop one of them")
@@ -237,7 +237,7 @@ class Leader(RuleTable):
                 'drip is spread over the steps of a round, and with unit = "seconds" a round has '
                 'any number of them; drop drip, or set unit = "steps" or "total_steps"'
             )
-        if not self.asynchronous and self._changed("expires"):
+        if not self.asynchronous and self._differs_from_default("expires"):
             raise ValueError("expires has no effect without asynchronous = true; drop it")
         return self
 
@@ -261,9 +261,9 @@ class Leader(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous Leader SGD rule. Collective."""
-        from hpctrain.sync.leader import make_rule
+        from hpctrain.sync.leader import build_leader_rule
 
-        return make_rule(self, context)
+        return build_leader_rule(self, context)
 
 
 class Elastic(RuleTable):
@@ -284,10 +284,10 @@ class Elastic(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous elastic averaging rule. Collective."""
-        from hpctrain.sync.elastic import ElasticRule, PolledElasticRule
+        from hpctrain.sync.elastic import AsyncElasticRule, ElasticRule
 
         if self.asynchronous:
-            return PolledElasticRule(self.period, self.beta / context.members.size, context)
+            return AsyncElasticRule(self.period, self.beta / context.members.size, context)
         return ElasticRule(self, context)
 
 
@@ -335,13 +335,13 @@ class Gossip(RuleTable):
 
     @field_validator("matrix")
     @classmethod
-    def _doubly_stochastic(cls, matrix: list[list[float]] | None) -> list[list[float]] | None:
+    def _check_doubly_stochastic(cls, matrix: list[list[float]] | None) -> list[list[float]] | None:
         if matrix is not None:
-            from hpctrain.sync.gossip_mixing import check_mixing
+            from hpctrain.sync.gossip_mixing import check_mixing_matrix
 
             if len({len(row) for row in matrix} | {len(matrix)}) != 1:
                 raise ValueError("a mixing matrix is square: a row per replica")
-            check_mixing(matrix)
+            check_mixing_matrix(matrix)
         return matrix
 
     def require_replicas(self, count: int) -> None:
@@ -424,6 +424,7 @@ class Qsparse(RuleTable):
 
 
 SyncConfig = Annotated[
-    Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable, Kinds("sync")
+    Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable,
+    KindUnion("sync"),
 ]
 """Type of one `[[sync]]` configuration section: the union of all rules, selected by `kind`."""

@@ -23,27 +23,27 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.state import State
-from hpctrain.sync.centre_variable import CentredRule
+from hpctrain.sync.centre_variable import ParameterServerRule
 from hpctrain.sync.rule import RuleContext
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Downpour
 
 
-class DownpourRule(CentredRule):
+class DownpourRule(ParameterServerRule):
     """DOWNPOUR SGD: asynchronously pushes updates to the centre variable and resumes from it."""
 
     def __init__(self, config: Downpour, context: RuleContext) -> None:
         super().__init__(config.period, 1.0 / context.members.size, context)
         self._base_P = context.payload.pack()[: context.payload.n_params].clone()
 
-    def follow(self, vector_N: Tensor) -> None:
+    def apply_centre(self, vector_N: Tensor) -> None:
         """Replace the parameters by the fetched centre plus the change since the last push."""
         delta_P = vector_N[: len(self._base_P)] - self._base_P
-        self._begin_at(vector_N.copy_(self.centre.arrived_N))
+        self._reset_baseline(vector_N.copy_(self.centre.fetched_N))
         vector_N[: len(delta_P)] += delta_P
 
-    def push(self) -> None:
+    def push_before_fetch(self) -> None:
         """Add the parameter change since the last push to the centre variable.
 
         Collective over the replica.
@@ -51,8 +51,8 @@ class DownpourRule(CentredRule):
         vector_N = self._payload.pack()
         update_N = vector_N.clone()
         update_N[: len(self._base_P)] -= self._base_P
-        self.centre.add(update_N)
-        self._begin_at(vector_N)
+        self.centre.push_update(update_N)
+        self._reset_baseline(vector_N)
 
     def finish_pending(self) -> None:
         """Push all remaining updates, then set every replica to the same centre variable.
@@ -61,10 +61,10 @@ class DownpourRule(CentredRule):
         """
         if self.members.size == 1:
             return
-        self.centre.finish_pending()
-        self.push()
-        self.centre.finish_pending()
-        self._begin_at(self._payload.pack().copy_(self.centre.gather()))
+        self.centre.drain_messages()
+        self.push_before_fetch()
+        self.centre.drain_messages()
+        self._reset_baseline(self._payload.pack().copy_(self.centre.gather_shards()))
         self._payload.unpack()
 
     def load_state(self, state: State) -> None:
@@ -73,8 +73,8 @@ class DownpourRule(CentredRule):
         Collective over the group.
         """
         super().load_state(state)
-        self._begin_at(self._payload.pack())
+        self._reset_baseline(self._payload.pack())
 
-    def _begin_at(self, vector_N: Tensor) -> None:
+    def _reset_baseline(self, vector_N: Tensor) -> None:
         """Store these parameters as the baseline from which the next update is measured."""
         self._base_P.copy_(vector_N[: len(self._base_P)])

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.state import Placed, State
-from hpctrain.sync.centre_variable import CentredRule
+from hpctrain.sync.centre_variable import ParameterServerRule
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class ElasticRule(PeriodicRule):
         self._trigger.load_counters(state.counters)
 
 
-class PolledElasticRule(CentredRule):
+class AsyncElasticRule(ParameterServerRule):
     """Asynchronous elastic averaging SGD, with the centre variable sharded over the replicas.
 
         every `every` local steps a replica requests the centre; when it arrives, steps later:
@@ -90,10 +90,10 @@ class PolledElasticRule(CentredRule):
         super().__init__(period, alpha, context)
         self._alpha = alpha
 
-    def follow(self, vector_N: Tensor) -> None:
+    def apply_centre(self, vector_N: Tensor) -> None:
         """Pull the parameters towards the fetched centre, and send it the opposite update."""
-        n_params, centre_N = self._payload.n_params, self.centre.arrived_N
+        n_params, centre_N = self._payload.n_params, self.centre.fetched_N
         update_N = vector_N.clone()
         update_N[:n_params].sub_(centre_N[:n_params]).mul_(self._alpha)
         vector_N.lerp_(centre_N, self._alpha)
-        self.centre.add(update_N)
+        self.centre.push_update(update_N)

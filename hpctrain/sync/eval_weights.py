@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from hpctrain.models.flat import FlatModel
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replicas import Replicas
+from hpctrain.sync.replicas import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
 
 
-class Views:
+class EvalWeights:
     """Context managers that swap evaluation weights into the model and restore it afterwards.
 
     Construction is collective.
@@ -23,40 +23,42 @@ class Views:
         comm: The communicator of all ranks.
     """
 
-    def __init__(self, flat: FlatModel, replicas: Replicas, comm: Communicator) -> None:
+    def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
         self._flat, self._replicas = flat, replicas
-        self._whole = TravellingVector(flat, {}, replicas.inside)
-        self._all = ReplicaGroup(comm, replicas.of_rank, (0,) * comm.size, self._whole.size)
+        self._payload = SyncPayload(flat, {}, replicas.replica_comm)
+        self._world_group = ReplicaGroup(
+            comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
+        )
 
     @contextmanager
-    def average(self) -> Iterator[None]:
+    def use_averaged_weights(self) -> Iterator[None]:
         """Put the model in eval mode with the average of all replicas' weights. Collective.
 
         Float buffers, which differ from rank to rank, are averaged over all ranks. The model is
         restored when the block ends.
         """
-        with self.own():
-            if self._replicas.count == 1:
+        with self.use_local_weights():
+            if self._replicas.n_replicas == 1:
                 yield
                 return
-            vector_N = self._whole.pack()
+            vector_N = self._payload.pack()
             saved_P = self._flat.params_P.clone()
-            self._all.mean(vector_N.numpy())
-            self._whole.unpack()
+            self._world_group.mean(vector_N.numpy())
+            self._payload.unpack()
             try:
                 yield
             finally:
                 self._flat.params_P.copy_(saved_P)
 
     @contextmanager
-    def own(self) -> Iterator[None]:
+    def use_local_weights(self) -> Iterator[None]:
         """Put the model in eval mode with this replica's own weights. Collective.
 
         Float buffers are averaged over the replica's ranks. All buffers are restored when the block
         ends.
         """
         buffers = {name: buffer.clone() for name, buffer in self._flat.buffers.items()}
-        self._whole.level()
+        self._payload.average_buffers()
         self._flat.module.eval()
         try:
             yield
@@ -65,12 +67,12 @@ class Views:
             for name, buffer in self._flat.buffers.items():
                 buffer.copy_(buffers[name])
 
-    def spread(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
+    def replica_statistics(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
         """Return each metric's min, mean and max over replicas, and the leader's value.
 
         Collective.
         """
-        values_MK = self._all.gather(list(results.values()))
+        values_MK = self._world_group.gather(list(results.values()))
         stats: dict[str, float] = {}
         for name, values_M in zip(results, values_MK.T, strict=True):
             stats |= {

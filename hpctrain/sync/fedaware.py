@@ -38,7 +38,9 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import FedAware
 
 
-def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1000) -> np.ndarray:
+def min_norm_weights(
+    gram_MM: np.ndarray, tolerance: float = 1e-5, max_iters: int = 1000
+) -> np.ndarray:
     """Return the (M,) convex weights w that minimize |sum of w_i v_i|. Local, deterministic.
 
     Source: Frank-Wolfe with exact line search as in Sener and Koltun 2018, arXiv 1810.04650,
@@ -54,7 +56,7 @@ def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1
     best = (np.inf, 0, 0, 1.0)
     for i in range(size):
         for j in range(i, size):
-            share = _share(gram_MM[i, i], gram_MM[i, j], gram_MM[j, j])
+            share = _line_search(gram_MM[i, i], gram_MM[i, j], gram_MM[j, j])
             square = (
                 share**2 * gram_MM[i, i]
                 + 2.0 * share * (1.0 - share) * gram_MM[i, j]
@@ -64,10 +66,12 @@ def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1
     _, i, j, share = best
     weights[i] += share
     weights[j] += 1.0 - share
-    for _ in range(most):
+    for _ in range(max_iters):
         products = gram_MM @ weights
         vertex = int(products.argmin())
-        share = _share(float(weights @ products), float(products[vertex]), gram_MM[vertex, vertex])
+        share = _line_search(
+            float(weights @ products), float(products[vertex]), gram_MM[vertex, vertex]
+        )
         updated = share * weights
         updated[vertex] += 1.0 - share
         change = np.abs(updated - weights).sum()
@@ -77,7 +81,7 @@ def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1
     return weights
 
 
-def _share(aa: float, ab: float, bb: float) -> float:
+def _line_search(aa: float, ab: float, bb: float) -> float:
     """Return the t in [0, 1] that minimizes |t * a + (1 - t) * b|, given the inner products."""
     if ab >= aa:
         return 1.0
@@ -94,7 +98,7 @@ class FedAwareRule(PeriodicRule):
         self._config = config
         params_P = context.payload.pack()[: context.payload.n_params]
         self._start_P = params_P.clone()
-        self._moved_P = torch.zeros_like(params_P)
+        self._delta_ema_P = torch.zeros_like(params_P)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
         """Step all replicas along their common update direction d. Collective over the group.
@@ -106,12 +110,12 @@ class FedAwareRule(PeriodicRule):
             self.held(at, {})
             return
         delta_P = self._start_P - vector_N[:n_params]
-        self._moved_P.lerp_(delta_P, self._config.alpha)
-        norm = float(vector_ops.norm(self._moved_P))
+        self._delta_ema_P.lerp_(delta_P, self._config.alpha)
+        norm = float(vector_ops.norm(self._delta_ema_P))
         norms_M = members.gather([float(vector_ops.norm(delta_P)), norm])
         if not np.isfinite(norms_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
-        unit_P = self._moved_P / norm if norm else self._moved_P.clone()
+        unit_P = self._delta_ema_P / norm if norm else self._delta_ema_P.clone()
         rows_MK = members.exchange_pieces(unit_P.numpy())
         rows64 = rows_MK.astype(np.float64)
         gram_MM = rows64 @ rows64.T
@@ -136,7 +140,7 @@ class FedAwareRule(PeriodicRule):
 
     def state(self) -> State:
         """Return the round's start parameters and the moving average of the updates. Local."""
-        tensors = {"start": Placed(self._start_P), "moved": Placed(self._moved_P)}
+        tensors = {"start": Placed(self._start_P), "moved": Placed(self._delta_ema_P)}
         return State(tensors, self._trigger.counters())
 
     def load_state(self, state: State) -> None:
@@ -145,5 +149,5 @@ class FedAwareRule(PeriodicRule):
         If the world size changed, every replica gets the mean of the old moving averages. Local.
         """
         self._start_P.copy_(state.tensors["start"].tensor)
-        self._moved_P.copy_(state.tensors["moved"].tensor)
+        self._delta_ema_P.copy_(state.tensors["moved"].tensor)
         self._trigger.load_counters(state.counters)

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.state import State
-from hpctrain.sync.gossip_mixing import mixing_matrix
+from hpctrain.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class GossipRule(PeriodicRule):
         self.phase: Phase = "before_update" if config.order == "before" else "after_update"
         super().__init__(config, context)
         self._config = config
-        self._n_held = 0
+        self._n_rounds = 0
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
         """Exchange parameters with the neighbours and mix them in place.
@@ -45,10 +45,10 @@ class GossipRule(PeriodicRule):
         Collective over the group.
         """
         members = self.members
-        metrics = self._tally
-        if self._config.measure_every and self._n_held % self._config.measure_every == 0:
-            metrics = {"consensus_distance": self._measure(vector_N)}
-        weights = self._weights()
+        metrics = self._metrics
+        if self._config.measure_every and self._n_rounds % self._config.measure_every == 0:
+            metrics = {"consensus_distance": self._consensus_distance(vector_N)}
+        weights = self._current_mixing_matrix()
         rank = members.rank
         if self._config.graph == "full" and self._config.matrix is None:
             members.mean(vector_N.numpy())
@@ -59,24 +59,24 @@ class GossipRule(PeriodicRule):
             vector_N.mul_(float(weights[rank, rank]))
             for source, received in zip(sources, arrived, strict=True):
                 vector_N.add_(torch.from_numpy(received), alpha=float(weights[rank, source]))
-        self._n_held += 1
+        self._n_rounds += 1
         self.held(at, metrics)
 
     def state(self) -> State:
         """Return the synchronization schedule and the round count for the checkpoint. Local."""
-        return State(counters=self._trigger.counters() | {"held": self._n_held})
+        return State(counters=self._trigger.counters() | {"held": self._n_rounds})
 
     def load_state(self, state: State) -> None:
         """Restore the synchronization schedule and the round count from a checkpoint. Local."""
         self._trigger.load_counters(state.counters)
-        self._n_held = int(state.counters.get("held") or 0)
+        self._n_rounds = int(state.counters.get("held") or 0)
 
-    def _weights(self) -> np.ndarray:
+    def _current_mixing_matrix(self) -> np.ndarray:
         if self._config.matrix is not None:
             return np.array(self._config.matrix)
-        return mixing_matrix(self._config.graph, self.members.size, self._n_held)
+        return build_mixing_matrix(self._config.graph, self.members.size, self._n_rounds)
 
-    def _measure(self, vector_N: Tensor) -> float:
+    def _consensus_distance(self, vector_N: Tensor) -> float:
         """Return the consensus distance, sqrt(mean of |x_i - mean|^2).
 
         Collective over the group.

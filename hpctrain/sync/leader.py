@@ -36,25 +36,25 @@ from torch import Tensor
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Leader
-from hpctrain.sync.leader_score import ProbeLoss, Score, TrainLoss
-from hpctrain.sync.rule import PeriodicRule, PolledRule, RuleContext, StepInfo
+from hpctrain.sync.leader_score import ElectionScore, ProbeLossScore, TrainLossScore
+from hpctrain.sync.rule import AsyncRule, PeriodicRule, RuleContext, StepInfo
 
-_RECENT = 20
+_ELECTION_WINDOW = 20
 """Number of recent elections over which a leader's share of wins is computed."""
-_STICKY = 0.6
+_MAX_WIN_SHARE = 0.6
 """Share of recent elections above which one replica's dominance triggers a warning."""
-_SCORE_BYTES, _ASK_BYTES = 16, 8
+_SCORE_BYTES, _REQUEST_BYTES = 16, 8
 
 
-def make_rule(config: Leader, context: RuleContext) -> LeaderRule | PolledLeaderRule:
+def build_leader_rule(config: Leader, context: RuleContext) -> LeaderRule | AsyncLeaderRule:
     """Create the synchronous or asynchronous Leader SGD rule with its score. Collective."""
     inside = context.members.inside
-    score: Score = TrainLoss(inside, config.window)
+    score: ElectionScore = TrainLossScore(inside, config.window)
     if config.score == "probe":
         assert context.probe is not None
-        score = ProbeLoss(inside, context.probe)
+        score = ProbeLossScore(inside, context.probe)
     if config.asynchronous:
-        return PolledLeaderRule(config, score, context)
+        return AsyncLeaderRule(config, score, context)
     return LeaderRule(config, score, context)
 
 
@@ -63,23 +63,23 @@ class LeaderRule(PeriodicRule):
 
     mends = True
 
-    def __init__(self, config: Leader, score: Score, context: RuleContext) -> None:
+    def __init__(self, config: Leader, score: ElectionScore, context: RuleContext) -> None:
         super().__init__(config, context)
         self._config = config
         self._context = context
         self._score = score
         payload = context.payload
         self._leader_N = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
-        self._dripping = False
-        self._recent: deque[int] = deque(maxlen=_RECENT)
+        self._pull_every_step = False
+        self._recent_leaders: deque[int] = deque(maxlen=_ELECTION_WINDOW)
 
     def observe(self, at: StepInfo) -> None:
         """Record this step's loss and, if `drip` is set, pull towards the last leader. Local."""
-        self._score.observe(at.loss_sum, at.samples)
-        if self._dripping:
+        self._score.record_loss(at.loss_sum, at.samples)
+        if self._pull_every_step:
             share = self._config.drip / self._config.period(at.epoch)
             self._context.payload.pack().lerp_(self._leader_N, share)
-            self._context.payload.unpack(met=False)
+            self._context.payload.unpack(end_of_round=False)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
         """Elect a leader, broadcast its parameters, and pull this replica towards them.
@@ -88,12 +88,12 @@ class LeaderRule(PeriodicRule):
         """
         members = self.members
         finite = bool(torch.isfinite(vector_N).all())
-        scores_M = members.gather([self._score.value() if finite else math.inf])[:, 0]
+        scores_M = members.gather([self._score.compute_score() if finite else math.inf])[:, 0]
         if not np.isfinite(scores_M).any():
             raise NonFinite(
                 f"no replica has finite parameters and a finite score at step {at.step}"
             )
-        leader = self._elect(scores_M, at.elapsed.of(self._config.unit))
+        leader = self._elect_leader(scores_M, at.elapsed.in_unit(self._config.unit))
         if members.rank == leader:
             self._leader_N.copy_(vector_N)
         members.broadcast(self._leader_N.numpy(), leader)
@@ -103,21 +103,21 @@ class LeaderRule(PeriodicRule):
                 vector_N.lerp_(self._leader_N, pull)
             else:
                 vector_N.copy_(self._leader_N)
-        self._recent.append(leader)
-        self._dripping = self._config.drip > 0.0 and members.rank != leader
-        share = self._recent.count(leader) / len(self._recent)
+        self._recent_leaders.append(leader)
+        self._pull_every_step = self._config.drip > 0.0 and members.rank != leader
+        share = self._recent_leaders.count(leader) / len(self._recent_leaders)
         score = float(scores_M[leader])
         self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
     def remark(self) -> str:
         """Return a warning if one replica wins most elections, else "". Local."""
-        if len(self._recent) < _RECENT:
+        if len(self._recent_leaders) < _ELECTION_WINDOW:
             return ""
-        leader, wins = Counter(self._recent).most_common(1)[0]
-        if wins <= _STICKY * _RECENT or self.members.size < 3:
+        leader, wins = Counter(self._recent_leaders).most_common(1)[0]
+        if wins <= _MAX_WIN_SHARE * _ELECTION_WINDOW or self.members.size < 3:
             return ""
         return (
-            f"replica {leader} led {wins} of the last {_RECENT} elections: a leader that never "
+            f"replica {leader} led {wins} of the last {_ELECTION_WINDOW} elections: a leader that never "
             'changes drags the others; use score = "probe" or reshuffled data, or a smaller pull'
         )
 
@@ -128,7 +128,7 @@ class LeaderRule(PeriodicRule):
         """
         score = self._score.state()
         tensors = {f"score.{name}": placed for name, placed in score.tensors.items()}
-        padded = [*self._recent] + [-1] * (_RECENT - len(self._recent))
+        padded = [*self._recent_leaders] + [-1] * (_ELECTION_WINDOW - len(self._recent_leaders))
         recent = torch.tensor(padded, dtype=torch.int64, device="cpu")
         tensors["recent"] = Placed(recent, "per_rank", "reset")
         if self._config.drip:
@@ -151,12 +151,14 @@ class LeaderRule(PeriodicRule):
         )
         if "recent" in state.tensors:
             recent = state.tensors["recent"].tensor.tolist()
-            self._recent.extend(leader for leader in recent if leader >= 0)
+            self._recent_leaders.extend(leader for leader in recent if leader >= 0)
         if "leader" in state.tensors:
             self._leader_N.copy_(state.tensors["leader"].tensor)
-            self._dripping = bool(self._recent) and self._recent[-1] != self.members.rank
+            self._pull_every_step = (
+                bool(self._recent_leaders) and self._recent_leaders[-1] != self.members.rank
+            )
 
-    def _elect(self, scores_M: np.ndarray, now: float) -> int:
+    def _elect_leader(self, scores_M: np.ndarray, now: float) -> int:
         """Return the replica with the smallest score, breaking ties by a hash. Local.
 
         All replicas pass the same scores and `now`, so all get the same result.
@@ -166,15 +168,15 @@ class LeaderRule(PeriodicRule):
 
 
 @dataclass
-class _Known:
+class _PeerScore:
     """The latest election score received from one replica, and when it arrived."""
 
     score: float = math.inf
-    arrived: int = 0
+    received_step: int = 0
     """This replica's step at which the score was received."""
 
 
-class PolledLeaderRule(PolledRule):
+class AsyncLeaderRule(AsyncRule):
     """Asynchronous Leader SGD: replicas post their scores and fetch the best peer's parameters.
 
         every `every` local steps a replica sends (score, step) to the others and requests the
@@ -197,16 +199,16 @@ class PolledLeaderRule(PolledRule):
 
     mends = True
 
-    def __init__(self, config: Leader, score: Score, context: RuleContext) -> None:
+    def __init__(self, config: Leader, score: ElectionScore, context: RuleContext) -> None:
         self._config = config
         self._lr_base = context.lr_base
         self._score = score
         self._payload = context.payload
         self.members = context.members
-        self._box = context.members.mailbox()
-        self._known = [_Known() for _ in range(context.members.size)]
-        self._elected = 0
-        self._asked: int | None = None
+        self._mailbox = context.members.mailbox()
+        self._peer_scores = [_PeerScore() for _ in range(context.members.size)]
+        self._last_election_step = 0
+        self._pending_leader: int | None = None
         self.pulls = 0
         self.staleness = 0
         """Number of steps by which the last fetched leader parameters lagged behind this replica.
@@ -217,13 +219,13 @@ class PolledLeaderRule(PolledRule):
 
         Collective over the replica.
         """
-        self._score.observe(at.loss_sum, at.samples)
+        self._score.record_loss(at.loss_sum, at.samples)
         if self.members.size == 1:
             return
-        self._take(self._box.poll(), at)
-        if at.step - self._elected >= self._config.period(at.epoch):
-            self._elected = at.step
-            self._elect(at)
+        self._handle_messages(self._mailbox.poll(), at)
+        if at.step - self._last_election_step >= self._config.period(at.epoch):
+            self._last_election_step = at.step
+            self._elect_leader(at)
 
     def finish_pending(self) -> None:
         """Discard all in-flight messages and abandon a pending request.
@@ -231,9 +233,9 @@ class PolledLeaderRule(PolledRule):
         Collective over the group.
         """
         if self.members.size > 1:
-            self._box.drain()
-            self._box.drain()
-            self._asked = None
+            self._mailbox.drain()
+            self._mailbox.drain()
+            self._pending_leader = None
 
     def tally(self) -> dict[str, float]:
         """Return this replica's number of pulls and the staleness of the last one. Local."""
@@ -250,46 +252,46 @@ class PolledLeaderRule(PolledRule):
         """Restore this replica's score history from a checkpoint. Local."""
         self._score.load_state(state)
 
-    def _elect(self, at: StepInfo) -> None:
+    def _elect_leader(self, at: StepInfo) -> None:
         """Send this replica's score to all peers, and request the best peer's parameters."""
         vector_N = self._payload.pack()
-        score = self._score.value() if bool(torch.isfinite(vector_N).all()) else math.inf
+        score = self._score.compute_score() if bool(torch.isfinite(vector_N).all()) else math.inf
         for other in range(self.members.size):
             if other != self.members.rank:
-                self._box.post(other, np.array([score, at.step], np.float64))
-        self._known[self.members.rank] = _Known(score, at.step)
+                self._mailbox.post(other, np.array([score, at.step], np.float64))
+        self._peer_scores[self.members.rank] = _PeerScore(score, at.step)
         oldest = at.step - self._config.expires * self._config.period(at.epoch)
         candidates = [
             (peer.score, rank)
-            for rank, peer in enumerate(self._known)
-            if peer.arrived >= oldest and peer.score < math.inf
+            for rank, peer in enumerate(self._peer_scores)
+            if peer.received_step >= oldest and peer.score < math.inf
         ]
         leader = min(candidates, default=(math.inf, self.members.rank))[1]
-        if leader != self.members.rank and self._asked is None:
-            self._asked = leader
-            self._box.post(leader, np.zeros(_ASK_BYTES, np.uint8))
+        if leader != self.members.rank and self._pending_leader is None:
+            self._pending_leader = leader
+            self._mailbox.post(leader, np.zeros(_REQUEST_BYTES, np.uint8))
 
-    def _take(self, messages: list[tuple[int, np.ndarray]], at: StepInfo) -> None:
+    def _handle_messages(self, messages: list[tuple[int, np.ndarray]], at: StepInfo) -> None:
         """Store peer scores, answer parameter requests, and apply the leader's reply."""
         for source, payload in messages:
             if payload.nbytes == _SCORE_BYTES:
                 score, _ = payload.view(np.float64).tolist()
-                self._known[source] = _Known(score, at.step)
-            elif payload.nbytes == _ASK_BYTES:
-                self._answer(source, at)
-            elif source == self._asked:
-                self._asked = None
-                self._follow(payload, at)
+                self._peer_scores[source] = _PeerScore(score, at.step)
+            elif payload.nbytes == _REQUEST_BYTES:
+                self._send_parameters(source, at)
+            elif source == self._pending_leader:
+                self._pending_leader = None
+                self._pull_towards_leader(payload, at)
 
-    def _answer(self, source: int, at: StepInfo) -> None:
+    def _send_parameters(self, source: int, at: StepInfo) -> None:
         """Send this replica's step and packed parameters to the peer that requested them."""
         vector = self._payload.pack().numpy().view(np.uint8)
         message = np.empty(_SCORE_BYTES + vector.nbytes, np.uint8)
         message[:8] = np.array([at.step], np.int64).view(np.uint8)
         message[_SCORE_BYTES:] = vector
-        self._box.post(source, message)
+        self._mailbox.post(source, message)
 
-    def _follow(self, payload: np.ndarray, at: StepInfo) -> None:
+    def _pull_towards_leader(self, payload: np.ndarray, at: StepInfo) -> None:
         """Move towards the received leader parameters; copy them if ours are not finite."""
         vector_N = self._payload.pack()
         leader_N = torch.from_numpy(payload[_SCORE_BYTES:].view(vector_N.numpy().dtype))

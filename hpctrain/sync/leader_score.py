@@ -26,14 +26,14 @@ from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
 
-class Score(Protocol):
+class ElectionScore(Protocol):
     """Interface of the loss that ranks this replica in a leader election; smaller is better."""
 
-    def observe(self, loss_sum: float, samples: int) -> None:
+    def record_loss(self, loss_sum: float, samples: int) -> None:
         """Record this rank's summed loss and sample count for one training step. Local."""
         ...
 
-    def value(self) -> float:
+    def compute_score(self) -> float:
         """Return the replica's election score, or inf if it is not finite.
 
         The result is identical on the replica's ranks. Collective over the replica.
@@ -45,7 +45,7 @@ class Score(Protocol):
     def load_state(self, state: State) -> None: ...
 
 
-class TrainLoss:
+class TrainLossScore:
     """Leader election score: the replica's mean training loss over a sliding window of steps.
 
     Args:
@@ -54,20 +54,22 @@ class TrainLoss:
     """
 
     def __init__(self, inside: Communicator, window: int) -> None:
-        self._inside = inside
+        self._replica_comm = inside
         self._window = window
-        self._last: deque[tuple[float, int]] = deque(maxlen=window)
+        self._losses: deque[tuple[float, int]] = deque(maxlen=window)
 
-    def observe(self, loss_sum: float, samples: int) -> None:
+    def record_loss(self, loss_sum: float, samples: int) -> None:
         """Append this step's summed loss and sample count to the sliding window. Local."""
-        self._last.append((loss_sum, samples))
+        self._losses.append((loss_sum, samples))
 
-    def value(self) -> float:
+    def compute_score(self) -> float:
         """Return the mean training loss over the window; inf before the first step.
 
         Collective over the replica.
         """
-        return _mean(self._inside, np.array(self._last, np.float64).reshape(-1, 2).sum(0))
+        return _allreduce_mean_loss(
+            self._replica_comm, np.array(self._losses, np.float64).reshape(-1, 2).sum(0)
+        )
 
     def state(self) -> State:
         """Return this rank's (window, 2) loss sums and sample counts for the checkpoint. Local.
@@ -75,20 +77,20 @@ class TrainLoss:
         The window starts empty after a resume with another world size.
         """
         rows = torch.zeros(self._window, 2, dtype=torch.float64, device="cpu")
-        for row, entry in zip(rows, self._last, strict=False):
+        for row, entry in zip(rows, self._losses, strict=False):
             row[:] = torch.tensor(entry, dtype=torch.float64, device="cpu")
-        return State({"window": Placed(rows, "per_rank", "reset")}, {"seen": len(self._last)})
+        return State({"window": Placed(rows, "per_rank", "reset")}, {"seen": len(self._losses)})
 
     def load_state(self, state: State) -> None:
         """Restore the sliding window of losses, if the checkpoint has one for this rank. Local."""
-        self._last.clear()
+        self._losses.clear()
         if "window" in state.tensors:
             count = int(state.counters["seen"] or 0)
             rows = state.tensors["window"].tensor[:count].tolist()
-            self._last.extend((loss, int(samples)) for loss, samples in rows)
+            self._losses.extend((loss, int(samples)) for loss, samples in rows)
 
 
-class ProbeLoss:
+class ProbeLossScore:
     """Leader election score: the replica's loss on a held-out batch that all replicas share.
 
     Args:
@@ -97,15 +99,15 @@ class ProbeLoss:
     """
 
     def __init__(self, inside: Communicator, forward: Callable[[], tuple[float, int]]) -> None:
-        self._inside = inside
+        self._replica_comm = inside
         self._forward = forward
 
-    def observe(self, loss_sum: float, samples: int) -> None:
+    def record_loss(self, loss_sum: float, samples: int) -> None:
         """Ignore the training loss, which the probe score does not use. Local."""
 
-    def value(self) -> float:
+    def compute_score(self) -> float:
         """Evaluate the probe batch and return its mean loss. Collective over the replica."""
-        return _mean(self._inside, np.array(self._forward(), np.float64))
+        return _allreduce_mean_loss(self._replica_comm, np.array(self._forward(), np.float64))
 
     def state(self) -> State:
         """Return an empty state: the probe score keeps nothing between steps. Local."""
@@ -115,7 +117,7 @@ class ProbeLoss:
         """Do nothing: the probe score has no state to restore. Local."""
 
 
-def _mean(inside: Communicator, sums: np.ndarray) -> float:
+def _allreduce_mean_loss(inside: Communicator, sums: np.ndarray) -> float:
     """All-reduce (loss sum, samples) over the replica; return the mean, or inf if not finite."""
     if inside.size > 1:
         inside.allreduce(sums)

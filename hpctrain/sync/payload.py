@@ -20,25 +20,25 @@ from torch import Tensor
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.pinned_memory import host_buffer
+from hpctrain.transport.pinned_memory import empty_host_buffer
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import BufferPolicy
 
 
-class Held(Protocol):
+class ShardedPayloadSource(Protocol):
     """Interface to a copy of this rank's shard of a sharded (FSDP) model's parameters."""
 
-    def refresh(self) -> None:
+    def copy_from_model(self) -> None:
         """Copy the model's current parameter shards into the local copy. Local."""
         ...
 
-    def write_back(self) -> None:
+    def copy_to_model(self) -> None:
         """Copy the local copy back into the model's parameter shards. Local."""
         ...
 
 
-class TravellingVector:
+class SyncPayload:
     """Packs parameters, buffers and momentum, in that order, into one flat host vector.
 
     For a CPU model with only parameters to send, the vector is the parameters' own memory.
@@ -60,32 +60,34 @@ class TravellingVector:
         momentum_vectors: Mapping[str, Tensor],
         replica: Communicator,
         buffers: BufferPolicy = "mix",
-        forget: Callable[[], None] | None = None,
-        held: Held | None = None,
+        reset_optimizer: Callable[[], None] | None = None,
+        sharded: ShardedPayloadSource | None = None,
     ) -> None:
-        self._replica, self._held = replica, held
+        self._replica, self._sharded = replica, sharded
         self.n_params = flat.n_params
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
-        self._mixed = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
+        self._buffer_shapes = {
+            n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())
+        }
         """Shapes of the buffers that the payload includes, by name."""
-        self._forget = forget
+        self._reset_optimizer = reset_optimizer
         self.dtype = flat.params_P.dtype
-        extra = self._extra()
+        extra = self._extra_tensors()
         self.size = self.n_params + sum(part.numel() for part in extra)
         """Number of elements in the packed vector."""
         self._device = flat.params_P.device
         self._in_place = not extra and self._device.type == "cpu"
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
 
-    def level(self) -> None:
+    def average_buffers(self) -> None:
         """Average the included buffers over the replica's ranks. Collective over the replica.
 
         Each rank has seen different samples, so their running statistics differ.
         """
-        if self._replica.size > 1 and self._mixed:
-            buffers = self._buffers()
+        if self._replica.size > 1 and self._buffer_shapes:
+            buffers = self._synced_buffers()
             mean = torch.cat([buffer.flatten().double() for buffer in buffers]).cpu()
             self._replica.allreduce(mean.numpy())
             mean /= self._replica.size
@@ -98,22 +100,22 @@ class TravellingVector:
 
         N is `size`. Overwrites the result of an earlier call. Collective over the replica.
         """
-        if self._held:
-            self._held.refresh()
-        self.level()
+        if self._sharded:
+            self._sharded.copy_from_model()
+        self.average_buffers()
         if self._in_place:
             return self._flat.params_P.detach()
         if not self._host.numel():
-            self._host = host_buffer([self.size], self.dtype, self._device)
+            self._host = empty_host_buffer([self.size], self.dtype, self._device)
         offset = 0
-        for part in (self._flat.params_P, *self._extra()):
+        for part in (self._flat.params_P, *self._extra_tensors()):
             self._host[offset : offset + part.numel()].copy_(part.flatten(), non_blocking=True)
             offset += part.numel()
         if self._device.type == "cuda":
             torch.cuda.current_stream(self._device).synchronize()
         return self._host
 
-    def unpack(self, *, met: bool = True) -> None:
+    def unpack(self, *, end_of_round: bool = True) -> None:
         """Copy the packed vector back into the parameters, buffers and momentum. Local.
 
         Args:
@@ -121,33 +123,33 @@ class TravellingVector:
         """
         if not self._in_place:
             offset = 0
-            for part in (self._flat.params_P, *self._extra()):
+            for part in (self._flat.params_P, *self._extra_tensors()):
                 part.copy_(
                     self._host[offset : offset + part.numel()].view(part.shape), non_blocking=True
                 )
                 offset += part.numel()
-        if self._held:
-            self._held.write_back()
-        if met and self._forget:
-            self._forget()
+        if self._sharded:
+            self._sharded.copy_to_model()
+        if end_of_round and self._reset_optimizer:
+            self._reset_optimizer()
 
-    def _extra(self) -> list[Tensor]:
+    def _extra_tensors(self) -> list[Tensor]:
         """Return the buffers and momentum that follow the parameters in the payload. Local."""
-        return [*self._buffers(), *self._momentum]
+        return [*self._synced_buffers(), *self._momentum]
 
-    def _buffers(self) -> list[Tensor]:
+    def _synced_buffers(self) -> list[Tensor]:
         """Return the module's current tensors for the buffers included in the payload. Local.
 
         Raises:
             ConfigError: a buffer was removed or has changed its shape.
         """
-        if not self._mixed:
+        if not self._buffer_shapes:
             return []
         present = self._flat.buffers
-        for name, shape in self._mixed.items():
+        for name, shape in self._buffer_shapes.items():
             if name not in present or present[name].shape != shape:
                 raise ConfigError(
                     f'the buffer "{name}" had the shape {tuple(shape)}, and has changed since. '
                     'Replicas can only average buffers of fixed shape: set buffers = "own"'
                 )
-        return [present[name].detach() for name in self._mixed]
+        return [present[name].detach() for name in self._buffer_shapes]

@@ -25,11 +25,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.sparse_codec import Coding, Header, Slot
-from hpctrain.compress.topk_select import NOTHING, Selector
+from hpctrain.compress.sparse_codec import MessageHeader, MessageSlot, SparseEncoding
+from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
+from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, check_param_dtype
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
@@ -41,16 +41,18 @@ class QsparseRule(PeriodicRule):
     def __init__(self, config: Qsparse, context: RuleContext) -> None:
         super().__init__(config, context)
         params_P = context.payload.pack()[: context.payload.n_params]
-        require_dtype(config, params_P)
+        check_param_dtype(config, params_P)
         self._centre_P = params_P.clone()
-        self._memory_P = torch.zeros_like(params_P)
+        self._residual_P = torch.zeros_like(params_P)
         self._part = slice(*context.members.part.indices(context.payload.n_params)[:2])
         n = max(self._part.stop - self._part.start, 0)
-        self._count = math.ceil(config.density * n)
-        self._coding = Coding("block16", config.value)
-        self._selector = Selector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
-        self._meetings = 0
-        self._spread = True
+        self._k = math.ceil(config.density * n)
+        self._coding = SparseEncoding("block16", config.value)
+        self._selector = TopkSelector(
+            max(n, 1), kernel="auto" if self.members.size > 1 else "numpy"
+        )
+        self._n_rounds = 0
+        self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
@@ -64,7 +66,7 @@ class QsparseRule(PeriodicRule):
             return
         square = np.zeros(1)
         if members.across is not None:
-            square[0] = self._exchange(vector_N)
+            square[0] = self._exchange_topk(vector_N)
         members.sum_pieces(square)
         if not math.isfinite(square[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
@@ -72,20 +74,20 @@ class QsparseRule(PeriodicRule):
         vector_N[:n_params] = self._centre_P
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
-        self._spread = members.inside.size == 1
-        self._meetings += 1
+        self._residual_gathered = members.inside.size == 1
+        self._n_rounds += 1
         self.held(at, {"memory_norm": math.sqrt(square[0] / members.size)})
 
     def finish_pending(self) -> None:
         """All-gather the parts of the error-feedback residual. Collective over the replica."""
-        if not self._spread:
-            self.members.spread(self._memory_P.numpy())
-            self._spread = True
+        if not self._residual_gathered:
+            self.members.spread(self._residual_P.numpy())
+            self._residual_gathered = True
 
     def state(self) -> State:
         """Return the centre and this replica's residual; call after `finish_pending`. Local."""
-        tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._memory_P)}
-        return State(tensors, self._trigger.counters() | {"meetings": self._meetings})
+        tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._residual_P)}
+        return State(tensors, self._trigger.counters() | {"meetings": self._n_rounds})
 
     def load_state(self, state: State) -> None:
         """Restore the centre and the error-feedback residual from a checkpoint. Local.
@@ -93,11 +95,11 @@ class QsparseRule(PeriodicRule):
         If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
         """
         self._centre_P.copy_(state.tensors["centre"].tensor)
-        self._memory_P.copy_(state.tensors["memory"].tensor)
+        self._residual_P.copy_(state.tensors["memory"].tensor)
         self._trigger.load_counters(state.counters)
-        self._meetings = int(state.counters["meetings"] or 0)
+        self._n_rounds = int(state.counters["meetings"] or 0)
 
-    def _exchange(self, vector_N: Tensor) -> float:
+    def _exchange_topk(self, vector_N: Tensor) -> float:
         """All-gather the top-k changes and apply them to this rank's part of the centre.
 
         Collective over the corresponding ranks of all replicas.
@@ -107,19 +109,19 @@ class QsparseRule(PeriodicRule):
                 finite.
         """
         members, part = self.members, self._part
-        self._memory_P[part] += self._centre_P[part] - vector_N[part]
-        centre_K, residual_K = self._centre_P[part].numpy(), self._memory_P[part].numpy()
+        self._residual_P[part] += self._centre_P[part] - vector_N[part]
+        centre_K, residual_K = self._centre_P[part].numpy(), self._residual_P[part].numpy()
         n, coding = len(residual_K), self._coding
-        message = np.zeros(coding.slot_bytes(n, self._count), np.uint8)
-        slot = Slot(message, n, self._count, coding)
-        picked = self._selector.pick(residual_K, self._count)
-        entries = picked if picked.finite else NOTHING
-        residual_K[entries.indices_K] -= slot.write(
-            self._meetings, 0, entries, Header(picked.finite)
+        message = np.zeros(coding.slot_bytes(n, self._k), np.uint8)
+        slot = MessageSlot(message, n, self._k, coding)
+        picked = self._selector.select_topk(residual_K, self._k)
+        entries = picked if picked.finite else NO_ENTRIES
+        residual_K[entries.indices_K] -= slot.encode(
+            self._n_rounds, 0, entries, MessageHeader(picked.finite)
         )
         for row in members.gather_rows(message):
-            header, indices, values = Slot(row, n, self._count, coding).read(self._meetings, 0)
+            header, indices, values = MessageSlot(row, n, self._k, coding).decode(self._n_rounds, 0)
             if not header.finite:
                 return math.inf
             centre_K[indices] -= values / np.float32(members.size)
-        return float(torch.linalg.vector_norm(self._memory_P[part], dtype=torch.float64)) ** 2
+        return float(torch.linalg.vector_norm(self._residual_P[part], dtype=torch.float64)) ** 2

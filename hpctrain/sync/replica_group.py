@@ -4,7 +4,7 @@ A replica is a set of ranks with identical parameters: a single rank, or the ran
 of the gradient exchange. A vector is split into parts, and the p-th rank of each replica
 communicates part p with the p-th rank of the others. A vector thus leaves a replica once, however
 many ranks it has, and is then reassembled within each replica. If several replicas share a node,
-`NodeSum` reduces in shared memory first, so that only one copy crosses the network.
+`HierarchicalAllreduce` reduces in shared memory first, so that only one copy crosses the network.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import numpy as np
 
 from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import Communicator, Mailbox
-from hpctrain.transport.topology import numbered, ranks_in
+from hpctrain.transport.topology import number_labels, ranks_within_groups
 
 AllReduce = Callable[[Communicator, np.ndarray], None]
 """A collective function that sums a vector in place over a communicator's ranks."""
 
 
-class NodeSum:
+class HierarchicalAllreduce:
     """All-reduce that sums within each node in shared memory, then between the nodes.
 
     Construction is collective.
@@ -70,7 +70,7 @@ class NodeSum:
         self._window.close()
 
 
-class Relay:
+class ReplicaMailbox:
     """A replica's mailbox: its first rank sends and receives, and broadcasts what arrives.
 
     Args:
@@ -79,43 +79,45 @@ class Relay:
     """
 
     def __init__(self, box: Mailbox | None, inside: Communicator) -> None:
-        self._box, self._inside = box, inside
+        self._mailbox, self._replica_comm = box, inside
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         """Send a message to replica `dest` without blocking; only the first rank sends it.
 
         All ranks of the replica must pass the same payload.
         """
-        if self._box is not None:
-            self._box.post(dest, payload)
+        if self._mailbox is not None:
+            self._mailbox.post(dest, payload)
 
     def poll(self) -> list[tuple[int, np.ndarray]]:
         """Return the (source, payload) messages received so far, without waiting for others.
 
         Collective over the replica.
         """
-        return self._share([] if self._box is None else self._box.poll())
+        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.poll())
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
         """Wait for all in-flight messages and return those received. Collective over the group."""
-        return self._share([] if self._box is None else self._box.drain())
+        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.drain())
 
-    def _share(self, messages: list[tuple[int, np.ndarray]]) -> list[tuple[int, np.ndarray]]:
+    def _broadcast_messages(
+        self, messages: list[tuple[int, np.ndarray]]
+    ) -> list[tuple[int, np.ndarray]]:
         """Broadcast the first rank's received messages to the other ranks of the replica."""
-        if self._inside.size == 1:
+        if self._replica_comm.size == 1:
             return messages
         sizes = np.array([(source, payload.nbytes) for source, payload in messages], np.int64)
-        header = sizes.tobytes() if self._inside.rank == 0 else None
-        header = self._inside.broadcast_bytes(header, 0)
-        if self._inside.rank > 0:
+        header = sizes.tobytes() if self._replica_comm.rank == 0 else None
+        header = self._replica_comm.broadcast_bytes(header, 0)
+        if self._replica_comm.rank > 0:
             rows = np.frombuffer(header, np.int64).reshape(-1, 2).tolist()
             messages = [(source, np.empty(nbytes, np.uint8)) for source, nbytes in rows]
         for _, payload in messages:
-            self._inside.broadcast(payload, 0)
+            self._replica_comm.broadcast(payload, 0)
         return messages
 
 
-def _as_it_is(comm: Communicator, vector_N: np.ndarray) -> None:
+def _dense_allreduce(comm: Communicator, vector_N: np.ndarray) -> None:
     comm.allreduce(vector_N)
 
 
@@ -150,22 +152,22 @@ class ReplicaGroup:
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
         group_ranks = [rank for rank in range(comm.size) if group_of[rank] == group_of[me]]
         self.everyone = len(group_ranks) == comm.size
-        replicas = numbered([replica_of[rank] for rank in group_ranks])
+        replicas = number_labels([replica_of[rank] for rank in group_ranks])
         self.rank = replicas[group_ranks.index(me)]
         self.size = max(replicas) + 1
         places = int(np.bincount(replicas).min())
         self.inside = comm.split_by(replica_of)
         place = self.inside.rank if self.inside.rank < places else None
-        local_ranks = ranks_in(replica_of)
+        local_ranks = ranks_within_groups(replica_of)
         places_of = [group * comm.size + local_ranks[r] for r, group in enumerate(group_of)]
-        across = comm.split_by(places_of, order=numbered(replica_of))
+        across = comm.split_by(places_of, order=number_labels(replica_of))
         self.across = None if place is None else across
         self._parts = [slice(*shard_bounds(n, p, places)) for p in range(places)]
         self.part = self._parts[place] if place is not None else slice(0, 0)
-        self._node_sum: NodeSum | None = None
+        self._node_allreduce: HierarchicalAllreduce | None = None
         if self.across is not None and self.across.topology.n_nodes < self.across.size:
             longest = self._parts[0].stop - self._parts[0].start
-            self._node_sum = NodeSum(self.across, longest * 8)
+            self._node_allreduce = HierarchicalAllreduce(self.across, longest * 8)
 
     def adopt(self, state: State) -> State:
         """Adapt a rule's checkpointed state to the current replica layout.
@@ -182,7 +184,7 @@ class ReplicaGroup:
                 self.mean(tensors[name].tensor.numpy())
         return State(tensors, state.counters)
 
-    def sum(self, vector_N: np.ndarray, by: AllReduce = _as_it_is) -> None:
+    def sum(self, vector_N: np.ndarray, by: AllReduce = _dense_allreduce) -> None:
         """Sum a vector in place over the replicas; the result is identical on all ranks.
 
         Collective over the group.
@@ -193,13 +195,13 @@ class ReplicaGroup:
         """
         if self.size == 1:
             return
-        if self._node_sum is not None:
-            self._node_sum(vector_N[self.part], by)
+        if self._node_allreduce is not None:
+            self._node_allreduce(vector_N[self.part], by)
         elif self.across is not None:
             by(self.across, vector_N[self.part])
         self.spread(vector_N)
 
-    def mean(self, vector_N: np.ndarray, by: AllReduce = _as_it_is) -> None:
+    def mean(self, vector_N: np.ndarray, by: AllReduce = _dense_allreduce) -> None:
         """Average a vector in place over the replicas. Collective over the group."""
         if self.size > 1:
             self.sum(vector_N, by)
@@ -320,12 +322,12 @@ class ReplicaGroup:
         if self.inside.rank == 0:
             assert self.across is not None
             box = self.across.mailbox()
-        return Relay(box, self.inside)
+        return ReplicaMailbox(box, self.inside)
 
     def close(self) -> None:
         """Free the shared memory used for sums within a node. Collective over the group."""
-        if self._node_sum is not None:
-            self._node_sum.close()
+        if self._node_allreduce is not None:
+            self._node_allreduce.close()
 
     def spread(self, vector_N: np.ndarray) -> None:
         """All-gather the ranks' parts of a vector in place. Collective over the replica."""

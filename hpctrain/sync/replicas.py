@@ -20,24 +20,24 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Replicas:
+class ReplicaLayout:
     """The assignment of all ranks to model replicas, and this rank's position in it."""
 
-    of_rank: tuple[int, ...]
+    replica_of_rank: tuple[int, ...]
     """Replica index of each rank; replicas are numbered in order of their first rank."""
-    inside: Communicator
+    replica_comm: Communicator
     """Communicator of the ranks in this rank's replica."""
     rank: int
     """Global rank of this process."""
-    parties: tuple[int, ...] = ()
+    compression_groups: tuple[int, ...] = ()
     """Number of compression groups in each replica's gradient exchange; see `state.Pieces`."""
 
     @classmethod
-    def make(cls, comm: Communicator, of_rank: Sequence[int]) -> Replicas:
+    def from_assignment(cls, comm: Communicator, of_rank: Sequence[int]) -> ReplicaLayout:
         """Create the layout from each rank's replica index, splitting `comm`. Collective."""
         return cls(tuple(of_rank), comm.split_by(of_rank), comm.rank)
 
-    def with_parties(self, comm: Communicator, exchange: State) -> Replicas:
+    def with_compression_groups(self, comm: Communicator, exchange: State) -> ReplicaLayout:
         """Return a copy that also has each replica's number of compression groups. Collective.
 
         Args:
@@ -46,53 +46,55 @@ class Replicas:
         """
         local = max((p.pieces.parties for p in exchange.tensors.values() if p.pieces), default=0)
         counts = comm.allgather_json(local)
-        firsts = [self.of_rank.index(number) for number in range(self.count)]
-        return replace(self, parties=tuple(counts[rank] for rank in firsts))
+        firsts = [self.replica_of_rank.index(number) for number in range(self.n_replicas)]
+        return replace(self, compression_groups=tuple(counts[rank] for rank in firsts))
 
     @property
-    def count(self) -> int:
+    def n_replicas(self) -> int:
         """Number of model replicas in the run."""
-        return max(self.of_rank) + 1
+        return max(self.replica_of_rank) + 1
 
     @property
-    def mine(self) -> int:
+    def replica_index(self) -> int:
         """Index of the replica that this rank belongs to."""
-        return self.of_rank[self.rank]
+        return self.replica_of_rank[self.rank]
 
     @property
-    def ranks(self) -> tuple[int, ...]:
+    def replica_ranks(self) -> tuple[int, ...]:
         """Global ranks of this rank's replica, ascending; the first writes its checkpoints."""
-        return tuple(r for r, number in enumerate(self.of_rank) if number == self.mine)
+        return tuple(
+            r for r, number in enumerate(self.replica_of_rank) if number == self.replica_index
+        )
 
-    def each_its_own(self, state: State) -> State:
+    def as_per_replica(self, state: State) -> State:
         """Mark a state's replicated tensors as per-replica, so each replica checkpoints its own.
 
         After a resume with different replicas, each starts at the mean of the old ones.
         Error-feedback residuals keep their sum over all compression groups, averaged over replicas.
         Local.
         """
-        if self.count == 1:
+        if self.n_replicas == 1:
             return state
-        owner = self.ranks[0]
+        owner = self.replica_ranks[0]
         tensors = {}
         for name, placed in state.tensors.items():
             if placed.placement == "replicated" and placed.tensor.dtype.is_floating_point:
                 placed = replace(placed, placement="replica", resize="mean", owner=owner)
             elif placed.pieces is not None and placed.resize == "keep":  # sharded by fully_shard
-                pieces = replace(placed.pieces, party=self.mine, parties=self.count)
+                pieces = replace(placed.pieces, party=self.replica_index, parties=self.n_replicas)
                 placed = replace(placed, resize="mean", pieces=pieces)
             elif placed.pieces is not None:  # each replica has its own compression groups
                 pieces = replace(
                     placed.pieces,
-                    party=sum(self.parties[: self.mine]) + placed.pieces.party,
-                    parties=sum(self.parties),
+                    party=sum(self.compression_groups[: self.replica_index]) + placed.pieces.party,
+                    parties=sum(self.compression_groups),
                 )
                 placed = replace(placed, pieces=pieces)
             tensors[name] = placed
         return State(tensors, state.counters)
 
 
-def require_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
+def check_groups_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
     """Check that no synchronization group splits a replica. Local.
 
     Raises:
@@ -109,7 +111,7 @@ def require_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) 
             )
 
 
-def require_joined(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> None:
+def check_replicas_connected(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> None:
     """Check that the sync rules connect every replica to every other, at least indirectly. Local.
 
     Args:
@@ -134,12 +136,12 @@ def require_joined(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> N
         )
 
 
-Scopes = Callable[[str], tuple[int, ...]]
+ScopeResolver = Callable[[str], tuple[int, ...]]
 """A function that maps a scope name to the group index of each rank."""
 
 
-def rule_groups(
-    names: Iterable[str], scopes: Scopes, topology: Topology, of_rank: Sequence[int]
+def resolve_rule_groups(
+    names: Iterable[str], scopes: ScopeResolver, topology: Topology, of_rank: Sequence[int]
 ) -> list[tuple[int, ...]]:
     """Return each rank's group index under each rule, given the rules' scopes. Local.
 
@@ -148,14 +150,14 @@ def rule_groups(
     """
     groups = []
     for name in names:
-        group_of = cross_groups(topology, of_rank) if name == "cross" else scopes(name)
-        require_nested(of_rank, group_of, name)
+        group_of = cross_node_groups(topology, of_rank) if name == "cross" else scopes(name)
+        check_groups_nested(of_rank, group_of, name)
         groups.append(group_of)
-    require_joined(of_rank, groups)
+    check_replicas_connected(of_rank, groups)
     return groups
 
 
-def cross_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
+def cross_node_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
     """Return each rank's group for scope "cross": its replica's index within its node. Local."""
     places: list[int] = []
     for rank, replica in enumerate(of_rank):

@@ -12,9 +12,9 @@ from torch import Tensor
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import State
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.sync_schedule import Elapsed, Trigger
+from hpctrain.sync.sync_schedule import ElapsedProgress, SyncTrigger
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import RuleTable
@@ -29,7 +29,7 @@ the parameters at which the gradient was computed; "after_update" is after the o
 class StepInfo:
     """The current training step on this rank (progress, learning rate, loss), passed to rules."""
 
-    elapsed: Elapsed
+    elapsed: ElapsedProgress
     lr: float
     """Learning rate of this step."""
     loss_sum: float
@@ -53,7 +53,7 @@ class RuleContext:
     """The replica group, payload and callbacks that a synchronization rule is built with."""
 
     members: ReplicaGroup
-    payload: TravellingVector
+    payload: SyncPayload
     gradient_norm: Callable[[], float]
     """Returns the Euclidean norm of the current step's gradient before clipping. Local."""
     probe: Callable[[], tuple[float, int]] | None = None
@@ -67,7 +67,7 @@ Ground = RuleContext
 """Alias of `RuleContext`, the name that release 0.1.0 documented."""
 
 
-def require_dtype(config: RuleTable, params_P: Tensor) -> None:
+def check_param_dtype(config: RuleTable, params_P: Tensor) -> None:
     """Check that the rule can communicate parameters of this dtype. Local.
 
     A custom training loop has no [train] section, so the dtype is only known from the model.
@@ -124,7 +124,7 @@ class Rule(Protocol):
 
         Args:
             at: The current training step.
-            vector_N: (N,) the packed payload from `TravellingVector.pack`, parameters first.
+            vector_N: (N,) the packed payload from `SyncPayload.pack`, parameters first.
 
         Raises:
             NonFinite: no replica has finite parameters.
@@ -170,28 +170,28 @@ class PeriodicRule:
         self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
     ) -> None:
         self.members = context.members
-        self._trigger = Trigger(config.unit, period or config.period)
-        self._tally: dict[str, float] = {}
+        self._trigger = SyncTrigger(config.unit, period or config.period)
+        self._metrics: dict[str, float] = {}
 
     def observe(self, at: StepInfo) -> None:
         """Do nothing between synchronization rounds; override to act at every step. Local."""
 
     def due(self, at: StepInfo) -> bool:
         """Return True if a full period has passed since the last synchronization round. Local."""
-        return self._trigger.due(at.elapsed)
+        return self._trigger.is_due(at.elapsed)
 
     def held(self, at: StepInfo, tally: dict[str, float]) -> None:
         """Mark a synchronization round as done and store its metrics; call it in `meet`. Local."""
-        self._trigger.held(at.elapsed)
-        self._tally = tally
+        self._trigger.mark_synced(at.elapsed)
+        self._metrics = tally
 
     def tally(self) -> dict[str, float]:
         """Return the metrics of the last synchronization round. Local."""
-        return self._tally
+        return self._metrics
 
     def recall(self, tally: dict[str, float]) -> None:
         """Restore the last synchronization round's metrics from a checkpoint. Local."""
-        self._tally = tally
+        self._metrics = tally
 
     def remark(self) -> str:
         """Return a warning message for the user; by default there is none (""). Local."""
@@ -209,7 +209,7 @@ class PeriodicRule:
         self._trigger.load_counters(state.counters)
 
 
-class PolledRule:
+class AsyncRule:
     """Base class of asynchronous rules, which post messages and poll for them at every step."""
 
     phase: Phase = "after_update"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.rule import PeriodicRule, Phase, Rule, StepInfo
 
 
@@ -19,67 +19,67 @@ class NamedRule:
     name: str
     """Prefix of the rule's metrics and checkpoint keys: its index in the list and its kind."""
     rule: Rule
-    payload: TravellingVector
+    payload: SyncPayload
 
 
-class Rules:
+class RuleChain:
     """Applies a run's synchronization rules in configuration order; the list may be empty."""
 
     def __init__(self, rules: Sequence[NamedRule]) -> None:
-        self._running = list(rules)
+        self._rules = list(rules)
 
     @property
     def names(self) -> list[str]:
         """Name (index and kind) of each synchronization rule. Local."""
-        return [named.name for named in self._running]
+        return [named.name for named in self._rules]
 
     @property
     def groups(self) -> list[tuple[int, ...]]:
         """Each rank's group index under each synchronization rule. Local."""
-        return [named.rule.members.group_of for named in self._running]
+        return [named.rule.members.group_of for named in self._rules]
 
     @property
     def leader(self) -> int | None:
         """Index of the global leader replica, or None unless the last rule elects one. Local."""
-        if not self._running or not self._running[-1].rule.members.everyone:
+        if not self._rules or not self._rules[-1].rule.members.everyone:
             return None
-        metrics = self._running[-1].rule.tally()
+        metrics = self._rules[-1].rule.tally()
         return int(metrics["leader"]) if "leader" in metrics else None
 
     @property
-    def mends(self) -> bool:
+    def recovers_non_finite(self) -> bool:
         """True if some rule recovers a replica whose parameters are inf or NaN. Local."""
-        return any(named.rule.mends for named in self._running)
+        return any(named.rule.mends for named in self._rules)
 
     def before_update(self, at: StepInfo) -> None:
         """Run the rules that act between the backward pass and the optimizer step. Collective."""
-        self._run("before_update", at)
+        self._run_phase("before_update", at)
 
     def after_update(self, at: StepInfo) -> None:
         """Run the rules that act after the optimizer step. Collective."""
-        self._run("after_update", at)
+        self._run_phase("after_update", at)
 
     def finish_pending(self) -> None:
         """Complete the in-flight communication of all rules. Collective."""
-        for named in self._running:
+        for named in self._rules:
             named.rule.finish_pending()
 
-    def tally(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """Return all rules' metrics for metrics.jsonl, prefixed with the rule names. Local."""
         return {
             f"{named.name}.{name}": value
-            for named in self._running
+            for named in self._rules
             for name, value in named.rule.tally().items()
         }
 
-    def remarks(self) -> list[str]:
+    def collect_warnings(self) -> list[str]:
         """Return all rules' warning messages, prefixed with the rule names. Local."""
-        return [f"{r.name}: {text}" for r in self._running if (text := r.rule.remark())]
+        return [f"{r.name}: {text}" for r in self._rules if (text := r.rule.remark())]
 
     def state(self) -> State:
         """Return the checkpoint state of all rules; call after `finish_pending`. Local."""
         parts = {}
-        for named in self._running:
+        for named in self._rules:
             parts[named.name] = part = named.rule.state()
             part.counters["layout"] = named.rule.members.layout
             part.counters["tally"] = json.dumps(named.rule.tally())
@@ -91,7 +91,7 @@ class Rules:
         Raises:
             ConfigError: the checkpoint was written with different rules.
         """
-        for named in self._running:
+        for named in self._rules:
             rule = named.rule
             saved = state.below(named.name)
             same_layout = saved.counters.get("layout") == rule.members.layout
@@ -106,9 +106,9 @@ class Rules:
                     "Resume with the [[sync]] tables the run was started with"
                 ) from error
 
-    def _run(self, phase: Phase, at: StepInfo) -> None:
+    def _run_phase(self, phase: Phase, at: StepInfo) -> None:
         """Let each rule of this phase observe the step, and synchronize if a round is due."""
-        for named in self._running:
+        for named in self._rules:
             rule = named.rule
             if rule.phase == phase:
                 rule.observe(at)

@@ -23,7 +23,7 @@ Unit = Literal["steps", "total_steps", "seconds"]
 
 
 @dataclass(frozen=True)
-class Elapsed:
+class ElapsedProgress:
     """Training progress in each unit that a synchronization period can be measured in."""
 
     step: int
@@ -34,12 +34,12 @@ class Elapsed:
     seconds: float = 0.0
     """Seconds since this launch of the run started, from the latest control all-reduce."""
 
-    def of(self, unit: Unit) -> float:
+    def in_unit(self, unit: Unit) -> float:
         """Return the progress in local steps, mean steps or seconds, as `unit` selects. Local."""
         return {"steps": self.step, "total_steps": self.total_steps, "seconds": self.seconds}[unit]
 
 
-class Trigger:
+class SyncTrigger:
     """Tracks the last synchronization round and decides when the next is due on all replicas.
 
     Args:
@@ -49,19 +49,19 @@ class Trigger:
 
     def __init__(self, unit: Unit, period: Callable[[float], int]) -> None:
         self._unit, self._period = unit, period
-        self._last = 0.0
+        self._last_sync = 0.0
 
-    def due(self, now: Elapsed) -> bool:
+    def is_due(self, now: ElapsedProgress) -> bool:
         """Return True if a full period has passed since the last synchronization round. Local."""
-        return now.of(self._unit) - self._last >= self._period(now.epoch)
+        return now.in_unit(self._unit) - self._last_sync >= self._period(now.epoch)
 
-    def held(self, now: Elapsed) -> None:
+    def mark_synced(self, now: ElapsedProgress) -> None:
         """Record that the replicas have just synchronized. Local."""
-        self._last = now.of(self._unit)
+        self._last_sync = now.in_unit(self._unit)
 
     def counters(self) -> dict[str, Counter]:
         """Return the time of the last round and its unit, for the checkpoint. Local."""
-        return {"last_meeting": self._last, "unit": self._unit}
+        return {"last_meeting": self._last_sync, "unit": self._unit}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
         """Restore the time of the last synchronization round from a checkpoint. Local.
@@ -70,4 +70,4 @@ class Trigger:
         replicas synchronize at once.
         """
         if self._unit != "seconds" and counters.get("unit", self._unit) == self._unit:
-            self._last = float(counters.get("last_meeting") or 0.0)
+            self._last_sync = float(counters.get("last_meeting") or 0.0)

@@ -10,84 +10,86 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.data.probe_set import reserve
+from hpctrain.data.probe_set import split_probe_set
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.optimiser.base import AppliedUpdate, Optimiser
-from hpctrain.runs.io_timeout import told
+from hpctrain.optimiser.base import NoOpOptimiser, Optimiser
+from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
-from hpctrain.sync.payload import Held, TravellingVector
+from hpctrain.sync.payload import ShardedPayloadSource, SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replicas import Replicas, Scopes, rule_groups
+from hpctrain.sync.replicas import ReplicaLayout, ScopeResolver, resolve_rule_groups
 from hpctrain.sync.rule import RuleContext
-from hpctrain.sync.rule_chain import NamedRule, Rules
-from hpctrain.trainer.device_setup import require_equal_gpus
+from hpctrain.sync.rule_chain import NamedRule, RuleChain
+from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_reducer, prepare_horovod
-from hpctrain.transport.hierarchy import Levels
+from hpctrain.transport.dense_reducer import make_reducer, register_horovod_process_sets
+from hpctrain.transport.hierarchy import Hierarchy
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
 
 
-def find_scopes(run: Run, comm: Communicator) -> Scopes:
+def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
     """Return a function that maps a scope, such as "node", to the group of each rank. Collective.
 
     Raises:
         UsageError: The groups do not fit the ranks, or the network switches are unknown.
     """
-    return partial(Levels.of(comm, os.environ).scope, groups=run.topology.groups)
+    return partial(
+        Hierarchy.discover(comm, os.environ).groups_for_scope, groups=run.topology.groups
+    )
 
 
-def connect(
-    run: Run, comm: Communicator, flat: FlatModel, scopes: Scopes
-) -> tuple[Replicas, Exchange, Optimiser | AppliedUpdate]:
+def build_exchange_and_optimizer(
+    run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver
+) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimiser]:
     """Divide the ranks into replicas, and build the gradient exchange and optimizer. Collective.
 
     Raises:
         HpctrainError: The exchange does not fit these ranks.
     """
     device = flat.params_P.device
-    replicas = Replicas.make(comm, scopes(run.exchange.scope))
+    replicas = ReplicaLayout.from_assignment(comm, scopes(run.exchange.scope))
     reducers = partial(
         make_reducer,
-        comm=replicas.inside,
+        comm=replicas.replica_comm,
         device=device,
         stall_check_s=run.watchdog.warn_s,
         abort_s=run.watchdog.abort_s or None,
     )
     for regulariser in run.regulariser:
         if regulariser.draws_on_device:
-            require_equal_gpus(replicas.inside, device, regulariser.kind)
+            check_same_gpu_model(replicas.replica_comm, device, regulariser.kind)
     context = ExchangeContext(
-        flat, replicas.inside, reducers, run.optimiser, moved=bool(run.regulariser)
+        flat, replicas.replica_comm, reducers, run.optimiser, moved=bool(run.regulariser)
     )
-    with told("connecting the ranks to exchange gradients"):
-        if groups := run.exchange.horovod_groups(replicas.of_rank, comm.topology.node_of):
-            prepare_horovod(comm, groups, run.watchdog.warn_s)
+    with warn_if_slow("connecting the ranks to exchange gradients"):
+        if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
+            register_horovod_process_sets(comm, groups, run.watchdog.warn_s)
         exchange = run.exchange.build(context)
     optimizer = (
-        AppliedUpdate() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
+        NoOpOptimiser() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
     )
-    optimizer.divide(replicas.inside)
-    return replicas.with_parties(comm, exchange.state()), exchange, optimizer
+    optimizer.distribute_work(replicas.replica_comm)
+    return replicas.with_compression_groups(comm, exchange.state()), exchange, optimizer
 
 
-def make_rules(
+def build_sync_rules(
     configs: Sequence[SyncConfig],
-    scopes: Scopes,
-    replicas: Replicas,
+    scopes: ScopeResolver,
+    replicas: ReplicaLayout,
     comm: Communicator,
     flat: FlatModel,
-    optimizer: Optimiser | AppliedUpdate,
+    optimizer: Optimiser | NoOpOptimiser,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
-    held: Held | None = None,
-) -> Rules:
+    shard_source: ShardedPayloadSource | None = None,
+) -> RuleChain:
     """Build the sync rules of a configured run or a custom training loop. Collective.
 
     Args:
@@ -99,30 +101,30 @@ def make_rules(
         optimizer: Its state is mixed or reset if a rule's `momentum` says so.
         make_context: Creates a `RuleContext` from the replica group, the payload and the probe.
         make_probe: Creates the function that computes the loss on a number of probe samples.
-        shard_source: Provides the parameters of a sharded model; see `TravellingVector`.
+        shard_source: Provides the parameters of a sharded model; see `SyncPayload`.
 
     Raises:
         ConfigError: A rule's scope splits a replica, or some replicas are never synchronized.
     """
-    groups = rule_groups(
-        [config.scope for config in configs], scopes, comm.topology, replicas.of_rank
+    groups = resolve_rule_groups(
+        [config.scope for config in configs], scopes, comm.topology, replicas.replica_of_rank
     )
     rules = []
     for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
         reset_state = optimizer.reset if config.momentum == "reset" else None
-        payload = TravellingVector(
-            flat, mixed_state, replicas.inside, config.buffers, reset_state, held
+        payload = SyncPayload(
+            flat, mixed_state, replicas.replica_comm, config.buffers, reset_state, shard_source
         )
-        members = ReplicaGroup(comm, replicas.of_rank, group_of, payload.size)
+        members = ReplicaGroup(comm, replicas.replica_of_rank, group_of, payload.size)
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
         rule = config.build(make_context(members, payload, probe=probe))
         rules.append(NamedRule(f"{number}_{config.label}", rule, payload))
-    return Rules(rules)
+    return RuleChain(rules)
 
 
-def reserve_probe(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
+def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
     """Return the training set and the probe set on which a rule compares replicas, if any. Local.
 
     Raises:
@@ -131,10 +133,10 @@ def reserve_probe(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
     count = max((rule.probe_samples_wanted for rule in run.sync), default=0)
     if not count:
         return data.train, None
-    return reserve(data.train, count, run.seed)
+    return split_probe_set(data.train, count, run.seed)
 
 
-def probe_forward(
+def make_probe_forward(
     flat: FlatModel, spec: Spec, probe: Samples, replica_comm: Communicator, count: int
 ) -> Callable[[], tuple[float, int]]:
     """Return a function that evaluates this rank's share of the first `count` probe samples.

@@ -15,44 +15,44 @@ import numpy as np
 import torch
 
 from hpctrain import torch_compat
-from hpctrain.batch.controller import BatchControl
-from hpctrain.clock import Clock
+from hpctrain.batch.controller import BatchController
+from hpctrain.clock import TrainingClock
 from hpctrain.compress.numba_fallback import report_fallbacks
 from hpctrain.config.run_config import Run
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.loader import Loader
-from hpctrain.data.partition import shards_of
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.partition import partition_dataset
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.residual_clipping import ResidualClipping
-from hpctrain.models.compile_and_checkpoint import uncompiled
-from hpctrain.models.ema import AveragedWeights
+from hpctrain.models.compile_and_checkpoint import force_eager
+from hpctrain.models.ema import EmaWeights
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise.estimator_choice import choose_form
+from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
-from hpctrain.noise.measurement import Measurement
-from hpctrain.regularise.regularisers import Regularisers
-from hpctrain.runs.metrics.name_checks import MetricNames
-from hpctrain.runs.metrics.run_logger import Journal
+from hpctrain.noise.measurement import NoiseMonitor
+from hpctrain.regularise.regularisers import RegulariserChain
+from hpctrain.runs.metrics.name_checks import MetricNameFilter
+from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
-from hpctrain.sync.eval_weights import Views
+from hpctrain.sync.eval_weights import EvalWeights
 from hpctrain.sync.rule import RuleContext
 from hpctrain.trainer.build_distributed import (
-    connect,
-    find_scopes,
-    make_rules,
-    probe_forward,
-    reserve_probe,
+    build_exchange_and_optimizer,
+    build_sync_rules,
+    make_probe_forward,
+    reserve_probe_set,
+    resolve_scopes,
 )
-from hpctrain.trainer.control_plane import Agreement
-from hpctrain.trainer.node_hour_budget import Budget
-from hpctrain.trainer.rng_state import RandomState
-from hpctrain.trainer.run_manager import Keeper
-from hpctrain.trainer.step_timer import Stopwatch
-from hpctrain.trainer.unused_params import Unreached
+from hpctrain.trainer.control_plane import ControlPlane
+from hpctrain.trainer.node_hour_budget import NodeHourBudget
+from hpctrain.trainer.rng_state import RngState
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.trainer.step_timer import StepTimer
+from hpctrain.trainer.unused_params import UnusedParameters
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 from hpctrain.transport.watchdog import Watchdog
 
 
@@ -77,24 +77,28 @@ class TrainingContext:
         config: Run,
         comm: Communicator,
         data: DataSets,
-        rng: RandomState,
+        rng: RngState,
         flat: FlatModel,
         watchdog: Watchdog,
-        run_manager: Keeper,
+        run_manager: RunManager,
     ) -> None:
         self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
-        self.device, scopes = flat.params_P.device, find_scopes(config, comm)
+        self.device, scopes = flat.params_P.device, resolve_scopes(config, comm)
         with report_fallbacks(comm):
-            self.replicas, self.exchange, self.optimizer = connect(config, comm, flat, scopes)
+            self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
+                config, comm, flat, scopes
+            )
             self.clipping = ResidualClipping(self.exchange)
-            train, probe = reserve_probe(config, data)
+            train, probe = reserve_probe_set(config, data)
             rule_context = partial(
                 RuleContext, gradient_norm=self._grad_norm, lr_base=config.lr.base, seed=config.seed
             )
-            inside = self.replicas.inside
-            make_probe = partial(probe_forward, flat, data.spec, probe, inside) if probe else None
-            self.sync_rules = make_rules(
+            inside = self.replicas.replica_comm
+            make_probe = (
+                partial(make_probe_forward, flat, data.spec, probe, inside) if probe else None
+            )
+            self.sync_rules = build_sync_rules(
                 config.sync,
                 scopes,
                 self.replicas,
@@ -107,23 +111,25 @@ class TrainingContext:
         self.clock, sampler = self._build_sampler(train)
         self.measurement = self._build_noise_measurement()
         heartbeat = partial(self.heartbeat, "measure")
-        self.batch_controller = BatchControl(
+        self.batch_controller = BatchController(
             config.batch,
             config.lr,
             ranks=comm.size,
-            replicas=self.replicas.count,
+            replicas=self.replicas.n_replicas,
             flat=flat,
             measurement=self.measurement,
-            whole_set=lambda: measure_diversity(flat, data.spec, train, comm, tell=heartbeat).b_s,
+            exact_diversity=lambda: (
+                measure_diversity(flat, data.spec, train, comm, tell=heartbeat).b_s
+            ),
         )
         micro_batch, prefetch = config.batch.micro_for(comm.size), config.data.prefetch
         self.loader = Loader(train, sampler, micro_batch, prefetch, self.device, data.processes)
-        self.control_plane = Agreement(comm, self.replicas, own_pace=config.own_pace)
-        seed = config.seed + self.replicas.mine
-        self.regularizers = Regularisers(
+        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
+        seed = config.seed + self.replicas.replica_index
+        self.regularizers = RegulariserChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
         )
-        self.eval_weights = Views(flat, self.replicas, comm)
+        self.eval_weights = EvalWeights(flat, self.replicas, comm)
         self.eval_needs_two_samples = self._batchnorm_rejects_single_sample(
             data.test, training=False
         )
@@ -131,27 +137,29 @@ class TrainingContext:
         data_config = config.data.model_copy(update=data.found)
         self.resolved_config = config.model_copy(update={"data": data_config})
         """The configuration, completed with the values that were inferred from the data."""
-        self.config_toml = to_toml(self.resolved_config)
+        self.config_toml = config_to_toml(self.resolved_config)
         """The resolved configuration as TOML, which every checkpoint stores."""
-        self.ema = AveragedWeights(flat, config.train.average)
-        self.budget = Budget(config, comm, run_manager.meter) if config.train.budget else None
-        self.totals = Sums()
+        self.ema = EmaWeights(flat, config.train.average)
+        self.budget = (
+            NodeHourBudget(config, comm, run_manager.meter) if config.train.budget else None
+        )
+        self.totals = SumStats()
         """The seconds that this rank has spent in its steps, and the bytes that it has sent."""
-        self.unused_params = Unreached(flat, inside)
-        self.timer = Stopwatch(self.device, self.totals)
-        self.metric_names = MetricNames()
+        self.unused_params = UnusedParameters(flat, inside)
+        self.timer = StepTimer(self.device, self.totals)
+        self.metric_names = MetricNameFilter()
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.compiles_loss = config.train.compile and self.device.type == "cuda"
         """True if torch.compile covers the loss. On a CPU it does not, to keep earlier results."""
 
     @property
-    def logger(self) -> Journal:
+    def logger(self) -> RunLogger:
         """The writer of the metrics file, the status file and the progress display."""
-        return self.run_manager.journal
+        return self.run_manager.logger
 
     def heartbeat(self, phase: str) -> None:
         """Report the current step and phase to the stall watchdog. Local."""
-        self.watchdog.beat(self.clock.step, phase)
+        self.watchdog.mark_progress(self.clock.step, phase)
 
     def autocast(self) -> AbstractContextManager[None]:
         """Return a bfloat16 autocast context if the run uses mixed precision. Local."""
@@ -179,7 +187,7 @@ class TrainingContext:
             name: component.state() for name, component in self._stateful_components().items()
         }
         for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
-            states[name] = self.replicas.each_its_own(states[name])
+            states[name] = self.replicas.as_per_replica(states[name])
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -191,10 +199,10 @@ class TrainingContext:
         for name, component in self._stateful_components().items():
             component.load_state(states[name])
         clock = self.clock
-        if clock.total_steps is not None and not (clock.as_released or clock.own_pace):
+        if clock.total_steps is not None and not (clock.legacy_schedule or clock.asynchronous):
             # The remaining steps may have another batch size than the earlier ones.
             steps_left = max(clock.total_steps - clock.step, 0)
-            samples_left = self.loader.samples_in(steps_left, self.config.batch.batch_global)
+            samples_left = self.loader.count_samples(steps_left, self.config.batch.batch_global)
             clock.total_samples = clock.samples + samples_left
 
     def _stateful_components(self) -> dict[str, Stateful]:
@@ -217,18 +225,22 @@ class TrainingContext:
         norm = self.optimizer.norm
         return self.flat.grad_norm() if norm is None else float(norm)
 
-    def _build_sampler(self, train: Samples) -> tuple[Clock, SampleOrder]:
+    def _build_sampler(self, train: Samples) -> tuple[TrainingClock, GlobalBatchSampler]:
         """Return the clock that counts steps and samples, and the global batch sampler. Local."""
         config, rank, size = self.config, self.comm.rank, self.comm.size
-        clock = Clock.of(config.train, len(train), config.batch.batch_global)
-        shards = shards_of(config.data, train, size, config.seed)
-        sampler = SampleOrder(len(train), config.seed, rank, size, shards, self.replicas.ranks)
+        clock = TrainingClock.from_config(config.train, len(train), config.batch.batch_global)
+        shards = partition_dataset(config.data, train, size, config.seed)
+        sampler = GlobalBatchSampler(
+            len(train), config.seed, rank, size, shards, self.replicas.replica_ranks
+        )
         sampler.never_single = self._batchnorm_rejects_single_sample(train, training=True)
         if config.train.steps:
-            clock.total_samples = sampler.samples_in(config.train.steps, config.batch.batch_global)
+            clock.total_samples = sampler.count_samples(
+                config.train.steps, config.batch.batch_global
+            )
         if self._batchnorm_layers() and config.batch.adaptive:
-            sampler.least_left = 2 * size
-        clock.own_pace = sampler.own_pace = config.own_pace
+            sampler.min_last_batch = 2 * size
+        clock.asynchronous = sampler.asynchronous = config.is_asynchronous
         return clock, sampler
 
     def _batchnorm_layers(self) -> list[torch_compat.BatchNormBase]:
@@ -245,7 +257,7 @@ class TrainingContext:
         if not any(training or layer.running_mean is None for layer in self._batchnorm_layers()):
             return False
         # A model that was compiled for a batch of one would be slower for all other batches.
-        with self.preserve_rng_and_buffers(), uncompiled(), torch.no_grad():
+        with self.preserve_rng_and_buffers(), force_eager(), torch.no_grad():
             self.flat.train() if training else self.flat.module.eval()
             try:
                 inputs, targets = samples.batch(np.arange(1), epoch=0)
@@ -257,18 +269,18 @@ class TrainingContext:
                 return False
         return False
 
-    def _build_noise_measurement(self) -> Measurement:
+    def _build_noise_measurement(self) -> NoiseMonitor:
         """Build the gradient-noise measurement with the estimator that fits the run. Collective."""
-        config, replicas = self.config, self.replicas.count
-        estimator = choose_form(
+        config, replicas = self.config, self.replicas.n_replicas
+        estimator = choose_noise_estimator(
             config.batch.measure,
-            needed=config.needs_noise,
-            exact=config.leaves_mean,
+            needed=config.needs_gradient_noise,
+            exact=config.has_full_mean_gradient,
             ranks=self.comm.size,
             replicas=replicas,
-            own_pace=config.own_pace,
+            asynchronous=config.is_asynchronous,
         )
-        return Measurement(
+        return NoiseMonitor(
             estimator,
             self.comm,
             self.flat,

@@ -19,38 +19,40 @@ from dataclasses import dataclass, replace
 import torch
 
 from hpctrain.state import Placed, State
-from hpctrain.sync.replicas import Replicas
-from hpctrain.trainer.stop_request import describe
+from hpctrain.sync.replicas import ReplicaLayout
+from hpctrain.trainer.stop_request import describe_stop_reason
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Maxima, StepMessage, Sums
+from hpctrain.transport.control_message import ControlMessage, MaxStats, SumStats
 
-EVERY = 16
+REDUCE_EVERY_STEPS = 16
 """The number of steps between two all-reduces of the sums over several replicas."""
-LOOK_S = 3.0
+POLL_INTERVAL_S = 3.0
 """Seconds between two all-reduces of the maxima; between 1 and `REDUCE_EVERY_STEPS` steps."""
 
-_OF_STEPS = ("loss", "correct", "samples", "non_finite")
+_PER_INTERVAL_FIELDS = ("loss", "correct", "samples", "non_finite")
 """The sums that restart from zero after each all-reduce; all others are cumulative."""
-_TOLD = ("loss", "correct", "samples")
+_LOGGED_FIELDS = ("loss", "correct", "samples")
 """The per-interval sums that appear in the metrics file."""
 
 
 @dataclass(frozen=True)
-class News:
+class ControlUpdate:
     """The control all-reduces that completed at a step; a field is None if its own did not."""
 
-    sums: Sums | None = None
-    maxima: Maxima | None = None
+    sums: SumStats | None = None
+    maxima: MaxStats | None = None
 
     @property
     def stop_reason(self) -> str | None:
         """The reason for which all ranks stop after this step; None to continue."""
         return (
-            describe(int(self.maxima.stop_code)) if self.maxima and self.maxima.stop_code else None
+            describe_stop_reason(int(self.maxima.stop_code))
+            if self.maxima and self.maxima.stop_code
+            else None
         )
 
 
-class Looks:
+class StopPoller:
     """All-reduces stop requests and checkpoint progress, at every step or every few seconds.
 
     Args:
@@ -59,29 +61,29 @@ class Looks:
             all-reduce starts every `POLL_INTERVAL_S` seconds and is read when the next one starts.
     """
 
-    def __init__(self, message: StepMessage, *, in_step: bool) -> None:
-        self._message, self._in_step = message, in_step
-        self.restart()
+    def __init__(self, message: ControlMessage, *, synchronous: bool) -> None:
+        self._message, self._synchronous = message, synchronous
+        self.reset()
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Reset the schedule, because the run has gone back to an earlier step.
 
         No all-reduce may be in flight. Local.
         """
-        self._every = 1
+        self._interval_steps = 1
         """The number of steps from the last poll to the next."""
-        self._at = 0
+        self._last_poll_step = 0
         """The step at which the last all-reduce started."""
-        self._before = (0, 0.0)
+        self._previous_poll = (0, 0.0)
         """The step at which the all-reduce before that started, and the run's seconds at that time.
         """
 
     @property
-    def late(self) -> int:
+    def delay_steps(self) -> int:
         """The number of further steps until all ranks know a value that one of them reports now."""
-        return 0 if self._in_step else 2 * self._every
+        return 0 if self._synchronous else 2 * self._interval_steps
 
-    def look(self, step: int, maxima: Maxima, *, done: bool = False) -> Maxima | None:
+    def poll(self, step: int, maxima: MaxStats, *, done: bool = False) -> MaxStats | None:
         """Contribute this rank's maxima if a poll is due, and return a completed result.
 
         Collective.
@@ -91,28 +93,28 @@ class Looks:
             maxima: This rank's values.
             done: True after the last step; no all-reduce is then left in flight.
         """
-        if self._in_step:
+        if self._synchronous:
             self._message.start_maxima(maxima)
             return self._message.wait_maxima()
-        if not done and step < self._at + self._every:
+        if not done and step < self._last_poll_step + self._interval_steps:
             return None
         reduced = self._message.wait_maxima()
         if reduced:
-            self._pace(reduced.seconds)
+            self._adapt_interval(reduced.seconds)
         self._message.start_maxima(maxima)
-        self._at = step
+        self._last_poll_step = step
         return self._message.wait_maxima() if done else reduced
 
-    def _pace(self, seconds: float) -> None:
+    def _adapt_interval(self, seconds: float) -> None:
         """Set the polling interval from the all-reduced time, so that it is equal on all ranks."""
-        step, (step_before, seconds_before) = self._at, self._before
-        self._before = step, seconds
+        step, (step_before, seconds_before) = self._last_poll_step, self._previous_poll
+        self._previous_poll = step, seconds
         if step_before:
-            steps = LOOK_S * (step - step_before) / max(seconds - seconds_before, 1e-9)
-            self._every = min(max(int(steps), 1), EVERY)
+            steps = POLL_INTERVAL_S * (step - step_before) / max(seconds - seconds_before, 1e-9)
+            self._interval_steps = min(max(int(steps), 1), REDUCE_EVERY_STEPS)
 
 
-class Agreement:
+class ControlPlane:
     """Runs the all-reduces of each step's control values. The constructor is collective.
 
     Args:
@@ -121,48 +123,54 @@ class Agreement:
         asynchronous: True if replicas make different numbers of steps.
     """
 
-    def __init__(self, comm: Communicator, replicas: Replicas, *, own_pace: bool = False) -> None:
-        self.own_pace = own_pace
-        self._own = self._replica = Sums(), Maxima()
+    def __init__(
+        self, comm: Communicator, replicas: ReplicaLayout, *, asynchronous: bool = False
+    ) -> None:
+        self.asynchronous = asynchronous
+        self._local = self._replica = SumStats(), MaxStats()
         """This rank's values of the last step; `_replica` has them reduced over its replica."""
-        self._inside = StepMessage(replicas.inside.duplicate())
-        self._world = self._inside if replicas.count == 1 else StepMessage(comm.duplicate())
-        self._said = Sums()
+        self._replica_message = ControlMessage(replicas.replica_comm.duplicate())
+        self._world_message = (
+            self._replica_message if replicas.n_replicas == 1 else ControlMessage(comm.duplicate())
+        )
+        self._accumulated = SumStats()
         """This rank's sums since it started its last all-reduce over all ranks."""
-        self._sent = Sums()
+        self._in_flight = SumStats()
         """This rank's contribution to the all-reduce in flight, which a checkpoint must keep."""
-        self._sends_again = False
-        self._looks = Looks(self._world, in_step=False)
+        self._must_resend = False
+        self._poller = StopPoller(self._world_message, synchronous=False)
 
     @property
-    def in_step(self) -> bool:
+    def synchronous(self) -> bool:
         """True if there is one replica, so that all ranks reduce together at every step."""
-        return self._world is self._inside
+        return self._world_message is self._replica_message
 
-    def start(self, sums: Sums, maxima: Maxima) -> None:
+    def start_allreduce(self, sums: SumStats, maxima: MaxStats) -> None:
         """Start the non-blocking all-reduce of a step's values. Collective over the replica."""
-        self._own = sums, maxima
-        pending = self.own_pace and self._world.under_way and not self._world.test()
-        self._inside.start(sums, replace(maxima, pending=float(pending)))
+        self._local = sums, maxima
+        pending = (
+            self.asynchronous and self._world_message.in_flight and not self._world_message.test()
+        )
+        self._replica_message.start(sums, replace(maxima, pending=float(pending)))
 
-    def wait(self) -> tuple[Sums, Sums]:
+    def wait_for_replica(self) -> tuple[SumStats, SumStats]:
         """Return this rank's sums and those of its replica. Collective over the replica."""
-        self._replica = self._inside.wait()
-        return self._own[0], self._replica[0]
+        self._replica = self._replica_message.wait()
+        return self._local[0], self._replica[0]
 
     @property
-    def local_sums(self) -> Sums:
+    def local_sums(self) -> SumStats:
         """This rank's contribution to the most recent control all-reduce. Local."""
-        return self._own[0]
+        return self._local[0]
 
     @property
-    def polls_late(self) -> int:
+    def poll_delay_steps(self) -> int:
         """The number of further steps until all ranks know a value that one of them reports now."""
-        if self.in_step:
+        if self.synchronous:
             return 0
-        return 2 if self.own_pace else self._looks.late
+        return 2 if self.asynchronous else self._poller.delay_steps
 
-    def take_reduced(self, step: int, done: bool) -> News:
+    def collect_reduced(self, step: int, done: bool) -> ControlUpdate:
         """Return the all-reduces over all ranks that completed since the last call. Collective.
 
         Call it once per step, after `wait_for_replica`.
@@ -171,93 +179,99 @@ class Agreement:
             step: The number of finished steps; identical on all ranks unless they are asynchronous.
             done: True after the last step; no all-reduce is then left in flight.
         """
-        if self.in_step:
-            return News(*self._replica)
-        if self._sends_again:
-            self._world.start_sums(self._sent)
-            self._sends_again = False
-        local, maxima = self._own
-        self._said = _add(self._said, local)
-        if self.own_pace:
-            return self._hear_at_own_pace()
-        sums = self._hear_sums(done) if done or step % EVERY == 0 else None
-        return News(sums, self._looks.look(step, maxima, done=done))
+        if self.synchronous:
+            return ControlUpdate(*self._replica)
+        if self._must_resend:
+            self._world_message.start_sums(self._in_flight)
+            self._must_resend = False
+        local, maxima = self._local
+        self._accumulated = _accumulate(self._accumulated, local)
+        if self.asynchronous:
+            return self._collect_async()
+        sums = self._collect_sums(done) if done or step % REDUCE_EVERY_STEPS == 0 else None
+        return ControlUpdate(sums, self._poller.poll(step, maxima, done=done))
 
-    def finish(self) -> Sums | None:
+    def flush_sums(self) -> SumStats | None:
         """All-reduce and return the sums that are still pending when a run ends early.
 
         Collective.
         """
-        return None if self.in_step else self._hear_sums(done=True)
+        return None if self.synchronous else self._collect_sums(done=True)
 
     def state(self) -> State:
         """Return the pending sums for a checkpoint, so that a resumed run logs them. Local."""
-        if self.in_step:
+        if self.synchronous:
             return State()
-        pending = [[getattr(sums, name) for name in _TOLD] for sums in (self._sent, self._said)]
+        pending = [
+            [getattr(sums, name) for name in _LOGGED_FIELDS]
+            for sums in (self._in_flight, self._accumulated)
+        ]
         tensor = torch.tensor(pending, dtype=torch.float64)
         return State({"unheard": Placed(tensor, "per_rank", "sum")})
 
     def load_state(self, state: State) -> None:
         """Restore the pending sums; checkpoints of earlier releases have none. Local."""
-        if "unheard" in state.tensors and not self.in_step:
+        if "unheard" in state.tensors and not self.synchronous:
             sent, local = state.tensors["unheard"].tensor.tolist()
-            self._sent, self._said = (
-                Sums(**dict(zip(_TOLD, sums, strict=True))) for sums in (sent, local)
+            self._in_flight, self._accumulated = (
+                SumStats(**dict(zip(_LOGGED_FIELDS, sums, strict=True))) for sums in (sent, local)
             )
-            if self.own_pace:
-                self._sent, self._said = Sums(), _add(self._sent, self._said)
-            self._sends_again = not self.own_pace
+            if self.asynchronous:
+                self._in_flight, self._accumulated = (
+                    SumStats(),
+                    _accumulate(self._in_flight, self._accumulated),
+                )
+            self._must_resend = not self.asynchronous
 
-    def _hear_sums(self, done: bool) -> Sums | None:
+    def _collect_sums(self, done: bool) -> SumStats | None:
         """Wait for the all-reduce of the previous interval and start the next one. Collective."""
-        reduced = self._world.wait_sums()
-        self._world.start_sums(self._said)
-        self._sent, self._said = self._said, Sums()
+        reduced = self._world_message.wait_sums()
+        self._world_message.start_sums(self._accumulated)
+        self._in_flight, self._accumulated = self._accumulated, SumStats()
         if done:
-            last = self._world.wait_sums()
-            self._sent = Sums()
+            last = self._world_message.wait_sums()
+            self._in_flight = SumStats()
             assert last
-            return last if reduced is None else _add(reduced, last)
+            return last if reduced is None else _accumulate(reduced, last)
         return reduced
 
-    def _hear_at_own_pace(self) -> News:
+    def _collect_async(self) -> ControlUpdate:
         """Start an all-reduce if none is in flight, or read it once the whole replica has it."""
-        if not self._world.under_way:
-            self._world.start(self._said, self._own[1])
-            self._sent, self._said = self._said, Sums()
-            return News()
+        if not self._world_message.in_flight:
+            self._world_message.start(self._accumulated, self._local[1])
+            self._in_flight, self._accumulated = self._accumulated, SumStats()
+            return ControlUpdate()
         if self._replica[1].pending:
-            return News()
+            return ControlUpdate()
         # The next all-reduce starts only at the next step, after this one has been acted on.
-        self._sent = Sums()
+        self._in_flight = SumStats()
         return self.drain()
 
-    def drain(self) -> News:
+    def drain(self) -> ControlUpdate:
         """Wait for the all-reduces in flight, if any, and return their results. Collective."""
-        return News(self._world.wait_sums(), self._world.wait_maxima())
+        return ControlUpdate(self._world_message.wait_sums(), self._world_message.wait_maxima())
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Forget pending sums after `drain`, because the run has gone back to an earlier step.
 
         Local.
         """
-        self._sent, self._said = Sums(), Sums()
-        self._looks.restart()
+        self._in_flight, self._accumulated = SumStats(), SumStats()
+        self._poller.reset()
 
-    def total(self, sums: Sums) -> Sums:
+    def allreduce_totals(self, sums: SumStats) -> SumStats:
         """Return `sums` added over all ranks, outside the training loop. Collective."""
         self.drain()
-        self._world.start(sums, Maxima())
-        return self._world.wait()[0]
+        self._world_message.start(sums, MaxStats())
+        return self._world_message.wait()[0]
 
     def ranks_with(self, condition: bool) -> list[int]:
         """Return the ranks on which `condition` is true. Collective."""
         self.drain()
-        return self._world.ranks_with(condition)
+        return self._world_message.gather_ranks_where(condition)
 
 
-def _add(before: Sums, after: Sums) -> Sums:
+def _accumulate(before: SumStats, after: SumStats) -> SumStats:
     """Return `after` with the per-interval sums of `before` added to it."""
-    both = {name: getattr(before, name) + getattr(after, name) for name in _OF_STEPS}
+    both = {name: getattr(before, name) + getattr(after, name) for name in _PER_INTERVAL_FIELDS}
     return replace(after, **both)

@@ -12,14 +12,14 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config_base import load_function
-from hpctrain.data.nested_batch import Nested, Part, map_tensors, tensors_of
+from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
-from hpctrain.models.loss import arguments, dtype_of, floats_as, without_gradient
+from hpctrain.models.loss import call_without_grad, cast_floats, parameter_dtype, user_method_args
 from hpctrain.trainer.context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 
 
-class OwnMetrics:
+class CustomMetrics:
     """Collects outputs and targets during a validation pass, and calls the user's metric function.
 
     The function receives all outputs and targets in the order of the data set, on rank 0. So
@@ -27,62 +27,64 @@ class OwnMetrics:
     """
 
     def __init__(self, ctx: TrainingContext) -> None:
-        self._ctx, self._wanted = ctx, ctx.config.evaluate.metrics
-        self._seen: list[Any] = []
+        self._ctx, self._function_name = ctx, ctx.config.evaluate.metrics
+        self._batches: list[Any] = []
 
-    def see(self, inputs: Part, targets: Part) -> None:
+    def add_batch(self, inputs: BatchData, targets: BatchData) -> None:
         """Store the model's outputs and the targets of a batch, if metrics are configured.
 
         Local.
         """
-        if self._wanted:
+        if self._function_name:
             with self._ctx.autocast():
                 outputs = _predict(self._ctx.flat.module, inputs, targets)
-            pair = map_tensors([outputs, _plain(targets)], _for_numpy)
+            pair = map_tensors([outputs, _unwrap_batch(targets)], _to_numpy_compatible)
             if target_std := self._ctx.spec.target_std:  # undoes the standardisation of the targets
                 mean, std = torch.tensor([self._ctx.spec.target_mean, target_std])
                 pair = map_tensors(pair, lambda tensor: mean + std * tensor)
-            self._seen.append(pair)
+            self._batches.append(pair)
 
-    def joined(self) -> list[Any]:
+    def concat_batches(self) -> list[Any]:
         """Return [[outputs, targets]] of all stored batches, or [] if there are none. Local.
 
         Raises:
             ConfigError: The batches have shapes that cannot be concatenated.
         """
-        return [_joined(self._seen, self._ctx)] if self._seen else []
+        return [_concat_nested(self._batches, self._ctx)] if self._batches else []
 
-    def found(self, comm: Communicator) -> dict[str, float]:
+    def compute(self, comm: Communicator) -> dict[str, float]:
         """Gather all ranks' outputs and return the user's metrics on every rank. Collective.
 
         Raises:
             ConfigError: The function did not return a dictionary of names and numbers.
         """
-        if not self._wanted:
+        if not self._function_name:
             return {}
-        shares = _to_first(self.joined(), comm)
+        shares = _gather_on_rank_zero(self.concat_batches(), comm)
         metrics: dict[str, float] = {}
         if comm.rank == 0:
-            function = load_function("evaluate.metrics", self._wanted, None, None)
-            metrics = _checked(function(*_joined(shares, self._ctx)), self._wanted)
-            metrics = self._within_limits(metrics)
+            function = load_function("evaluate.metrics", self._function_name, None, None)
+            metrics = _check_metrics(
+                function(*_concat_nested(shares, self._ctx)), self._function_name
+            )
+            metrics = self._drop_invalid_names(metrics)
         return dict(comm.broadcast_json(metrics))
 
-    def _within_limits(self, metrics: dict[str, float]) -> dict[str, float]:
+    def _drop_invalid_names(self, metrics: dict[str, float]) -> dict[str, float]:
         """Return the metrics whose names are admitted, and warn of the others. Local."""
         ctx = self._ctx
-        named = [(ctx.metric_names.admit(name), value) for name, value in metrics.items()]
-        for text in ctx.metric_names.take_warnings().values():
+        named = [(ctx.metric_names.accept_name(name), value) for name, value in metrics.items()]
+        for text in ctx.metric_names.pop_warnings().values():
             ctx.logger.warn(ctx.clock, text)
         return {name: value for name, value in named if name is not None}
 
 
-def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:
+def _predict(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
     """Return the outputs for the metric function, from `module.predict` if that exists."""
-    inputs = floats_as(inputs, dtype_of(module))
+    inputs = cast_floats(inputs, parameter_dtype(module))
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
-    args = arguments(inputs, targets) if predict else [_plain(inputs)]
-    outputs = without_gradient(lambda: (predict or module)(*args))
+    args = user_method_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
+    outputs = call_without_grad(lambda: (predict or module)(*args))
     # The output of a Hugging Face model is a dictionary with more than its logits.
     return (
         outputs
@@ -91,24 +93,24 @@ def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:
     )
 
 
-def _plain(part: Part) -> Any:
-    return part.tree if isinstance(part, Nested) else part
+def _unwrap_batch(part: BatchData) -> Any:
+    return part.tree if isinstance(part, NestedBatch) else part
 
 
-def _for_numpy(tensor: Tensor) -> Tensor:
+def _to_numpy_compatible(tensor: Tensor) -> Tensor:
     """Return a detached CPU tensor in a dtype that NumPy has, which excludes bfloat16."""
     dtype = torch.float32 if tensor.dtype == torch.bfloat16 else tensor.dtype
     return tensor.detach().to("cpu", dtype)
 
 
-def _joined(parts: Sequence[Any], ctx: TrainingContext) -> Any:
+def _concat_nested(parts: Sequence[Any], ctx: TrainingContext) -> Any:
     """Concatenate equally nested batches along the sample axis, in the first one's containers."""
-    leaves = zip(*(tensors_of(part) for part in parts), strict=True)
-    concatenated = iter([_one(tensors, ctx.spec.ignore_index) for tensors in leaves])
+    leaves = zip(*(iter_leaves(part) for part in parts), strict=True)
+    concatenated = iter([_concat_padded(tensors, ctx.spec.ignore_index) for tensors in leaves])
     return map_tensors(parts[0], lambda _: next(concatenated))
 
 
-def _one(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
+def _concat_padded(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
     """Concatenate tensors along the sample axis, padding short sequences with `ignore_index`."""
     if len({tensor.shape[1:] for tensor in tensors}) == 1:
         return torch.cat(tensors)
@@ -121,10 +123,10 @@ def _one(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
     return pad_sequence(samples, batch_first=True, padding_value=ignore_index)
 
 
-def _to_first(local: list[Any], comm: Communicator) -> list[Any]:
+def _gather_on_rank_zero(local: list[Any], comm: Communicator) -> list[Any]:
     """Return the lists of all ranks, joined in rank order, on rank 0; [] elsewhere. Collective."""
     packed = io.BytesIO()
-    torch.save(_unnamed(local), packed)
+    torch.save(_to_builtin_containers(local), packed)
     payload = np.frombuffer(packed.getvalue(), np.uint8)
     sizes = comm.allgather_json(len(payload))
     if comm.rank:
@@ -138,14 +140,18 @@ def _to_first(local: list[Any], comm: Communicator) -> list[Any]:
     return gathered
 
 
-def _unnamed(tree: Any) -> Any:
+def _to_builtin_containers(tree: Any) -> Any:
     """Replace the user's container classes, which would need a pickle, with dicts and lists."""
     if isinstance(tree, Mapping):
-        return {key: _unnamed(value) for key, value in tree.items()}
-    return [_unnamed(value) for value in tree] if isinstance(tree, list | tuple) else tree
+        return {key: _to_builtin_containers(value) for key, value in tree.items()}
+    return (
+        [_to_builtin_containers(value) for value in tree]
+        if isinstance(tree, list | tuple)
+        else tree
+    )
 
 
-def _checked(returned: Any, function_name: str) -> dict[str, float]:
+def _check_metrics(returned: Any, function_name: str) -> dict[str, float]:
     """Return the metric function's result as names and floats, or raise ConfigError."""
     try:
         if not isinstance(returned, Mapping):

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hpctrain.config_base import Train
-from hpctrain.errors import BackendError, ConfigError, say
+from hpctrain.errors import BackendError, ConfigError, warn_user
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
@@ -36,9 +36,9 @@ def choose_device(
     if setting == "cpu":
         return torch.device("cpu")
     node = comm.node()
-    visible = gpu_assignment.identities()
-    node_gpus = node.allgather_json((visible, gpu_assignment.nearest()))
-    index = gpu_assignment.share_out(*zip(*node_gpus, strict=True))[node.rank]
+    visible = gpu_assignment.visible_gpu_ids()
+    node_gpus = node.allgather_json((visible, gpu_assignment.find_nearby_gpus()))
+    index = gpu_assignment.assign_gpus(*zip(*node_gpus, strict=True))[node.rank]
     if index is None and share and visible:
         index = node.rank % len(visible)
     # The minimum gives two facts: no rank sees a GPU, and the first rank without its own.
@@ -46,7 +46,7 @@ def choose_device(
     comm.allreduce(minima, "min")
     none_anywhere, without = minima.tolist()
     if setting == "auto" and none_anywhere:
-        _explain_cpu(comm)
+        _warn_about_unused_gpus(comm)
         return torch.device("cpu")
     if index is None or without < comm.size:
         raise BackendError(
@@ -60,16 +60,20 @@ def choose_device(
     return device
 
 
-def _explain_cpu(comm: Communicator) -> None:
+def _warn_about_unused_gpus(comm: Communicator) -> None:
     """Warn that GPUs exist which torch cannot use, or raise if they are Intel's. Collective."""
-    hardware = comm.allgather_json((gpu_assignment.has_intel(), gpu_assignment.device_files()))
+    hardware = comm.allgather_json(
+        (gpu_assignment.has_intel_gpu(), gpu_assignment.list_gpu_device_files())
+    )
     for host, (has_intel, files) in zip(comm.topology.hosts, hardware, strict=True):
         if has_intel:
-            raise BackendError(f"{host} has {gpu_assignment.INTEL}; {gpu_assignment.ON_PROCESSORS}")
-        if gpu_assignment.are_intel(files) and comm.rank == 0:
-            say(f"training on processors: {host} has {gpu_assignment.INTEL}")
+            raise BackendError(
+                f"{host} has {gpu_assignment.INTEL_UNSUPPORTED}; {gpu_assignment.CPU_HINT}"
+            )
+        if gpu_assignment.are_intel_devices(files) and comm.rank == 0:
+            warn_user(f"training on processors: {host} has {gpu_assignment.INTEL_UNSUPPORTED}")
         elif files and comm.rank == 0:
-            say(
+            warn_user(
                 f"training on processors: {host} has GPUs ({', '.join(files)}), and torch "
                 f"{torch.__version__} sees none. Ask the scheduler for them, and install a torch "
                 'built for them; or set train.device = "cpu"'
@@ -78,7 +82,7 @@ def _explain_cpu(comm: Communicator) -> None:
             break
 
 
-def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> None:
+def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) -> None:
     """Check that all GPUs are one model, since models draw different random numbers. Collective.
 
     Args:
@@ -100,7 +104,9 @@ def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> N
 
 
 @contextmanager
-def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Iterator[None]:
+def apply_numeric_settings(
+    train: Train, device: torch.device, *, fixed_shapes: bool
+) -> Iterator[None]:
     """Set TF32, deterministic algorithms and cuDNN autotuning inside the block. Local.
 
     With `fixed_shapes` cuDNN benchmarks its kernels, which it repeats for each new shape. These
@@ -121,7 +127,7 @@ def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Itera
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
         torch.use_deterministic_algorithms(True)
     try:
-        with _tf32(allowed=train.precision != "float32"):
+        with _allow_tf32(allowed=train.precision != "float32"):
             yield
     finally:
         torch.set_deterministic_debug_mode(deterministic)
@@ -130,7 +136,7 @@ def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Itera
 
 
 @contextmanager
-def _tf32(*, allowed: bool) -> Iterator[None]:
+def _allow_tf32(*, allowed: bool) -> Iterator[None]:
     """Allow or forbid TF32 inside the block, and restore the script's settings after it. Local.
 
     Newer releases of torch have `fp32_precision` for each operation beside the two older switches,
@@ -162,7 +168,7 @@ def _tf32(*, allowed: bool) -> Iterator[None]:
                 operation.fp32_precision = precision
 
 
-def unused_speed(train: Train, device: torch.device) -> str | None:
+def suggest_gpu_speedups(train: Train, device: torch.device) -> str | None:
     """Return the unused settings that would speed up a run on a GPU, or None. Local."""
     if device.type == "cpu":
         return None
@@ -183,7 +189,7 @@ def describe_device(device: torch.device) -> str:
     return f'{device} (there are GPUs: train.device = "auto" takes them)' if idle else str(device)
 
 
-def choose_threads(configured: int | None, comm: Communicator) -> int:
+def set_thread_count(configured: int | None, comm: Communicator) -> int:
     """Set and return the number of torch threads of this rank. Collective over the node.
 
     The default is OMP_NUM_THREADS, or else this rank's share of the cores that it may use. A

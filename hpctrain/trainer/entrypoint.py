@@ -11,27 +11,27 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from hpctrain.config.loader import Loaded, from_mapping, load
+from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
-from hpctrain.runs.checkpoint.atomic_io import reason
-from hpctrain.runs.checkpoint.manifest import folder_name
+from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.checkpoint.manifest import step_folder_name
 from hpctrain.runs.hf_model_files import (
     copy_pretrained_files,
     has_pretrained_files,
-    keep_pretrained_files,
+    save_pretrained_files,
 )
-from hpctrain.runs.model_export import MODEL, export_model, write_model
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.runs.model_export import MODEL_FILE, export_model, write_model
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.evaluator import cpu_state_dict
-from hpctrain.trainer.memory_report import explained, report
+from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
 from hpctrain.trainer.sanity_check import sanity_check
-from hpctrain.trainer.startup_banner import data_written_anew
+from hpctrain.trainer.startup_banner import find_changed_data_files
 from hpctrain.trainer.step import accumulate_gradients
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.units import option_seconds
+from hpctrain.units import parse_duration_option
 
-Made = TypeVar("Made")
+Result = TypeVar("Made")
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class RunOutcome:
 
 
 def train(
-    config: str | os.PathLike[str] | Mapping[str, Any] | Loaded | None = None,
+    config: str | os.PathLike[str] | Mapping[str, Any] | LoadedConfig | None = None,
     *,
     set: Sequence[str] = (),  # noqa: A002 - named like --set
     out: str | os.PathLike[str] | None = None,
@@ -70,87 +70,89 @@ def train(
         walltime: The time limit, in seconds or as a text such as "30m", like --walltime.
 
     Raises:
-        HpctrainError: Any error that the command would report; `exit_code` has its exit code.
+        HpctrainError: Any error that the command would report; `parse_exit_code` has its exit code.
     """
-    if isinstance(config, Loaded):
+    if isinstance(config, LoadedConfig):
         loaded = config
     elif isinstance(config, Mapping):
         if set:
             raise ConfigError("give `set` beside a file; a dictionary can hold the values itself")
-        loaded = from_mapping(config)
+        loaded = load_config_from_dict(config)
     elif isinstance(set, str | Mapping):
         raise UsageError(f'train(set={set!r}): a list of texts, such as ["lr.base=0.1"]')
     else:
-        loaded = load(config, set)
+        loaded = load_config(config, set)
     options = parse_options(
         out=None if out is None else Path(out), resume=resume, walltime=walltime
     )
-    return run_on(_mpi_world(), loaded, options)
+    return run_training(_start_mpi(), loaded, options)
 
 
 def parse_options(
     *, out: Path | None, resume: str, walltime: str | float | None, dry_run: bool = False
-) -> Options:
+) -> StartOptions:
     """Validate the command-line options of an attempt and convert them. Local.
 
     Raises:
         UsageError: --walltime is not a duration, or --resume is neither a keyword nor a folder.
     """
-    walltime_s = None if walltime is None else option_seconds("--walltime", walltime)
+    walltime_s = None if walltime is None else parse_duration_option("--walltime", walltime)
     resume = os.path.expanduser(str(resume))
     if resume not in ("auto", "never") and not Path(resume).is_dir():
         raise UsageError(f"--resume {resume}: write auto, never or a run folder that there is")
-    return Options(out and out.expanduser(), resume, walltime_s, dry_run)
+    return StartOptions(out and out.expanduser(), resume, walltime_s, dry_run)
 
 
-def launch(loaded: Loaded, options: Options) -> int:
+def run_from_command_line(loaded: LoadedConfig, options: StartOptions) -> int:
     """Start MPI, train, and return the exit code of the process. Collective."""
-    outcome = on_all_ranks(lambda world: run_on(world, loaded, options))
+    outcome = call_on_all_ranks(lambda world: run_training(world, loaded, options))
     return EXIT_COMPLETE if outcome.complete or options.dry_run else EXIT_STOPPED
 
 
-def on_all_ranks(body: Callable[[World], Made]) -> Made:
+def call_on_all_ranks(body: Callable[[ProcessGroupInfo], Result]) -> Result:
     """Start MPI and call `body`; an exception on any rank aborts all ranks. Collective."""
-    world = _mpi_world()
+    world = _start_mpi()
     from hpctrain.transport import mpi
 
-    with mpi.guard().guarded():
+    with mpi.get_abort_guard().abort_on_error():
         return body(world)
 
 
-def run_on(world: World, loaded: Loaded, options: Options) -> RunOutcome:
+def run_training(
+    world: ProcessGroupInfo, loaded: LoadedConfig, options: StartOptions
+) -> RunOutcome:
     """Build the trainer, train, export the model and close the run's files. Collective."""
     with (
-        explained(world.comm),
+        explain_out_of_memory(world.comm),
         open_trainer(loaded, world, options) as trainer,
-        explained(world.comm, trainer.ctx),
+        explain_out_of_memory(world.comm, trainer.ctx),
     ):
         ctx, clock, logger = trainer.ctx, trainer.ctx.clock, trainer.ctx.logger
         folder, results = logger.folder, trainer.evaluator.results
         if options.dry_run:
-            logger.say(_dry_run(trainer))
+            logger.print_lines(_dry_run(trainer))
             return RunOutcome(False, "dry run", folder, clock.step, clock.samples, results)
         if ctx.comm.rank == 0 and folder:
             tokenizer = getattr(ctx.config.data, "tokenizer", None)
-            keep_pretrained_files(folder, ctx.flat.module, tokenizer, clock.step)
+            save_pretrained_files(folder, ctx.flat.module, tokenizer, clock.step)
         logger.load_totals(clock)
         stop_reason = trainer.train()
         if ctx.comm.rank == 0 and folder:
-            for text in data_written_anew(ctx.config, folder / "env.json"):
-                logger.note(clock, text)
+            for text in find_changed_data_files(ctx.config, folder / "env.json"):
+                logger.log_note(clock, text)
         if stop_reason:
             text = f"stopped after step {clock.step} by {stop_reason}; its checkpoint is good"
-            logger.note(clock, text)
+            logger.log_note(clock, text)
         else:
             _export_final_model(ctx)
         hints = _suggest_next_commands(loaded, folder, stop_reason, world)
-        results, totals = trainer.evaluator.results, ctx.control_plane.total(ctx.totals)
-        logger.summary(clock, results, totals, ctx.comm.ledger.source, hints)
+        results, totals = trainer.evaluator.results, ctx.control_plane.allreduce_totals(ctx.totals)
+        logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints)
         try:
             logger.close()
         except WriteError as error:  # the run has failed, but its checkpoint may be usable
-            raise WriteError(f"{error}. {ctx.run_manager.saves.on_disk}") from None
-        logger.end(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
+            raise WriteError(f"{error}. {ctx.run_manager.checkpointer.resume_hint}") from None
+        logger.log_exit(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
     return RunOutcome(not stop_reason, stop_reason, folder, clock.step, clock.samples, results)
 
 
@@ -158,23 +160,23 @@ def _dry_run(trainer: Trainer) -> list[str]:
     """Compute one gradient without an update, and return a report of its memory. Collective."""
     ctx = trainer.ctx
     sanity_check(ctx, trainer.evaluator.early_stopping, ctx.config.evaluate.batch)
-    decision = ctx.batch_controller.next(ctx.clock).decision
-    batch = ctx.loader.next(decision.batch_global, ctx.clock.samples_left)
+    decision = ctx.batch_controller.next_batch(ctx.clock).decision
+    batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
     accumulate_gradients(ctx, batch)
     return [
         f"dry run   one batch of {batch.batch_global} samples went through, and held-out ones; no "
         "file was written",
-        *report(ctx),
+        *format_memory_report(ctx),
     ]
 
 
-def _mpi_world() -> World:
+def _start_mpi() -> ProcessGroupInfo:
     # Imported late: other libraries assume that an MPI that is loaded has been initialized.
     from hpctrain.transport import mpi
 
-    comm, guard = mpi.start(), mpi.guard()
+    comm, guard = mpi.start(), mpi.get_abort_guard()
     mpi.begin_training()
-    return World(comm, mpi.facts, guard.abort, guard.before_abort.append)
+    return ProcessGroupInfo(comm, mpi.get_mpi_info, guard.abort, guard.before_abort.append)
 
 
 def _export_final_model(ctx: TrainingContext) -> None:
@@ -183,25 +185,27 @@ def _export_final_model(ctx: TrainingContext) -> None:
     The weights come from the last step's checkpoint, or from memory if there is none.
     """
     folder, step = ctx.logger.folder, ctx.clock.step
-    saved = ctx.run_manager.saves.saved_step == step
+    saved = ctx.run_manager.checkpointer.saved_step == step
     tensors: dict[str, Tensor] = {}
     if not saved:
-        with ctx.eval_weights.average(), ctx.ema.in_place():
+        with ctx.eval_weights.use_averaged_weights(), ctx.ema.swapped_in():
             tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
     if ctx.comm.rank != 0 or folder is None:
         return
     try:
         copy_pretrained_files(folder, folder)
         if saved:
-            export_model(folder / "checkpoints" / folder_name(step), folder / MODEL)
+            export_model(folder / "checkpoints" / step_folder_name(step), folder / MODEL_FILE)
         else:
-            write_model(tensors, folder / MODEL)
+            write_model(tensors, folder / MODEL_FILE)
     except OSError as error:
         later = "; `hpctrain export` does it later" if saved else ""
-        ctx.logger.note(ctx.clock, f"{MODEL} could not be written ({reason(error)}){later}")
+        ctx.logger.log_note(
+            ctx.clock, f"{MODEL_FILE} could not be written ({describe_error(error)}){later}"
+        )
 
 
-def mpirun(ranks: int, library: str) -> str:
+def format_mpirun_command(ranks: int, library: str) -> str:
     """Return the mpirun command that starts ranks on this machine, even as root. Local.
 
     Args:
@@ -217,19 +221,19 @@ def mpirun(ranks: int, library: str) -> str:
 
 
 def _suggest_next_commands(
-    loaded: Loaded, folder: Path | None, stop_reason: str | None, world: World
+    loaded: LoadedConfig, folder: Path | None, stop_reason: str | None, world: ProcessGroupInfo
 ) -> list[str]:
     """Return the commands with which a user can resume or inspect the run that has ended."""
     if stop_reason:
         return [f"the same command with --out {quote(str(folder))} --resume auto"]
     lines = [f"hpctrain status {quote(str(folder))}"]
     if loaded.source.startswith("embedded"):
-        launcher = mpirun(4, world.facts().get("mpi_library", ""))
+        launcher = format_mpirun_command(4, world.facts().get("mpi_library", ""))
         lines[:0] = [
             "hpctrain config > my.toml    # this run's configuration, to change",
             f"{launcher} hpctrain train my.toml    # the same batches on four ranks",
         ]
-    if folder and (model := folder / MODEL).exists():
+    if folder and (model := folder / MODEL_FILE).exists():
         lines.append(f'model.load_state_dict(safetensors.torch.load_file("{model}"))')
         if has_pretrained_files(folder):
             lines[-1] = f'from_pretrained("{folder}") loads the model'

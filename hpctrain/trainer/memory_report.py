@@ -11,12 +11,12 @@ import torch
 from hpctrain.errors import BackendError
 from hpctrain.trainer.context import TrainingContext
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import size_text
+from hpctrain.units import format_size
 
-_NEARLY_ALL = 0.9
+_NEARLY_FULL = 0.9
 
 
-def memory_by_part(ctx: TrainingContext) -> dict[str, int]:
+def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
     """Return the bytes that this rank holds between two steps, by component. Local."""
     states, vector_bytes = ctx.state_dict(), ctx.flat.params_P.nbytes
 
@@ -32,14 +32,14 @@ def memory_by_part(ctx: TrainingContext) -> dict[str, int]:
     }
 
 
-def peak(device: torch.device) -> int:
+def peak_memory_bytes(device: torch.device) -> int:
     """Return the peak memory use of the GPU, or of this process on a CPU, in bytes. Local."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
-def report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
+def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
     """Return lines that break down the peak memory of a rank, with advice if it is tight.
 
     Call it after a step. Local.
@@ -48,35 +48,41 @@ def report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
         ctx: The run's components.
         ranks: The number of ranks that this one stands in for, when it estimates a larger job.
     """
-    sizes, peak_bytes, device = memory_by_part(ctx), peak(ctx.device), ctx.device
-    replica_ranks = ranks or ctx.replicas.inside.size
+    sizes, peak_bytes, device = memory_by_component(ctx), peak_memory_bytes(ctx.device), ctx.device
+    replica_ranks = ranks or ctx.replicas.replica_comm.size
     if ranks and ctx.config.optimiser.sharded:
         peak_bytes -= sizes["optimiser"] - sizes["optimiser"] // ranks
         sizes["optimiser"] //= ranks
     rest = max(0, peak_bytes - sum(sizes.values()))
     entries = [*sizes.items(), ("activations, batch, libraries", rest)]
-    breakdown = ", ".join(f"{name} {size_text(size)}" for name, size in entries if size)
+    breakdown = ", ".join(f"{name} {format_size(size)}" for name, size in entries if size)
     placement = f"on each of {ranks} ranks" if ranks and ranks > 1 else "on rank 0"
-    lines = [f"memory    at most {size_text(peak_bytes)} {placement}: {breakdown}"]
+    lines = [f"memory    at most {format_size(peak_bytes)} {placement}: {breakdown}"]
     if device.type == "cuda":
         capacity = torch.cuda.get_device_properties(device).total_memory
-        lines[0] += f"; {device} has {size_text(capacity)}"
-        if peak_bytes > _NEARLY_ALL * capacity:
-            lines += [f"          that is nearly all. To use less: {'; '.join(remedies(ctx))}"]
+        lines[0] += f"; {device} has {format_size(capacity)}"
+        if peak_bytes > _NEARLY_FULL * capacity:
+            lines += [
+                f"          that is nearly all. To use less: {'; '.join(suggest_memory_savings(ctx))}"
+            ]
             return lines
     saved_bytes = sizes["optimiser"] * (1 - 1 / replica_ranks)
-    if ctx.config.leaves_mean and ctx.optimizer.vectors and saved_bytes > peak_bytes / 20:
-        saving = size_text(saved_bytes)
+    if (
+        ctx.config.has_full_mean_gradient
+        and ctx.optimizer.vectors
+        and saved_bytes > peak_bytes / 20
+    ):
+        saving = format_size(saved_bytes)
         lines.append(f"          optimiser.sharded = true would save {saving} on each rank")
     return lines
 
 
-def remedies(ctx: TrainingContext) -> list[str]:
+def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
     """Return the unused settings that would reduce the run's memory, the cheapest first. Local."""
     run, settings = ctx.config, []
     if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
         settings.append('train.precision = "bfloat16"')
-    if run.leaves_mean and ctx.replicas.inside.size > 1 and ctx.optimizer.vectors:
+    if run.has_full_mean_gradient and ctx.replicas.replica_comm.size > 1 and ctx.optimizer.vectors:
         settings.append("optimiser.sharded = true")
     micro_batch = run.batch.micro_for(ctx.comm.size) or -(-run.batch.batch_global // ctx.comm.size)
     if micro_batch > 1:
@@ -89,7 +95,7 @@ def remedies(ctx: TrainingContext) -> list[str]:
 
 
 @contextmanager
-def explained(comm: Communicator, ctx: TrainingContext | None = None) -> Iterator[None]:
+def explain_out_of_memory(comm: Communicator, ctx: TrainingContext | None = None) -> Iterator[None]:
     """Turn an out-of-memory error inside the block into one that says what to change. Local.
 
     Without `ctx` the error is taken to have occurred while the run was being built.
@@ -108,7 +114,7 @@ def explained(comm: Communicator, ctx: TrainingContext | None = None) -> Iterato
         remedy = "fewer ranks on a node; a smaller model or data set"
         if ctx:
             when = f"at step {ctx.clock.step}"
-            remedy = "; ".join(remedies(ctx))
+            remedy = "; ".join(suggest_memory_savings(ctx))
             remedy += ". --resume auto resumes from the last checkpoint"
         raise BackendError(
             f"the memory of the {'node' if on_host else 'GPU'} does not suffice {when} (rank "

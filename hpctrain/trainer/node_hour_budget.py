@@ -11,18 +11,18 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from hpctrain.batch import Replay
-from hpctrain.batch.budget_schedule import Course, Spending
-from hpctrain.batch.controller import Next
-from hpctrain.batch.replay_policy import Planned, planned_by
-from hpctrain.clock import NO_END, Clock
+from hpctrain.batch.budget_schedule import BudgetSchedule, LrSegment
+from hpctrain.batch.controller import NextBatch
+from hpctrain.batch.replay_policy import PlanEntry, load_configured_plan
+from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.config.run_config import Run
-from hpctrain.runs.node_hours import Meter
+from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import node_hours_text, node_seconds
+from hpctrain.units import format_node_hours, parse_node_seconds
 
 
-class Budget:
+class NodeHourBudget:
     """The node-hour budget of a run and the learning-rate schedule that follows from it.
 
     The constructor is collective, and all methods are local.
@@ -33,18 +33,20 @@ class Budget:
         meter: Counts the used node-hours on rank 0; None on other ranks and in a dry run.
     """
 
-    def __init__(self, run: Run, comm: Communicator, meter: Meter | None) -> None:
-        usage = (meter.used(), meter.nodes) if meter else (0.0, comm.topology.n_nodes)
-        self.before_s, self.nodes = comm.broadcast_json(usage)
+    def __init__(self, run: Run, comm: Communicator, meter: NodeHourMeter | None) -> None:
+        usage = (meter.total_node_seconds(), meter.nodes) if meter else (0.0, comm.topology.n_nodes)
+        self.used_before_s, self.nodes = comm.broadcast_json(usage)
         """The node-seconds that were used before this job's first step, and this job's nodes."""
-        self.whole_s = node_seconds(run.train.budget)
-        self._spending = Spending(self.whole_s, run.lr.decay_fraction, run.lr.final_fraction)
-        self._plan: list[Planned] | None = None
+        self.total_s = parse_node_seconds(run.train.budget)
+        self._schedule = BudgetSchedule(self.total_s, run.lr.decay_fraction, run.lr.final_fraction)
+        self._plan: list[PlanEntry] | None = None
         """The decisions of a recorded run that is being replayed; otherwise None."""
         if isinstance(run.batch, Replay):
-            self._plan = [line for line in planned_by(run.batch) if line.lr_height is not None]
+            self._plan = [
+                line for line in load_configured_plan(run.batch) if line.lr_height is not None
+            ]
 
-    def decide(self, next_batch: Next, clock: Clock) -> tuple[Next, str]:
+    def update_schedule(self, next_batch: NextBatch, clock: TrainingClock) -> tuple[NextBatch, str]:
         """Update the learning-rate schedule before a step, and add any change to its decision.
 
         Args:
@@ -54,20 +56,20 @@ class Budget:
         Returns:
             The amended decision, and a message for the user or "".
         """
-        used_s = self.before_s + self.nodes * clock.seconds
-        clock.used = used_s / self.whole_s
-        before, decision = self._spending.course, next_batch.decision
+        used_s = self.used_before_s + self.nodes * clock.seconds
+        clock.budget_used = used_s / self.total_s
+        before, decision = self._schedule.segment, next_batch.decision
         if self._plan is not None:
-            segment = self._recorded(clock.samples)
+            segment = self._replay_segment(clock.samples)
         else:
-            segment = self._spending.look(clock.samples, decision.batch_global, used_s)
+            segment = self._schedule.update_plan(clock.samples, decision.batch_global, used_s)
         if segment is None:
             return next_batch, ""
-        clock.total_samples = segment.end or NO_END
-        left_s = max(self.whole_s - used_s, 0.0)
-        reason = f"{node_hours_text(used_s)} are used, {node_hours_text(left_s)} left"
+        clock.total_samples = segment.end or UNBOUNDED_SAMPLES
+        left_s = max(self.total_s - used_s, 0.0)
+        reason = f"{format_node_hours(used_s)} are used, {format_node_hours(left_s)} left"
         facts = {"lr_height": segment.height, "ends_at": segment.end, "used_node_s": used_s}
-        if next_batch.considered:
+        if next_batch.should_log:
             facts = decision.facts | facts
             reason = decision.reason if self._plan else f"{decision.reason}; {reason}"
         message = (
@@ -76,26 +78,26 @@ class Budget:
             else f"the learning rate decays from here on: {reason}"
         )
         decision = replace(decision, reason=reason, facts=facts)
-        return replace(next_batch, decision=decision, considered=True), message
+        return replace(next_batch, decision=decision, should_log=True), message
 
-    def fallen(self, samples: int) -> float:
+    def lr_factor(self, samples: int) -> float:
         """Return the factor by which the schedule multiplies the learning rate after `samples`."""
-        return self._spending.course.at(samples, self._spending.final)
+        return self._schedule.segment.lr_factor_at(samples, self._schedule.final_fraction)
 
-    def counters(self) -> dict[str, Counter]:
+    def state_counters(self) -> dict[str, Counter]:
         """Return the schedule's state for a checkpoint."""
-        return self._spending.counters()
+        return self._schedule.counters()
 
-    def load(self, counters: Mapping[str, Counter], clock: Clock) -> None:
+    def load_counters(self, counters: Mapping[str, Counter], clock: TrainingClock) -> None:
         """Restore the schedule. A complete run has more to train if its budget was raised."""
-        same = self._spending.load(counters)
-        clock.total_samples = (same and self._spending.course.end) or NO_END
+        same = self._schedule.load_counters(counters)
+        clock.total_samples = (same and self._schedule.segment.end) or UNBOUNDED_SAMPLES
 
-    def evaluates(self, samples: int) -> None:
+    def note_evaluation(self, samples: int) -> None:
         """Inform the schedule of an evaluation, whose time it must not count as training."""
-        self._spending.evaluates(samples)
+        self._schedule.mark_evaluation(samples)
 
-    def _recorded(self, samples: int) -> Course | None:
+    def _replay_segment(self, samples: int) -> LrSegment | None:
         """Return the recorded run's schedule segment at `samples` if it is a new one, else None."""
         assert self._plan is not None
         reached = bisect_right(self._plan, samples, key=lambda line: line.samples)
@@ -103,8 +105,8 @@ class Budget:
             return None
         line = self._plan[reached - 1]
         assert line.lr_height is not None
-        course = Course(line.samples, line.lr_height, line.ends_at)
-        if course == self._spending.course:
+        course = LrSegment(line.samples, line.lr_height, line.ends_at)
+        if course == self._schedule.segment:
             return None
-        self._spending.course = course
+        self._schedule.segment = course
         return course

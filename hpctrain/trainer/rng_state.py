@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from hpctrain.data.shared_rng import GLOBAL
+from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.state import Placed, State
 
 
-class RandomState:
+class RngState:
     """The global RNG state of Python, NumPy and torch on this rank, used by dropout and user code.
 
     Sample order and augmentation do not depend on it: they follow from (seed, epoch, sample). The
@@ -33,7 +33,7 @@ class RandomState:
 
     def state(self) -> State:
         """Return the state of all generators as integer tensors. Local."""
-        tensors = GLOBAL.state()
+        tensors = GLOBAL_RNGS.state()
         if torch.cuda.is_initialized():  # reading it would initialize CUDA in a CPU run
             tensors["cuda"] = torch.cuda.get_rng_state(self.gpu or "cuda")
         placed = {name: Placed(t, "per_rank", "reset") for name, t in tensors.items()}
@@ -44,11 +44,11 @@ class RandomState:
         tensors = {name: placed.tensor for name, placed in state.tensors.items()}
         if "torch" not in tensors:
             return
-        GLOBAL.load(tensors)
+        GLOBAL_RNGS.load_state(tensors)
         if "cuda" in tensors and torch.cuda.is_initialized():
             torch.cuda.set_rng_state(tensors["cuda"], self.gpu or "cuda")
 
     @staticmethod
     def _seed_all(seed: int) -> None:
         torch.manual_seed(seed)  # seeds the GPUs too
-        GLOBAL.seed(seed)
+        GLOBAL_RNGS.seed(seed)

@@ -13,29 +13,29 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from hpctrain.clock import Reached
-from hpctrain.errors import say
+from hpctrain.clock import TrainingProgress
+from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
-from hpctrain.runs.checkpoint.non_finite_check import FiniteCheck
-from hpctrain.runs.checkpoint.replica_consistency import Comparison, Expectation
+from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
+from hpctrain.runs.checkpoint.replica_consistency import ConsistencyCheck, ConsistencySpec
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
-from hpctrain.runs.lock.open_run import ClaimedRun
-from hpctrain.runs.metrics.async_writer import Writer
-from hpctrain.runs.metrics.batch_plan import Plan
-from hpctrain.runs.metrics.metrics_file import Recorder
-from hpctrain.runs.metrics.run_logger import Journal
-from hpctrain.runs.metrics.tensorboard import TensorBoard
-from hpctrain.runs.node_hours import Meter, this_job
-from hpctrain.runs.progress_display import Progress
+from hpctrain.runs.lock.open_run import LockedRun
+from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.metrics.batch_plan import BatchPlanWriter
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
+from hpctrain.runs.metrics.run_logger import RunLogger
+from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
+from hpctrain.runs.node_hours import NodeHourMeter, current_job_usage
+from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.state import State
 from hpctrain.trainer.stop_request import StopRequest, process_start_s
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.watchdog import Watchdog
 
 
-class Keeper:
+class RunManager:
     """Owns the checkpoints, stop requests and logging of one run.
 
     The constructor is collective, and all ranks call the methods in the same order.
@@ -58,36 +58,40 @@ class Keeper:
     def __init__(
         self,
         comm: Communicator,
-        claimed_run: ClaimedRun | None,
+        claimed_run: LockedRun | None,
         config: CheckpointConfig,
         walltime_s: float | None,
         cleanup: ExitStack,
         watchdog: Watchdog,
     ) -> None:
-        self.claimed_run, self._local, self._watchdog = claimed_run, cleanup, watchdog
+        self.claimed_run, self._cleanup, self._watchdog = claimed_run, cleanup, watchdog
         self._comm = comm.duplicate()
-        self.meter: Meter | None = None
+        self.meter: NodeHourMeter | None = None
         """Counts the run's node-hours on rank 0; None on other ranks and in a dry run."""
         if claimed_run and comm.rank == 0:
-            job = this_job(process_start_s(), comm.topology.n_nodes)
-            self.meter = cleanup.enter_context(Meter(claimed_run.folder.path, job))
+            job = current_job_usage(process_start_s(), comm.topology.n_nodes)
+            self.meter = cleanup.enter_context(NodeHourMeter(claimed_run.folder.path, job))
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_file if folder and comm.rank == 0 else None
         self.stop = cleanup.enter_context(StopRequest(walltime_s, stop_file))
-        self.found: VerifiedCheckpoint | None = claimed_run.checkpoint if claimed_run else None
-        self.saves = Checkpointer(
+        self.resume_checkpoint: VerifiedCheckpoint | None = (
+            claimed_run.checkpoint if claimed_run else None
+        )
+        self.checkpointer = Checkpointer(
             folder.checkpoints if folder else Path(os.devnull),
             config,
             rank=comm.rank,
             size=comm.size,
             attempt=folder.attempt if folder else 0,
-            saved_step=self.found.step if self.found else None,
-            refused=[refusal.name for refusal in self.found.refused] if self.found else (),
+            saved_step=self.resume_checkpoint.step if self.resume_checkpoint else None,
+            refused=[refusal.name for refusal in self.resume_checkpoint.rejected]
+            if self.resume_checkpoint
+            else (),
         )
-        self.journal = Journal(Progress(None, "none"), comm.size, 1, folder, rank=comm.rank)
-        self._has_named_rank = False
+        self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
+        self._warned_of_mismatch = False
 
-    def require_finite(
+    def enable_finite_check(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
     ) -> None:
         """Make later checkpoints refuse a state with inf or NaN, which ends the run. Local.
@@ -98,10 +102,12 @@ class Keeper:
             may_recover: Continue after a refused checkpoint, since a leader may restore the
                 replica.
         """
-        self.saves.finite_check = FiniteCheck(initial, parts)
-        self.saves.may_recover = may_recover
+        self.checkpointer.finite_check = NonFiniteCheck(initial, parts)
+        self.checkpointer.may_recover = may_recover
 
-    def restored(self, parts: dict[str, State], lazy: Collection[str] = ()) -> dict[str, State]:
+    def load_checkpoint(
+        self, parts: dict[str, State], lazy: Collection[str] = ()
+    ) -> dict[str, State]:
         """Return the resume checkpoint's state of these components, or {} if there is none. Local.
 
         The tensors of the components in `lazy` are read one at a time, whenever they are used.
@@ -109,14 +115,16 @@ class Keeper:
         Raises:
             ConfigError: The checkpoint holds other components.
         """
-        if self.found is None:
+        if self.resume_checkpoint is None:
             return {}
-        return restore.load(self.found.path, self._comm.rank, self._comm.size, parts, lazy)
+        return restore.load_states(
+            self.resume_checkpoint.path, self._comm.rank, self._comm.size, parts, lazy
+        )
 
-    def open_record(
+    def open_metrics(
         self,
         config: RecordConfig,
-        progress: Progress,
+        progress: ProgressDisplay,
         step: int,
         *,
         writes: bool = True,
@@ -135,32 +143,40 @@ class Keeper:
             WriteError: The metrics file cannot be written, or another job has taken the folder.
             BackendError: TensorBoard is configured but not installed.
         """
-        claimed_run, cleanup, size = self.claimed_run, self._local, self._comm.size
+        claimed_run, cleanup, size = self.claimed_run, self._cleanup, self._comm.size
         cleanup.enter_context(progress)
         if claimed_run is None or not writes:
             folder_of = claimed_run.folder if claimed_run else None
-            self.journal = Journal(progress, size, config.every_steps, folder_of)
+            self.logger = RunLogger(progress, size, config.every_steps, folder_of)
             return
-        claimed_run.require()  # loading took long, and files are changed from here on
-        folder, writer = claimed_run.folder, Writer(claimed_run.hold)
-        recorder = Recorder(
-            folder.metrics, attempt=folder.attempt, step=step, ask=writer.ask, hold=claimed_run.hold
+        claimed_run.check_writable()  # loading took long, and files are changed from here on
+        folder, writer = claimed_run.folder, BackgroundWriter(claimed_run.check_lease)
+        recorder = MetricsWriter(
+            folder.metrics,
+            attempt=folder.attempt,
+            step=step,
+            submit=writer.submit,
+            check_lease=claimed_run.check_lease,
         )
         cleanup.enter_context(recorder)
         plan = None
         if plans:
-            plan = cleanup.enter_context(Plan(folder.plan, step, writer.ask, claimed_run.hold))
+            plan = cleanup.enter_context(
+                BatchPlanWriter(folder.batch_plan, step, writer.submit, claimed_run.check_lease)
+            )
         tensorboard = None
         if config.tensorboard:
-            tensorboard = cleanup.enter_context(TensorBoard(folder.tensorboard, step, writer.ask))
-        folder.ask = writer.ask
+            tensorboard = cleanup.enter_context(
+                TensorBoardWriter(folder.tensorboard, step, writer.submit)
+            )
+        folder.submit = writer.submit
         cleanup.enter_context(writer)  # last, so that it ends before the files are closed
-        self.journal = Journal(
+        self.logger = RunLogger(
             progress, size, config.every_steps, folder, recorder, plan, tensorboard, writer
         )
-        self.saves.before_change = self.journal.flush
+        self.checkpointer.before_change = self.logger.flush
 
-    def numbers(
+    def poll_control_values(
         self, late: int = 0, update_s: float = 0.0
     ) -> tuple[int, tuple[float, float, float]]:
         """Return this rank's stop code and checkpoint progress, for the control all-reduce. Local.
@@ -169,20 +185,23 @@ class Keeper:
             late: The number of further steps until all ranks know the result.
             update_s: How long a stop may then have to wait for the end of a gradient accumulation.
         """
-        done, failed, requested = self.saves.numbers()
-        return self.stop.poll(self.saves.save_s + update_s, late), (done, failed, requested)
+        done, failed, requested = self.checkpointer.progress_values()
+        return self.stop.poll(self.checkpointer.save_s + update_s, late), (done, failed, requested)
 
-    def advance(self, position: Reached, reduced: Sequence[float]) -> None:
+    def advance_checkpoint(self, position: TrainingProgress, reduced: Sequence[float]) -> None:
         """Advance the background checkpoint from the all-reduced progress of all ranks. Local.
 
         Raises:
             WriteError: On all ranks, if writing failed and `checkpoint.on_error = "stop"`.
             NonFinite: On all ranks, if the state held inf or NaN.
         """
-        self.journal.checkpoint(position, self.saves.advance(reduced))
+        self.logger.log_checkpoint(position, self.checkpointer.advance(reduced))
 
-    def save(
-        self, position: Reached, parts: dict[str, State], compared: Mapping[str, Expectation]
+    def start_checkpoint(
+        self,
+        position: TrainingProgress,
+        parts: dict[str, State],
+        compared: Mapping[str, ConsistencySpec],
     ) -> None:
         """Start writing a checkpoint in the background. Collective.
 
@@ -193,30 +212,34 @@ class Keeper:
                 once if a checksum shows that they are equal on all ranks.
         """
         if self._comm.size == 1:
-            self.saves.save(position.step, parts)
+            self.checkpointer.save(position.step, parts)
             return
-        comparison = Comparison(self._comm, parts, compared, partial(self._name_rank, position))
-        self.saves.save(position.step, parts, comparison.finish)
+        comparison = ConsistencyCheck(
+            self._comm, parts, compared, partial(self._warn_of_rank_mismatch, position)
+        )
+        self.checkpointer.save(position.step, parts, comparison.finish)
 
-    def _name_rank(self, position: Reached, difference: str) -> None:
-        if self._comm.rank == 0 and not self._has_named_rank:
-            self._has_named_rank = True
+    def _warn_of_rank_mismatch(self, position: TrainingProgress, difference: str) -> None:
+        if self._comm.rank == 0 and not self._warned_of_mismatch:
+            self._warned_of_mismatch = True
             text = (
                 f"after step {position.step} {difference}, although they must be equal. Usual "
                 "causes are code that changes parameters by a rank's own data or random numbers, "
                 "gradients that are not averaged, and faulty memory. The checkpoint keeps each "
                 "rank's values; an export and another world size take those of rank 0"
             )
-            say(f"warning: {text}")
-            self.journal.note(position, text)
+            warn_user(f"warning: {text}")
+            self.logger.log_note(position, text)
 
-    def finish_save(self, position: Reached) -> None:
+    def wait_for_checkpoint(self, position: TrainingProgress) -> None:
         """Wait until the checkpoint that is being written, if any, is on disk. Collective."""
-        self.journal.checkpoint(position, self.saves.drain(partial(self._comm.allreduce, op="max")))
+        self.logger.log_checkpoint(
+            position, self.checkpointer.wait_for_save(partial(self._comm.allreduce, op="max"))
+        )
 
-    def save_last(
+    def save_final(
         self,
-        position: Reached,
+        position: TrainingProgress,
         save: Callable[[], None],
         *,
         stopped: bool,
@@ -234,10 +257,10 @@ class Keeper:
             WriteError: The checkpoint could not be written.
             NonFinite: The state holds inf or NaN.
         """
-        self._watchdog.enter("checkpoint")
-        self.finish_save(position)
-        while self.saves.due_at_end(position.step, stopped=stopped, moved=moved):
+        self._watchdog.enter_phase("checkpoint")
+        self.wait_for_checkpoint(position)
+        while self.checkpointer.should_save_final(position.step, stopped=stopped, moved=moved):
             save()
-            self.finish_save(position)
+            self.wait_for_checkpoint(position)
             moved = False
-        self.saves.require_last()
+        self.checkpointer.raise_if_last_failed()

@@ -8,16 +8,16 @@ import torch
 
 from hpctrain.config_base import load_function
 from hpctrain.errors import ConfigError
-from hpctrain.models.compile_and_checkpoint import uncompiled
-from hpctrain.models.loss import held_out_loss
+from hpctrain.models.compile_and_checkpoint import force_eager
+from hpctrain.models.loss import validation_loss
 from hpctrain.trainer.context import TrainingContext
-from hpctrain.trainer.custom_metrics import OwnMetrics
-from hpctrain.trainer.early_stopping import Best
+from hpctrain.trainer.custom_metrics import CustomMetrics
+from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.evaluator import build_eval_metrics, validation_batches
 
 
 @torch.no_grad()
-def sanity_check(ctx: TrainingContext, early_stopping: Best, max_samples: int) -> None:
+def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_samples: int) -> None:
     """Run the model on one or two small validation batches, preserving all state. Local.
 
     Raises:
@@ -27,21 +27,23 @@ def sanity_check(ctx: TrainingContext, early_stopping: Best, max_samples: int) -
     _check_batchnorm_batch_size(ctx)
     module, metrics = ctx.flat.module, ctx.config.evaluate.metrics
     # Layers that were compiled for a few samples on a GPU would get dynamic shapes from then on.
-    with ctx.preserve_rng_and_buffers(), uncompiled(ctx.device.type == "cuda"):
+    with ctx.preserve_rng_and_buffers(), force_eager(ctx.device.type == "cuda"):
         module.eval()
         if metrics:
             load_function("evaluate.metrics", metrics, None, None)
-        custom_metrics = OwnMetrics(ctx)
+        custom_metrics = CustomMetrics(ctx)
         batches = validation_batches(ctx, ctx.comm, min(max_samples, ctx.config.evaluate.batch))
         first_batches = list(islice(batches, 2 if metrics else 1))
         del batches  # ends the loader's background reading
         for inputs, targets in first_batches:
             with ctx.autocast():
-                _, correct_B = held_out_loss(module, ctx.spec, inputs, targets)
-            custom_metrics.see(inputs, targets)
+                _, correct_B = validation_loss(module, ctx.spec, inputs, targets)
+            custom_metrics.add_batch(inputs, targets)
             if not metrics:
-                early_stopping.require_among(build_eval_metrics(ctx, 0.0, float(correct_B.sum())))
-        custom_metrics.joined()  # the user's function is not called: it may need more samples
+                early_stopping.check_metric_exists(
+                    build_eval_metrics(ctx, 0.0, float(correct_B.sum()))
+                )
+        custom_metrics.concat_batches()  # the user's function is not called: it may need more samples
 
 
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
@@ -58,4 +60,4 @@ def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
             "of one sample: give it more (data.limit_test, data.test_fraction)"
         )
     if ctx.clock.step == 0 or not batch.adaptive:
-        ctx.loader.require_company(batch.batch_global)
+        ctx.loader.check_min_rank_batch(batch.batch_global)

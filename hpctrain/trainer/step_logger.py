@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpctrain.clock import Reached
+from hpctrain.clock import TrainingProgress
 from hpctrain.data.loader import Batch
 from hpctrain.trainer.context import TrainingContext
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 
 _UNUSED_PARAMS_STEP = 10
 """The step at which parameters without a gradient are reported; they often reveal a mistake."""
@@ -21,10 +21,12 @@ class StepLogger:
         self._logged_warnings: set[str] = set()
         self._setup_bytes = ctx.comm.ledger.bytes_sent_intra, ctx.comm.ledger.bytes_sent_inter
 
-    def log_step(self, sums: Sums | None, progress: Reached, batch: Batch, lr: float) -> None:
+    def log_step(
+        self, sums: SumStats | None, progress: TrainingProgress, batch: Batch, lr: float
+    ) -> None:
         """Log the step that ended at `progress`, with the all-reduced `sums`, if any."""
         ctx, traffic = self._ctx, self._ctx.comm.ledger
-        ctx.logger.step(
+        ctx.logger.log_step(
             progress,
             sums,
             batch.batch_global,
@@ -32,22 +34,22 @@ class StepLogger:
             lr,
             traffic.source,
             ctx.exchange.tally(),
-            ctx.sync_rules.tally(),
-            ctx.regularizers.tally(),
-            ctx.measurement.tally,
+            ctx.sync_rules.collect_metrics(),
+            ctx.regularizers.collect_metrics(),
+            ctx.measurement.collect_metrics,
         )
         for warning in self._find_warnings(sums, progress.step):
             if warning not in self._logged_warnings:
                 self._logged_warnings.add(warning)
-                ctx.logger.note(progress, warning)
-        ctx.totals.measure_s = ctx.measurement.seconds
+                ctx.logger.log_note(progress, warning)
+        ctx.totals.measure_s = ctx.measurement.elapsed_s
         ctx.totals.unreadable = len(ctx.data.unreadable)
         ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes[0]
         ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes[1]
 
-    def _find_warnings(self, sums: Sums | None, step: int) -> Iterator[str]:
+    def _find_warnings(self, sums: SumStats | None, step: int) -> Iterator[str]:
         ctx, totals = self._ctx, self._ctx.totals
-        yield from (*ctx.sync_rules.remarks(), *ctx.measurement.remarks())
+        yield from (*ctx.sync_rules.collect_warnings(), *ctx.measurement.collect_warnings())
         if sums and sums.left_out:
             yield "replicas skip updates whose loss or gradient is inf or NaN"
         if sums and sums.unreadable:

@@ -15,69 +15,69 @@ from typing import Any, Literal
 
 import torch
 
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 
 
 @dataclass(frozen=True)
-class _Step:
+class _TimedStep:
     """The time marks of a step that the host has finished enqueuing."""
 
     marks: list[tuple[str, Any]]
     """Pairs of the phase that ended and its time or CUDA event."""
-    before: Any
+    previous_end: Any
     """The last mark of the previous step; None for the first step."""
     step_s: float
     input_s: float
     samples: int
 
 
-class Stopwatch:
+class StepTimer:
     """Adds the seconds of each phase of every step to `totals`. All methods are local."""
 
-    def __init__(self, device: torch.device, totals: Sums) -> None:
+    def __init__(self, device: torch.device, totals: SumStats) -> None:
         self._on_gpu, self._totals = device.type == "cuda", totals
         self._marks: list[tuple[str, Any]] = []
-        self._last: Any = None
+        self._last_mark: Any = None
         """The last mark of the most recent step."""
-        self._uncounted: deque[_Step] = deque()
-        self._began = self._fetched = 0.0
+        self._uncounted: deque[_TimedStep] = deque()
+        self._started_s = self._fetched_s = 0.0
 
-    def begin(self, started_s: float) -> None:
+    def begin_step(self, started_s: float) -> None:
         """Start timing a step whose batch was requested at `time.perf_counter()` `started_s`."""
-        self._began, self._fetched = started_s, time.perf_counter()
-        self._marks = [("", self._now())]
+        self._started_s, self._fetched_s = started_s, time.perf_counter()
+        self._marks = [("", self._record_time())]
 
-    def mark(self, phase: Literal["compute", "exchange", "sync"]) -> None:
+    def end_phase(self, phase: Literal["compute", "exchange", "sync"]) -> None:
         """Attribute the time since the last mark to this phase of the step."""
-        self._marks.append((f"{phase}_s", self._now()))
+        self._marks.append((f"{phase}_s", self._record_time()))
 
-    def end(self, samples: int) -> None:
+    def end_step(self, samples: int) -> None:
         """Finish timing a step of `samples` local samples, and count all ended steps."""
-        step_s, input_s = time.perf_counter() - self._began, self._fetched - self._began
-        self._uncounted.append(_Step(self._marks, self._last, step_s, input_s, samples))
-        self._last = self._marks[-1][1]
-        while self._uncounted and self._is_past(self._uncounted[0]):
-            self._count(self._uncounted.popleft())
+        step_s, input_s = time.perf_counter() - self._started_s, self._fetched_s - self._started_s
+        self._uncounted.append(_TimedStep(self._marks, self._last_mark, step_s, input_s, samples))
+        self._last_mark = self._marks[-1][1]
+        while self._uncounted and self._has_finished(self._uncounted[0]):
+            self._add_to_totals(self._uncounted.popleft())
 
-    def _is_past(self, step: _Step) -> bool:
+    def _has_finished(self, step: _TimedStep) -> bool:
         return not self._on_gpu or bool(step.marks[-1][1].query())
 
-    def _count(self, step: _Step) -> None:
+    def _add_to_totals(self, step: _TimedStep) -> None:
         totals, input_s = self._totals, step.input_s
         for (_, before), (part, after) in pairwise(step.marks):
-            setattr(totals, part, getattr(totals, part) + self._between(before, after))
-        if self._on_gpu and step.before is not None:
-            input_s = min(input_s, self._between(step.before, step.marks[0][1]))
+            setattr(totals, part, getattr(totals, part) + self._seconds_between(before, after))
+        if self._on_gpu and step.previous_end is not None:
+            input_s = min(input_s, self._seconds_between(step.previous_end, step.marks[0][1]))
         totals.step_s += step.step_s
         totals.input_s += input_s
         totals.steps_timed += 1
         totals.samples_timed += step.samples
 
-    def _between(self, before: Any, after: Any) -> float:
+    def _seconds_between(self, before: Any, after: Any) -> float:
         seconds: float = before.elapsed_time(after) / 1e3 if self._on_gpu else after - before
         return seconds
 
-    def _now(self) -> Any:
+    def _record_time(self) -> Any:
         if not self._on_gpu:
             return time.perf_counter()
         event = torch.cuda.Event(enable_timing=True)

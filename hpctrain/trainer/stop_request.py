@@ -51,18 +51,18 @@ _DESCRIPTIONS = {
     INT: "Ctrl-C (SIGINT)",
 }
 _SIGNALS = {signal.SIGUSR1: USR1, signal.SIGTERM: TERM, signal.SIGINT: INT}
-_FILE_EVERY_S = 2.0
+_FILE_POLL_S = 2.0
 _RESERVE_S = 60.0
-_ASK_AHEAD_S = 30.0
+_QUERY_AHEAD_S = 30.0
 """SLURM is queried this long before the run would stop; the query times out after 20 s."""
 
 
-def describe(code: int) -> str:
+def describe_stop_reason(code: int) -> str:
     """Return the text for a stop reason's code, to follow "stopped by". Local."""
     return _DESCRIPTIONS[code]
 
 
-def budget_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
+def stop_margin_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
     """Return how many seconds before the deadline a run must stop, by the module's rule. Local."""
     needed = save_s + (2 + late) * poll_s
     reserve = save_s + min(_RESERVE_S, total_s / 10)
@@ -83,25 +83,25 @@ def process_start_s() -> float:
     return time.time() - max(uptime_s - ticks / os.sysconf("SC_CLK_TCK"), 0.0)
 
 
-HELD = "HPCTRAIN_SIGNAL_HELD"
+SIGNAL_BLOCKED_ENV = "HPCTRAIN_SIGNAL_HELD"
 """The variable by which `hpctrain run` informs its child that SIGUSR1 is blocked and may be
 pending.
 """
 
 
-_early = NONE
+_early_signal = NONE
 
 
-def note_early_signals() -> None:
+def catch_early_sigusr1() -> None:
     """Install a handler that remembers SIGUSR1 for a `StopRequest` created later. Local.
 
     A program calls this first: schedulers send the signal up to a minute early, and importing torch
     and starting MPI take long. Without a handler the signal would kill the process.
     """
-    signal.signal(signal.SIGUSR1, _note)
+    signal.signal(signal.SIGUSR1, _remember_early_signal)
 
 
-def note_while_loading(environment: Mapping[str, str] = os.environ) -> None:
+def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> None:
     """Remember SIGUSR1 from `import hpctrain` on, under a launcher or in a batch job. Local.
 
     A handler that the script has installed stays, and one that it installs later replaces this one.
@@ -109,24 +109,24 @@ def note_while_loading(environment: Mapping[str, str] = os.environ) -> None:
     if threading.current_thread() is not threading.main_thread():
         return
     launch = launch_from_environment(environment)
-    started = HELD in environment or launch.under_batch or launch.family != "none"
+    started = SIGNAL_BLOCKED_ENV in environment or launch.in_batch_job or launch.family != "none"
     if started and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        note_early_signals()
-    if HELD in environment:
+        catch_early_sigusr1()
+    if SIGNAL_BLOCKED_ENV in environment:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
 
 
-def hold_for_script() -> None:
+def block_sigusr1_until_import() -> None:
     """Block SIGUSR1 across an exec, until the new program imports hpctrain. Local."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
-    os.environ[HELD] = "1"
-    if _early:
+    os.environ[SIGNAL_BLOCKED_ENV] = "1"
+    if _early_signal:
         os.kill(os.getpid(), signal.SIGUSR1)
 
 
-def _note(number: int, frame: FrameType | None) -> None:
-    global _early
-    _early = USR1
+def _remember_early_signal(number: int, frame: FrameType | None) -> None:
+    global _early_signal
+    _early_signal = USR1
 
 
 class StopRequest:
@@ -162,32 +162,32 @@ class StopRequest:
         known = stop_file is not None and slurm_end.isdigit() and int(slurm_end) > 0
         self._slurm_end_s = float(slurm_end) if known else math.inf
         self._job = environment.get("SLURM_JOB_ID", "")
-        self._asked_s = math.inf
+        self._queried_end_s = math.inf
         """The end time for which SLURM was last queried."""
         self._stop_file = stop_file
-        self._signalled = _early
-        self._found = NONE
+        self._signalled = _early_signal
+        self._reason = NONE
         self._stop_file_seen = False
         self._poll_s = 0.0
         self._last_poll_s: float | None = None
-        self._left = threading.Event()
-        self._old: dict[signal.Signals, Any] = {}
+        self._closed = threading.Event()
+        self._old_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> StopRequest:
         if threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
-                self._old[number] = signal.signal(number, self._handle)
+                self._old_handlers[number] = signal.signal(number, self._handle_signal)
         if self._stop_file:
             # A stat on a shared file system can take seconds, so the training loop makes none.
-            threading.Thread(target=self._look_on, name="stop file", daemon=True).start()
+            threading.Thread(target=self._watch_stop_file, name="stop file", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._left.set()
-        for number, handler in self._old.items():
+        self._closed.set()
+        for number, handler in self._old_handlers.items():
             # None: a handler that was not installed from Python and cannot be put back from it.
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
-        self._old.clear()
+        self._old_handlers.clear()
 
     def poll(self, save_s: float, late: int = 0) -> int:
         """Return the code of the most urgent stop reason on this rank, or NONE. Local.
@@ -201,15 +201,17 @@ class StopRequest:
         self._last_poll_s = now
         if math.isfinite(end_s := self.end_s):
             total_s = max(end_s - self._start_s, 0.0)
-            spare_s = end_s - now - budget_s(save_s, self._poll_s, total_s, late)
-            if end_s == self._slurm_end_s != self._asked_s and spare_s <= _ASK_AHEAD_S:
-                self._asked_s = end_s
-                threading.Thread(target=self._ask_slurm, name="query SLURM", daemon=True).start()
+            spare_s = end_s - now - stop_margin_s(save_s, self._poll_s, total_s, late)
+            if end_s == self._slurm_end_s != self._queried_end_s and spare_s <= _QUERY_AHEAD_S:
+                self._queried_end_s = end_s
+                threading.Thread(
+                    target=self._refresh_slurm_end_time, name="query SLURM", daemon=True
+                ).start()
             if spare_s <= 0:
-                self._found = max(self._found, DEADLINE)
+                self._reason = max(self._reason, DEADLINE)
         if self._stop_file_seen:
-            self._found = max(self._found, STOP_FILE)
-        return max(self._found, self._signalled)
+            self._reason = max(self._reason, STOP_FILE)
+        return max(self._reason, self._signalled)
 
     def is_last_chance(self, save_s: float) -> bool:
         """Return True if half of the time reserve is used, so a checkpoint must start now.
@@ -218,7 +220,7 @@ class StopRequest:
         """
         total_s = max(self.end_s - self._start_s, 0.0)
         needed_s = save_s + 2 * self._poll_s
-        limit_s = (needed_s + budget_s(save_s, self._poll_s, total_s)) / 2
+        limit_s = (needed_s + stop_margin_s(save_s, self._poll_s, total_s)) / 2
         return self.end_s - self._clock() <= limit_s
 
     @property
@@ -226,25 +228,27 @@ class StopRequest:
         """The earliest known end of the job, in seconds since the epoch; inf without a limit."""
         return min(self._walltime_end_s, self._slurm_end_s)
 
-    def _ask_slurm(self) -> None:
-        from hpctrain.runs.schedulers.slurm import Slurm  # `import hpctrain` loads this file
+    def _refresh_slurm_end_time(self) -> None:
+        from hpctrain.runs.schedulers.slurm import (
+            SlurmScheduler,  # `import hpctrain` loads this file
+        )
 
         with suppress(BackendError):  # then the end time from the job's start stays valid
-            self._slurm_end_s = self._clock() + Slurm().left_s(self._job)
+            self._slurm_end_s = self._clock() + SlurmScheduler().get_time_left_s(self._job)
 
-    def _look_on(self) -> None:
+    def _watch_stop_file(self) -> None:
         assert self._stop_file is not None
         while not os.path.exists(self._stop_file):
-            if self._left.wait(_FILE_EVERY_S):
+            if self._closed.wait(_FILE_POLL_S):
                 return
         self._stop_file_seen = True
 
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        global _early
+    def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        global _early_signal
         code = _SIGNALS[signal.Signals(number)]
         if code == INT and self._signalled == INT:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
         self._signalled = max(self._signalled, code)
         if code != INT:  # later runs of the same script must stop too
-            _early = code
+            _early_signal = code

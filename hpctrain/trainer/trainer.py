@@ -6,7 +6,7 @@ import time
 
 from hpctrain.batch.policy import Decision
 from hpctrain.data.loader import Batch
-from hpctrain.runs.checkpoint.replica_consistency import Expectation
+from hpctrain.runs.checkpoint.replica_consistency import ConsistencySpec
 from hpctrain.state import State
 from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.evaluator import Evaluator
@@ -42,12 +42,12 @@ class Trainer:
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
         sanity_check(ctx, early_stopping, max_samples=8)
         while not ctx.clock.done:
-            if evaluator.is_due() or early_stopping.exhausted:  # possibly before a resume
+            if evaluator.is_due() or early_stopping.should_stop:  # possibly before a resume
                 self.step_runner.flush()  # a deferred step is logged before the evaluation
                 evaluator.run()
-                if early_stopping.exhausted:
-                    count = early_stopping.since
-                    ctx.logger.note(
+                if early_stopping.should_stop:
+                    count = early_stopping.evals_since_best
+                    ctx.logger.log_note(
                         ctx.clock, f"early stopping: no improvement in {count} evaluation(s)"
                     )
                     self._save_final(stopped=False)
@@ -55,7 +55,7 @@ class Trainer:
 
             started_s = time.perf_counter()
             decision = self.next_batch_decision()
-            batch = ctx.loader.next(decision.batch_global, ctx.clock.samples_left)
+            batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run(batch, lr, started_s)
 
@@ -63,8 +63,8 @@ class Trainer:
                 self._save_final(stopped=True)
                 return control.stop_reason
             if control.maxima:  # commits a background checkpoint that all ranks have written
-                ctx.run_manager.advance(ctx.clock, control.maxima.saves)
-            if ctx.run_manager.saves.due(ctx.clock.step):
+                ctx.run_manager.advance_checkpoint(ctx.clock, control.maxima.saves)
+            if ctx.run_manager.checkpointer.should_save(ctx.clock.step):
                 self._start_checkpoint()
         self._save_final(stopped=False)  # before the evaluation, whose user code may fail
         evaluator.run()
@@ -76,13 +76,15 @@ class Trainer:
         Collective if the batch policy measures something, otherwise local.
         """
         ctx = self.ctx
-        next_batch = ctx.batch_controller.next(ctx.clock)
+        next_batch = ctx.batch_controller.next_batch(ctx.clock)
         if ctx.budget:
-            next_batch, message = ctx.budget.decide(next_batch, ctx.clock)
+            next_batch, message = ctx.budget.update_schedule(next_batch, ctx.clock)
             if message:
-                ctx.logger.note(ctx.clock, message)
-        if next_batch.considered:
-            ctx.logger.decision(ctx.clock, next_batch.decision, tell=next_batch.changes_batch)
+                ctx.logger.log_note(ctx.clock, message)
+        if next_batch.should_log:
+            ctx.logger.log_batch_decision(
+                ctx.clock, next_batch.decision, announce=next_batch.batch_size_changed
+            )
         return next_batch.decision
 
     def learning_rate(self, batch: Batch, gain: float) -> float:
@@ -96,17 +98,21 @@ class Trainer:
             batch.batch_replica or 1,
             config.exchange.steps_late,
             gain=gain,
-            fallen=budget.fallen(clock.samples) if budget else None,
+            budget_factor=budget.lr_factor(clock.samples) if budget else None,
         )
 
     def state_dict(self) -> dict[str, State]:
         """Return everything that a checkpoint holds, by component. Local."""
         ctx = self.ctx
         counters = self.evaluator.state_counters() | {"settings": ctx.config_toml}
-        counters |= (ctx.budget.counters() if ctx.budget else {}) | ctx.unused_params.counters()
+        counters |= (
+            ctx.budget.state_counters() if ctx.budget else {}
+        ) | ctx.unused_params.state_counters()
         return ctx.state_dict() | {
             "evaluation": State(ctx.control_plane.state().tensors, counters),
-            "replicas": State(counters={"of_rank": " ".join(map(str, ctx.replicas.of_rank))}),
+            "replicas": State(
+                counters={"of_rank": " ".join(map(str, ctx.replicas.replica_of_rank))}
+            ),
         }
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -120,9 +126,9 @@ class Trainer:
         ctx.control_plane.load_state(states["evaluation"])
         self.evaluator.load_counters(counters)
         self.checkpoint_config_toml = str(counters.get("settings", ""))
-        ctx.unused_params.load(counters)
+        ctx.unused_params.load_counters(counters)
         if ctx.budget:
-            ctx.budget.load(counters, ctx.clock)
+            ctx.budget.load_counters(counters, ctx.clock)
 
     def _start_checkpoint(self) -> None:
         """Finish all pending communication and start a checkpoint in the background. Collective."""
@@ -131,8 +137,8 @@ class Trainer:
         self.ctx.measurement.finish_pending()
         states = self.state_dict()
         parameters = [name for name in states["model"].tensors if name.startswith("param.")]
-        compared = {"model": Expectation(parameters), "optimiser": Expectation()}
-        self.ctx.run_manager.save(self.ctx.clock, states, compared)
+        compared = {"model": ConsistencySpec(parameters), "optimiser": ConsistencySpec()}
+        self.ctx.run_manager.start_checkpoint(self.ctx.clock, states, compared)
 
     def _save_final(self, *, stopped: bool) -> None:
         """Log the last steps, write the last checkpoint and wait for the disk. Collective."""
@@ -140,6 +146,8 @@ class Trainer:
         self.step_runner.flush()
         ctx.heartbeat("checkpoint")
         if not (stopped or ctx.clock.done):  # early stopping
-            ctx.logger.last_step(ctx.clock, ctx.control_plane.finish(), ctx.measurement.tally)
+            ctx.logger.log_final_step(
+                ctx.clock, ctx.control_plane.flush_sums(), ctx.measurement.collect_metrics
+            )
         ctx.control_plane.drain()
-        ctx.run_manager.save_last(ctx.clock, self._start_checkpoint, stopped=stopped)
+        ctx.run_manager.save_final(ctx.clock, self._start_checkpoint, stopped=stopped)

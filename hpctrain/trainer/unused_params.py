@@ -19,7 +19,7 @@ from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 
 
-class Unreached:
+class UnusedParameters:
     """Tracks with gradient hooks which parameters the backward passes of each step reach.
 
     Args:
@@ -32,45 +32,45 @@ class Unreached:
         self.positions: list[int] = []
         """Indices into `flat.parameters` of this step's unused parameters; identical on all ranks.
         """
-        self._never = set(range(len(flat.parameters)))
-        self._reached_here = np.zeros(len(flat.parameters), np.uint8)
+        self._never_used = set(range(len(flat.parameters)))
+        self._used_locally = np.zeros(len(flat.parameters), np.uint8)
         for position, parameter in enumerate(flat.parameters):
             parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, position))
 
     @property
     def names(self) -> list[str]:
         """The names of the parameters that have not received a gradient in any step. Local."""
-        return [self._names[position] for position in sorted(self._never)]
+        return [self._names[position] for position in sorted(self._never_used)]
 
     @property
-    def all_here(self) -> bool:
+    def all_used_locally(self) -> bool:
         """True if every parameter received a gradient on this rank in this step. Local."""
-        return bool(self._reached_here.all())
+        return bool(self._used_locally.all())
 
-    def begin(self) -> None:
+    def begin_step(self) -> None:
         """Clear the flags before the backward passes of a step. Local."""
-        self._reached_here[:] = 0
+        self._used_locally[:] = 0
 
-    def agree(self, all_used: bool = False) -> None:
+    def allreduce_flags(self, all_used: bool = False) -> None:
         """All-reduce which parameters got a gradient, and set `positions`, before the update.
 
         Collective, unless `all_used` says that all parameters were used on some rank. It must be
         identical on all ranks.
         """
-        used = self._reached_here.copy()
+        used = self._used_locally.copy()
         if not all_used:
             self._comm.allreduce(used, "max")
         self.positions = [] if all_used else np.flatnonzero(used == 0).tolist()
-        self._never.intersection_update(self.positions)
+        self._never_used.intersection_update(self.positions)
 
-    def counters(self) -> dict[str, Counter]:
+    def state_counters(self) -> dict[str, Counter]:
         """Return the names of the never-used parameters for a checkpoint. Local."""
-        return {"unreached": json.dumps(self.names)} if self._never else {}
+        return {"unreached": json.dumps(self.names)} if self._never_used else {}
 
-    def load(self, counters: dict[str, Counter]) -> None:
+    def load_counters(self, counters: dict[str, Counter]) -> None:
         """Restore the never-used parameters; checkpoints of earlier releases list none. Local."""
         names = json.loads(str(counters.get("unreached", "[]")))
-        self._never = {p for p, name in enumerate(self._names) if name in names}
+        self._never_used = {p for p, name in enumerate(self._names) if name in names}
 
     def _on_gradient(self, position: int, _: Tensor) -> None:
-        self._reached_here[position] = 1
+        self._used_locally[position] = 1

@@ -23,26 +23,26 @@ from hpctrain.errors import (
     DataError,
     HpctrainError,
     UsageError,
-    printable,
+    escape_controls,
 )
-from hpctrain.transport.peer_failure import is_lost_process
+from hpctrain.transport.peer_failure import is_peer_failure
 
 log = logging.getLogger(__name__)
 
 _EXIT_INTERRUPTED = 130
-_ALL_DONE_S = 60.0
-_HEAD_START_S = 0.3
-_LONGEST_HEAD_START_S = 1.0
-_OF_RANK_0_S = 5.0
+_EXIT_TIMEOUT_S = 60.0
+_DELAY_PER_RANK_S = 0.3
+_MAX_DELAY_S = 1.0
+_NONZERO_RANK_DELAY_S = 5.0
 """Time that the other ranks give rank 0 to report an `HpctrainError` first. Usually all ranks raise
 the same error, and on a busy machine any of them may get there first.
 """
-_AFTER_LOSS_S = 3.0
+_PEER_LOSS_DELAY_S = 3.0
 """Time to wait before aborting because a peer was lost. If that peer is itself ending with an
 exception, it aborts first, and the job gets its exit code.
 """
 
-_MISTAKES = (UsageError, ConfigError, DataError)
+_USER_ERRORS = (UsageError, ConfigError, DataError)
 """Errors on which the ranks exit normally if all raise the same one, because the output of
 MPI_Abort would bury the message.
 """
@@ -58,10 +58,10 @@ def exit_code_of(error: BaseException) -> int:
         return error.exit_code
     if isinstance(error, KeyboardInterrupt):
         return _EXIT_INTERRUPTED
-    return EXIT_PROCESS_LOST if is_lost_process(error) else EXIT_INTERNAL
+    return EXIT_PROCESS_LOST if is_peer_failure(error) else EXIT_INTERNAL
 
 
-def _with_type(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
@@ -83,16 +83,16 @@ class AbortGuard:
         label: str,
         rank: int,
         abort_all: Callable[[int], None],
-        all_leave: Callable[[str], bool],
+        all_ranks_exit: Callable[[str], bool],
     ) -> None:
         self.before_abort: list[Callable[[int], None]] = []
         """Callbacks that get the exit code before all ranks end, since MPI_Abort skips atexit."""
-        self.is_no_failure: Callable[[BaseException], bool] = lambda error: False
+        self.is_clean_exit: Callable[[BaseException], bool] = lambda error: False
         """Predicate that marks an uncaught exception of the main thread as a normal exit."""
         self._label = label
         self._rank = rank
         self._abort_all = abort_all
-        self._all_leave = all_leave
+        self._all_ranks_exit = all_ranks_exit
         self._lock = threading.Lock()
 
     def install(self) -> None:
@@ -113,18 +113,18 @@ class AbortGuard:
         # Only one thread may abort; a second one would cut the first one's message short.
         self._lock.acquire()
         if delay_s is None:
-            delay_s = min(_HEAD_START_S * self._rank, _LONGEST_HEAD_START_S)
+            delay_s = min(_DELAY_PER_RANK_S * self._rank, _MAX_DELAY_S)
         time.sleep(delay_s)
-        self._say(message, code)
+        self._print_and_flush(message, code)
         self._abort_all(code or EXIT_INTERNAL)
         raise SystemExit(code or EXIT_INTERNAL)
 
-    def _say(self, message: str | None, code: int) -> None:
+    def _print_and_flush(self, message: str | None, code: int) -> None:
         """Print the final message, run the `before_abort` callbacks, and flush all output."""
         if message:
             lines = message.rstrip("\n").split("\n")
             labelled = "\n".join(f"[{self._label}] {line}" for line in lines)
-            print(printable(labelled), file=sys.stderr)
+            print(escape_controls(labelled), file=sys.stderr)
             log.info("%s", message.rstrip())  # a warning would be printed a second time
         for callback in self.before_abort:
             with contextlib.suppress(Exception):
@@ -135,7 +135,7 @@ class AbortGuard:
                 stream.flush()
 
     @contextlib.contextmanager
-    def guarded(self) -> Iterator[None]:
+    def abort_on_error(self) -> Iterator[None]:
         """Return a context manager that aborts all ranks if its block raises. Local.
 
         Put it around a program's main function. An exit with a non-zero code aborts too, unless all
@@ -145,52 +145,54 @@ class AbortGuard:
             yield
         except SystemExit as request:
             message = request.code if isinstance(request.code, str) else None
-            self.leave(exit_code_of(request), message)
+            self.coordinate_exit(exit_code_of(request), message)
             raise
         except BaseException as error:  # whatever it is, the others must not wait
-            self._report(error)
+            self._exit_or_abort(error)
 
-    def leave(self, code: int, message: str | None = None) -> None:
+    def coordinate_exit(self, code: int, message: str | None = None) -> None:
         """Abort all ranks if this rank is about to exit with an error while others continue.
 
         Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
-        if code and not self._all_leave(""):
+        if code and not self._all_ranks_exit(""):
             reason = message or f"exits with code {code}"
             self.abort(code, f"{reason} while other ranks continue; ending all ranks")
 
-    def abort_for(self, error: BaseException) -> NoReturn:
+    def abort_with_exception(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
         code = exit_code_of(error)
         if isinstance(error, HpctrainError):
-            self.abort(code, _with_type(error), _OF_RANK_0_S if self._rank else 0.0)
+            self.abort(code, _format_error(error), _NONZERO_RANK_DELAY_S if self._rank else 0.0)
         text = "".join(traceback.format_exception(error))
         if code == EXIT_PROCESS_LOST:
-            time.sleep(_AFTER_LOSS_S)
+            time.sleep(_PEER_LOSS_DELAY_S)
             text += (
                 "another process of this run died or did not answer: ending all ranks; the run can "
                 "resume from its last checkpoint"
             )
         self.abort(code, text)
 
-    def _report(self, error: BaseException) -> NoReturn:
+    def _exit_or_abort(self, error: BaseException) -> NoReturn:
         """Exit normally if all ranks raised the same user error; otherwise abort all ranks."""
-        if isinstance(error, _MISTAKES) and self._all_leave(_with_type(error)):
-            self._say(_with_type(error) if self._rank == 0 else None, error.exit_code)
+        if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
+            self._print_and_flush(
+                _format_error(error) if self._rank == 0 else None, error.exit_code
+            )
             raise SystemExit(error.exit_code)
-        self.abort_for(error)
+        self.abort_with_exception(error)
 
     def _on_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        if self.is_no_failure(error):
+        if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
-            message = f"other ranks did not end within {_ALL_DONE_S:g} s"
-            timer = threading.Timer(_ALL_DONE_S, self.abort, (EXIT_INTERNAL, message))
+            message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
+            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort, (EXIT_INTERNAL, message))
             timer.daemon = True
             timer.start()
             raise SystemExit(0)
-        self._report(error)
+        self._exit_or_abort(error)
 
     def _on_thread_exception(self, args: threading.ExceptHookArgs) -> None:
         if args.exc_value is None or isinstance(args.exc_value, SystemExit):

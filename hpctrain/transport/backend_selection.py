@@ -43,18 +43,22 @@ def choose_backend(
         return choice, ""
     from hpctrain.transport import horovod_reducer, nccl_reducer
 
-    gpu = gpu_assignment.identity(device.index or 0) if device.type == "cuda" else ""
-    horovod = (False, "") if choice == "nccl" else horovod_reducer.fits(comm, device, wire_dtype)
-    gathered = comm.allgather_json((gpu, _has_nccl(), nccl_reducer.standing(comm), *horovod))
+    gpu = gpu_assignment.gpu_id(device.index or 0) if device.type == "cuda" else ""
+    horovod = (
+        (False, "") if choice == "nccl" else horovod_reducer.is_usable(comm, device, wire_dtype)
+    )
+    gathered = comm.allgather_json(
+        (gpu, _has_nccl(), nccl_reducer.process_group_status(comm), *horovod)
+    )
     gpus, has_nccl, groups, has_horovod, problems = zip(*gathered, strict=True)
     used = {(node, uuid) for node, uuid in zip(comm.topology.node_of, gpus, strict=True) if uuid}
-    exclusive = len(used) == comm.size and all(map(gpu_assignment.is_whole, gpus))
+    exclusive = len(used) == comm.size and all(map(gpu_assignment.is_full_gpu, gpus))
     if choice == "nccl" and not exclusive:
         raise BackendError(
             f'exchange.dense_backend = "nccl" needs a whole GPU for each of the {comm.size} ranks, '
             f'which use {len(used)} GPU(s) or parts of one; set dense_backend = "auto"'
         )
-    free = len(set(groups)) == 1 and groups[0] != nccl_reducer.TAKEN
+    free = len(set(groups)) == 1 and groups[0] != nccl_reducer.FOREIGN_GROUP
     if choice == "nccl" or (exclusive and all(has_nccl) and free):
         return "nccl", ""
     note = "not by NCCL: torch.distributed runs already" if exclusive and all(has_nccl) else ""

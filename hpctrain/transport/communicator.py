@@ -34,7 +34,7 @@ formula of the algorithm that a library runs; link: read from the network interf
 
 
 @dataclass
-class Ledger:
+class TrafficCounter:
     """Counter of the bytes that this rank sent and the seconds it spent communicating.
 
     A communicator shares its counter with all that are split from it. `source` is the least certain
@@ -110,7 +110,7 @@ class Communicator(Protocol):
     size: int
     topology: Topology
     """Node placement of this communicator's ranks, by their rank numbers in it."""
-    ledger: Ledger
+    ledger: TrafficCounter
     any_thread: bool
     """True if any thread may use this communicator while other threads use other ones."""
     algorithm: str
@@ -239,13 +239,13 @@ class DenseReducer(Protocol):
         """Stop the reducer's threads and free its resources. Collective."""
 
 
-class ScatteringReducer(DenseReducer, Protocol):
+class ReduceScatterReducer(DenseReducer, Protocol):
     """A `DenseReducer` that reduce-scatters, so that each rank gets only its shard of a sum.
 
     Shards are those of `state.shard_bounds`.
     """
 
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
+    def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         """All-gather each vector in place, from the shards that the ranks hold. Collective."""
 
 
@@ -258,30 +258,30 @@ class GpuReducer(DenseReducer, Protocol):
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
         """Open the connections that these buckets will need, without changing them. Collective."""
 
-    def between(self, groups: Sequence[Sequence[int]]) -> GpuParties:
+    def make_collectives(self, groups: Sequence[Sequence[int]]) -> GpuCollectives:
         """Create the process groups for collectives within and across groups of ranks.
 
         The groups must be equally large and contain every rank once. Collective.
         """
 
 
-class GpuParties(Protocol):
+class GpuCollectives(Protocol):
     """Two-level GPU collectives: within a group of ranks, and across groups by local rank.
 
     All ranks pass tensors of the same shape. Every call is collective and is made inside
     `side_stream()`, so the host does not wait for it.
     """
 
-    party: int
+    group_index: int
     """Index of this rank's group."""
-    count: int
+    n_groups: int
     """Number of groups."""
-    place: int
+    local_rank: int
     """Index of this rank within its group."""
-    places: int
+    group_size: int
     """Number of ranks in each group."""
 
-    def beside(self) -> AbstractContextManager[object]:
+    def side_stream(self) -> AbstractContextManager[object]:
         """Return a context manager that enqueues GPU work on the communication stream.
 
         That work waits for what the current stream holds so far, and overlaps with what follows.
@@ -290,11 +290,11 @@ class GpuParties(Protocol):
     def wait_stream(self) -> None:
         """Make the current stream wait for all work enqueued on the communication stream."""
 
-    def part_of_sum(self, full_N: torch.Tensor) -> torch.Tensor:
+    def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:
         """Sum a vector within the group and return this rank's shard: (group_size * n,) -> (n,)."""
 
-    def swap(self, send_PN: torch.Tensor) -> torch.Tensor:
+    def all_to_all(self, send_PN: torch.Tensor) -> torch.Tensor:
         """Exchange rows across groups: row p is sent to, and received from, group p."""
 
-    def gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
+    def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
         """All-gather rows in order, within the group if `inside`, and otherwise across groups."""

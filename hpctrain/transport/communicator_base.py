@@ -13,14 +13,14 @@ from typing import Any
 import numpy as np
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.communicator import Communicator, Handle, Ledger, ReduceOp
+from hpctrain.transport.communicator import Communicator, Handle, ReduceOp, TrafficCounter
 from hpctrain.transport.topology import Topology
 
-_SEGMENTS_AHEAD = 4
+_SEGMENTS_IN_FLIGHT = 4
 """Number of broadcast segments in flight at a time: enough to keep a link busy."""
 
-REDUCIBLE = ("float32", "float64", "int32", "int64", "uint8")
-_NATIVE = frozenset(map(np.dtype, REDUCIBLE))
+REDUCIBLE_DTYPES = ("float32", "float64", "int32", "int64", "uint8")
+_NUMPY_DTYPES = frozenset(map(np.dtype, REDUCIBLE_DTYPES))
 
 
 def check_buffer(buffer: np.ndarray) -> None:
@@ -46,20 +46,20 @@ def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
     """Check that MPI libraries support this reduction and dtype, and compute it correctly. Local.
 
     Raises:
-        TypeError: the dtype is not in `REDUCIBLE`.
+        TypeError: the dtype is not in `REDUCIBLE_DTYPES`.
         ValueError: not contiguous, or an unknown `op`.
     """
     check_buffer(buffer)
     if op not in ("sum", "max", "min"):
         raise ValueError(f'a reduction is "sum", "max" or "min"; got "{op}"')
-    if buffer.dtype not in _NATIVE:
+    if buffer.dtype not in _NUMPY_DTYPES:
         raise TypeError(
-            f"reductions take {', '.join(REDUCIBLE)}; got {buffer.dtype}; half precision is sent "
+            f"reductions take {', '.join(REDUCIBLE_DTYPES)}; got {buffer.dtype}; half precision is sent "
             "as bytes (exchange.wire_dtype) because MPI libraries add it wrongly"
         )
 
 
-def check_slices(send: np.ndarray, recv: np.ndarray, *, size: int, verb: str) -> None:
+def check_send_recv_buffers(send: np.ndarray, recv: np.ndarray, *, size: int, op: str) -> None:
     """Check the buffers of an all-gather ("iallgather") or all-to-all ("ialltoall"). Local.
 
     Raises:
@@ -67,13 +67,13 @@ def check_slices(send: np.ndarray, recv: np.ndarray, *, size: int, verb: str) ->
     """
     check_buffer(send)
     check_buffer(recv)
-    expected = send.size * size if verb == "iallgather" else send.size
+    expected = send.size * size if op == "iallgather" else send.size
     if send.dtype != recv.dtype or recv.size != expected:
         raise ValueError(
-            f"{verb} over {size} ranks of {send.size} elements of {send.dtype} needs a receive "
+            f"{op} over {size} ranks of {send.size} elements of {send.dtype} needs a receive "
             f"buffer of {expected} of the same dtype; got {recv.size} of {recv.dtype}"
         )
-    if verb == "ialltoall" and send.size % size:
+    if op == "ialltoall" and send.size % size:
         raise ValueError(
             f"ialltoall needs equal slices: {send.size} elements are not divisible by {size} ranks"
         )
@@ -85,7 +85,7 @@ def as_bytes(buffer: np.ndarray) -> np.ndarray:
 
 
 @contextmanager
-def timed(ledger: Ledger) -> Iterator[None]:
+def time_communication(ledger: TrafficCounter) -> Iterator[None]:
     """Add the wall time of the `with` block to a traffic counter's seconds. Local."""
     started_s = time.perf_counter()
     try:
@@ -94,26 +94,26 @@ def timed(ledger: Ledger) -> Iterator[None]:
         ledger.seconds += time.perf_counter() - started_s
 
 
-class SharedVerbs(ABC):
+class CommunicatorBase(ABC):
     """Base class that builds broadcasts, JSON collectives and sub-communicators on primitives.
 
-    A subclass provides `relay_send` and `relay_recv`: point-to-point messages that are counted but
+    A subclass provides `send_segment` and `recv_segment`: point-to-point messages that are counted but
     not timed, and that cannot be confused with the caller's `isend` and `irecv`.
     """
 
     rank: int
     size: int
     topology: Topology
-    ledger: Ledger
+    ledger: TrafficCounter
     _node: Communicator | None = None
     _cross: Communicator | None = None
 
     @abstractmethod
-    def relay_send(self, buffer: np.ndarray, dest: int) -> Handle:
+    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
         """Start a non-blocking send of one uint8 segment of a broadcast. Local."""
 
     @abstractmethod
-    def relay_recv(self, buffer: np.ndarray, source: int) -> Handle:
+    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
         """Start a non-blocking receive of one uint8 segment of a broadcast. Local."""
 
     @abstractmethod
@@ -142,8 +142,8 @@ class SharedVerbs(ABC):
                 f"broadcast needs a root from 0 to {self.size - 1} and segments of at least one "
                 f"byte; got root {root}, segment_bytes {segment_bytes}"
             )
-        with timed(self.ledger):
-            self._relay(as_bytes(buffer), root, segment_bytes)
+        with time_communication(self.ledger):
+            self._pipeline_broadcast(as_bytes(buffer), root, segment_bytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
         """Broadcast a byte string: first its length (8 counted bytes), then its data.
@@ -156,14 +156,14 @@ class SharedVerbs(ABC):
                 f"None elsewhere; got root {root} and "
                 f"{'None' if payload is None else 'a payload'} on rank {self.rank}"
             )
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             length = np.array([len(payload or b"")], np.int64)
-            self._relay(as_bytes(length), root, length.nbytes)
+            self._pipeline_broadcast(as_bytes(length), root, length.nbytes)
             if payload is None:
                 data = np.empty(int(length[0]), np.uint8)
             else:
                 data = np.frombuffer(payload, np.uint8)
-            self._relay(data, root, 1 << 20)
+            self._pipeline_broadcast(data, root, 1 << 20)
         return data.tobytes()
 
     def allgather_json(self, value: Any) -> list[Any]:
@@ -189,7 +189,7 @@ class SharedVerbs(ABC):
 
     def count_message(self, dest: int, nbytes: int) -> None:
         """Add a point-to-point message for rank `dest` to the traffic counter. Local."""
-        intra, inter = self.topology.to_peer_bytes(self.rank, dest, nbytes)
+        intra, inter = self.topology.p2p_bytes(self.rank, dest, nbytes)
         self.ledger.add(intra=intra, inter=inter, source="counted")
 
     def _count_bytes(self, sent: tuple[int, int]) -> None:
@@ -204,7 +204,7 @@ class SharedVerbs(ABC):
                 f"{self.topology.describe()}; use comm.node().window(...)"
             )
 
-    def _relay(self, data: np.ndarray, root: int, segment_bytes: int) -> None:
+    def _pipeline_broadcast(self, data: np.ndarray, root: int, segment_bytes: int) -> None:
         """Receive each segment from the previous rank of the broadcast chain, and forward it."""
         source, destinations = self.topology.broadcast_route(self.rank, root)
         segments = [data[at : at + segment_bytes] for at in range(0, data.size, segment_bytes)]
@@ -213,11 +213,11 @@ class SharedVerbs(ABC):
         for index, segment in enumerate(segments):
             if source is not None:
                 ahead = index + len(receiving)
-                for later in segments[ahead : index + _SEGMENTS_AHEAD]:
-                    receiving.append(self.relay_recv(later, source))
+                for later in segments[ahead : index + _SEGMENTS_IN_FLIGHT]:
+                    receiving.append(self.recv_segment(later, source))
                 receiving.popleft().wait()
-            sending.extend(self.relay_send(segment, dest) for dest in destinations)
-            while len(sending) > _SEGMENTS_AHEAD * len(destinations):
+            sending.extend(self.send_segment(segment, dest) for dest in destinations)
+            while len(sending) > _SEGMENTS_IN_FLIGHT * len(destinations):
                 sending.popleft().wait()
         for handle in sending:
             handle.wait()

@@ -11,14 +11,14 @@ import tempfile
 from collections.abc import MutableMapping
 from pathlib import Path
 
-from hpctrain.transport.private_tmpdir import private_folder
+from hpctrain.transport.private_tmpdir import make_private_dir
 
-PLACE = "HPCTRAIN_CACHES"
+CACHE_DIR_ENV = "HPCTRAIN_CACHES"
 """Environment variable that names a node-local directory for the caches that default to $HOME too.
 Job scripts set it, because $HOME is often small, slow, or without file locks.
 """
-_IN_TMP = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
-_IN_HOME = {
+_TMP_CACHES = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
+_HOME_CACHES = {
     "XDG_CACHE_HOME": "",
     "MIOPEN_USER_DB_PATH": "miopen",
     "MPLCONFIGDIR": "matplotlib",
@@ -27,26 +27,26 @@ _IN_HOME = {
 """Subdirectory of the private directory for each environment variable."""
 
 
-def keep_caches_private(environ: MutableMapping[str, str] = os.environ) -> None:
+def use_private_cache_dirs(environ: MutableMapping[str, str] = os.environ) -> None:
     """Point the libraries' cache variables at a directory that only this user can open. Local.
 
     Variables that are already set are kept. Call it before anything is compiled.
     """
-    configured = environ.get(PLACE, "")
-    caches = _IN_TMP | (_IN_HOME if configured else {})
+    configured = environ.get(CACHE_DIR_ENV, "")
+    caches = _TMP_CACHES | (_HOME_CACHES if configured else {})
     missing = {name: subdir for name, subdir in caches.items() if name not in environ}
     if not missing:
         return
     try:
         parent = Path(configured or tempfile.gettempdir())
-        parent = parent if _is_safe(parent) else Path("/tmp")
-        folder = private_folder(parent, f"hpctrain-caches-{os.geteuid()}")
+        parent = parent if _is_safe_parent_dir(parent) else Path("/tmp")
+        folder = make_private_dir(parent, f"hpctrain-caches-{os.geteuid()}")
     except OSError:  # the disk is full, or the directory does not exist
         folder = Path.home() / ".cache" / "hpctrain"
     environ.update({name: str(folder / subdir) for name, subdir in missing.items()})
 
 
-def _is_safe(path: Path) -> bool:
+def _is_safe_parent_dir(path: Path) -> bool:
     """Return whether a directory exists and other users cannot rename this user's files in it.
 
     A configured directory may exist on one node and be missing on another.

@@ -17,7 +17,7 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 
 @dataclass
-class Sums:
+class SumStats:
     """Per-step statistics that are summed over ranks: losses, sample counts, timings and bytes.
 
     Holds one rank's contribution, or the totals when returned by `ControlMessage.wait`. The order
@@ -54,14 +54,14 @@ class Sums:
     """Number of steps so far. This and `samples_done` include the current step."""
     samples_done: float = 0.0
     groups: float = 0.0
-    """Number of gradient groups. This and the fields below are this step's `Squares`."""
+    """Number of gradient groups. This and the fields below are this step's `GradNormSums`."""
     weighted_sq: float = 0.0
     pieces: float = 0.0
     piece_weighted_sq: float = 0.0
 
 
 @dataclass
-class Maxima:
+class MaxStats:
     """Per-step control values that are max-reduced over ranks, such as a stop request.
 
     Holds one rank's contribution, or the maxima when returned by `ControlMessage.wait`.
@@ -70,14 +70,14 @@ class Maxima:
     stop_code: float = 0.0
     """Code of the reason to stop; 0 means continue."""
     saves: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """State of the checkpoint writer, from `Checkpointer.numbers()`."""
+    """State of the checkpoint writer, from `Checkpointer.progress_values()`."""
     seconds: float = 0.0
     """Seconds since the start of the run."""
     pending: float = 0.0
     """1 while an earlier all-reduce over all ranks is in flight, in asynchronous training."""
 
 
-class StepMessage:
+class ControlMessage:
     """Non-blocking all-reduce of the per-step statistics and control flags of all ranks.
 
     Sums and maxima are separate all-reduces. They may be started together or at different times,
@@ -89,49 +89,49 @@ class StepMessage:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._sums = np.zeros(len(fields(Sums)), dtype=np.float64)
+        self._sums = np.zeros(len(fields(SumStats)), dtype=np.float64)
         self._maxima = np.zeros(6, dtype=np.float64)
         self._handles: dict[str, Handle] = {}
 
-    def start(self, sums: Sums, maxima: Maxima) -> None:
+    def start(self, sums: SumStats, maxima: MaxStats) -> None:
         """Start the non-blocking all-reduces of this rank's sums and maxima. Collective."""
         self.start_sums(sums)
         self.start_maxima(maxima)
 
-    def start_sums(self, sums: Sums) -> None:
+    def start_sums(self, sums: SumStats) -> None:
         """Start the non-blocking sum all-reduce of this rank's statistics. Collective."""
         self._sums[:] = list(vars(sums).values())
         self._handles["sums"] = self._comm.iallreduce(self._sums)
 
-    def start_maxima(self, maxima: Maxima) -> None:
+    def start_maxima(self, maxima: MaxStats) -> None:
         """Start the non-blocking max all-reduce of this rank's control values. Collective."""
         self._maxima[:] = [maxima.stop_code, *maxima.saves, maxima.seconds, maxima.pending]
         self._handles["maxima"] = self._comm.iallreduce(self._maxima, "max")
 
-    def wait(self) -> tuple[Sums, Maxima]:
+    def wait(self) -> tuple[SumStats, MaxStats]:
         """Wait for both all-reduces, and return the sums and maxima over all ranks. Collective."""
         sums, maxima = self.wait_sums(), self.wait_maxima()
         assert sums is not None, "wait() without start()"
         assert maxima is not None
         return sums, maxima
 
-    def wait_sums(self) -> Sums | None:
+    def wait_sums(self) -> SumStats | None:
         """Wait for the sum all-reduce and return it, or None if none is in flight. Collective."""
         if "sums" not in self._handles:
             return None
         self._handles.pop("sums").wait()
-        return Sums(*self._sums.tolist())
+        return SumStats(*self._sums.tolist())
 
-    def wait_maxima(self) -> Maxima | None:
+    def wait_maxima(self) -> MaxStats | None:
         """Wait for the max all-reduce and return it, or None if none is in flight. Collective."""
         if "maxima" not in self._handles:
             return None
         self._handles.pop("maxima").wait()
         stop_code, done, failed, requested, seconds, pending = self._maxima.tolist()
-        return Maxima(stop_code, (done, failed, requested), seconds, pending)
+        return MaxStats(stop_code, (done, failed, requested), seconds, pending)
 
     @property
-    def under_way(self) -> bool:
+    def in_flight(self) -> bool:
         """True if an all-reduce has been started and not yet waited for. Local."""
         return bool(self._handles)
 
@@ -139,6 +139,6 @@ class StepMessage:
         """Return whether all started all-reduces have completed, without blocking. Local."""
         return all([handle.test() for handle in self._handles.values()])
 
-    def ranks_with(self, condition: bool) -> list[int]:
+    def gather_ranks_where(self, condition: bool) -> list[int]:
         """Return the list of ranks on which `condition` is true. Collective."""
         return [rank for rank, holds in enumerate(self._comm.allgather_json(condition)) if holds]

@@ -11,7 +11,7 @@ import torch
 from hpctrain.transport.communicator import Communicator, DenseReducer
 from hpctrain.transport.half_allreduce import WireDtype
 
-_FOR_EVER_S = 1e8
+_NO_TIMEOUT_S = 1e8
 
 
 def make_reducer(
@@ -44,7 +44,7 @@ def make_reducer(
     if comm.size == 1:
         return None
     wire: WireDtype = "native" if wire_dtype == "float32" else wire_dtype
-    if _is_of_threads(comm):
+    if _is_thread_communicator(comm):
         from hpctrain.transport.threads import ThreadReducer
 
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
@@ -55,7 +55,7 @@ def make_reducer(
         from hpctrain.transport.nccl_reducer import NcclReducer
 
         return NcclReducer(
-            comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=abort_s or _FOR_EVER_S
+            comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=abort_s or _NO_TIMEOUT_S
         )
     if chosen == "horovod" and not scatter:
         from hpctrain.transport.horovod_reducer import HorovodReducer
@@ -70,7 +70,9 @@ def make_reducer(
     return reducer
 
 
-def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
+def register_horovod_process_sets(
+    comm: Communicator, labels: Sequence[Hashable], stall_check_s: float
+) -> None:
     """Register a Horovod process set for each group of equally labelled ranks.
 
     Each group can then create its own Horovod reducers. Collective over all ranks.
@@ -78,18 +80,18 @@ def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_
     Raises:
         BackendError: Horovod is not available here.
     """
-    if not _is_of_threads(comm):
+    if not _is_thread_communicator(comm):
         from hpctrain.transport.horovod_reducer import add_process_sets
 
         add_process_sets(comm, labels, stall_check_s)
 
 
-def reducer_tally(reducer: DenseReducer | None) -> dict[str, float]:
+def reducer_metrics(reducer: DenseReducer | None) -> dict[str, float]:
     """Return the metrics.jsonl fields that describe a reducer's last step. Local."""
     completed = getattr(reducer, "completed", 0)
     return {"horovod_allreduces": completed} if completed else {}
 
 
-def _is_of_threads(comm: Communicator) -> bool:
+def _is_thread_communicator(comm: Communicator) -> bool:
     threads = sys.modules.get("hpctrain.transport.threads")  # imported only if it is in use
     return threads is not None and isinstance(comm, threads.ThreadCommunicator)

@@ -14,26 +14,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.numa import cores_in
+from hpctrain.transport.numa import parse_cpu_list
 
 if TYPE_CHECKING:
     import torch
 
     from hpctrain.transport.communicator import Communicator
 
-VISIBLE = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+VISIBLE_DEVICES_ENVS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 """The environment variables that control which GPUs a process sees."""
-_INTEL_VENDOR, _INSIDE_PROCESSOR = "0x8086", "0000:00:02.0"
+_INTEL_VENDOR, _INTEGRATED_GPU = "0x8086", "0000:00:02.0"
 """Intel's PCI vendor ID, and the PCI address of its integrated graphics."""
-INTEL = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD alone"
-ON_PROCESSORS = (
-    'to train on CPUs, set train.device = "cpu", or omit hpctrain.device() in a custom loop'
-)
-_PART = "MIG-"
-_OF_CONTAINERS = "NVIDIA_VISIBLE_DEVICES"
+INTEL_UNSUPPORTED = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD alone"
+CPU_HINT = 'to train on CPUs, set train.device = "cpu", or omit hpctrain.device() in a custom loop'
+_MIG_PREFIX = "MIG-"
+_CONTAINER_ENV = "NVIDIA_VISIBLE_DEVICES"
 
 
-def identity(index: int) -> str:
+def gpu_id(index: int) -> str:
     """Return an ID of a GPU that is unique on its node and the same for all ranks. Local.
 
     Args:
@@ -43,18 +41,20 @@ def identity(index: int) -> str:
 
     from hpctrain.torch_compat import gpu_uuid_from_nvml
 
-    visible = [texts[index] for name in VISIBLE if len(texts := _entries(name)) > index]
-    in_container = _entries(_OF_CONTAINERS)[index : index + 1]
+    visible = [
+        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _split_env_list(name)) > index
+    ]
+    in_container = _split_env_list(_CONTAINER_ENV)[index : index + 1]
     for text in visible[:1] + in_container:
-        if text.startswith(_PART):
+        if text.startswith(_MIG_PREFIX):
             return text  # MIG instances of one GPU may share its UUID
     properties = torch.cuda.get_device_properties(index)
     uuid = getattr(properties, "uuid", None) or gpu_uuid_from_nvml(index)
     name = str(uuid) if uuid else "/".join(visible) or str(index)
-    return _PART + name if "MIG" in getattr(properties, "name", "") else name
+    return _MIG_PREFIX + name if "MIG" in getattr(properties, "name", "") else name
 
 
-def identities() -> list[str]:
+def visible_gpu_ids() -> list[str]:
     """Return the IDs of the GPUs that this rank sees, in torch's device order. Local.
 
     Raises:
@@ -63,7 +63,7 @@ def identities() -> list[str]:
     import torch
 
     try:
-        return [identity(index) for index in range(torch.cuda.device_count())]
+        return [gpu_id(index) for index in range(torch.cuda.device_count())]
     except RuntimeError as error:
         raise BackendError(
             f"this node has GPUs that torch {torch.__version__} cannot use: {error}. Where the "
@@ -72,14 +72,14 @@ def identities() -> list[str]:
         ) from error
 
 
-def has_intel() -> bool:
+def has_intel_gpu() -> bool:
     """Return whether torch finds a usable Intel GPU (XPU). Local."""
     import torch
 
     return hasattr(torch, "xpu") and torch.xpu.is_available()
 
 
-def device_files(root: Path = Path("/")) -> list[str]:
+def list_gpu_device_files(root: Path = Path("/")) -> list[str]:
     """Return the names of the node's GPU device files in /dev, accessible or not. Local.
 
     Intel GPUs count only if they are discrete cards, since no run is meant for integrated graphics.
@@ -90,24 +90,24 @@ def device_files(root: Path = Path("/")) -> list[str]:
         f"dri/{vendor.parents[1].name}"
         for vendor in root.glob("sys/class/drm/renderD*/device/vendor")
         if vendor.read_text().strip() == _INTEL_VENDOR
-        and vendor.parent.resolve().name != _INSIDE_PROCESSOR
+        and vendor.parent.resolve().name != _INTEGRATED_GPU
     )
 
 
-def are_intel(files: Sequence[str]) -> bool:
+def are_intel_devices(files: Sequence[str]) -> bool:
     """Return whether these GPU device file names belong to Intel GPUs. Local."""
     return any(name.startswith("dri/") for name in files)
 
 
-def nearest() -> list[int]:
+def find_nearby_gpus() -> list[int]:
     """Return the indices of the visible GPUs that are attached to this rank's CPU cores. Local."""
     import torch
 
     cores = os.sched_getaffinity(0)
-    return [i for i in range(torch.cuda.device_count()) if not cores.isdisjoint(cores_near(i))]
+    return [i for i in range(torch.cuda.device_count()) if not cores.isdisjoint(cores_near_gpu(i))]
 
 
-def cores_near(index: int) -> list[int]:
+def cores_near_gpu(index: int) -> list[int]:
     """Return the logical CPUs local to a GPU's PCI slot, or [] if they are unknown. Local."""
     import torch
 
@@ -121,15 +121,15 @@ def cores_near(index: int) -> list[int]:
         text = Path(f"/sys/bus/pci/devices/{address}/local_cpulist").read_text()
     except OSError:
         return []
-    return sorted(cores_in(text))
+    return sorted(parse_cpu_list(text))
 
 
-def is_whole(gpu: str) -> bool:
+def is_full_gpu(gpu: str) -> bool:
     """Return whether a GPU ID names a full GPU rather than a MIG instance. Local."""
-    return not gpu.startswith(_PART)
+    return not gpu.startswith(_MIG_PREFIX)
 
 
-def share_out(
+def assign_gpus(
     visible: Sequence[Sequence[str]], near: Sequence[Collection[int]] = ()
 ) -> list[int | None]:
     """Assign a distinct GPU to every rank of a node, near its CPU cores where possible. Local.
@@ -156,7 +156,7 @@ def share_out(
     return assigned
 
 
-def require_apart(comm: Communicator, device: torch.device) -> None:
+def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
     """Check that no ranks share a GPU while another GPU of their node is idle. Collective.
 
     Args:
@@ -169,7 +169,9 @@ def require_apart(comm: Communicator, device: torch.device) -> None:
     if comm.size == 1:
         return
     on_gpu = device.type == "cuda"
-    gpus = comm.allgather_json((identity(device.index or 0), identities()) if on_gpu else ("", []))
+    gpus = comm.allgather_json(
+        (gpu_id(device.index or 0), visible_gpu_ids()) if on_gpu else ("", [])
+    )
     topology = comm.topology
     for ranks in topology.ranks_by_node:
         users = Counter(gpus[rank][0] for rank in ranks if gpus[rank][0])
@@ -184,5 +186,5 @@ def require_apart(comm: Communicator, device: torch.device) -> None:
             )
 
 
-def _entries(variable: str) -> list[str]:
+def _split_env_list(variable: str) -> list[str]:
     return [text.strip() for text in os.environ.get(variable, "").split(",") if text.strip()]

@@ -19,14 +19,14 @@ import torch
 
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
-from hpctrain.transport.pinned_memory import host_buffer
+from hpctrain.transport.pinned_memory import empty_host_buffer
 
 WireDtype = Literal["native", "float16", "bfloat16"]
 
-TORCH_DTYPES: dict[str, torch.dtype] = {"float16": torch.float16, "bfloat16": torch.bfloat16}
-NATIVE = (torch.float32, torch.float64)
+HALF_DTYPES: dict[str, torch.dtype] = {"float16": torch.float16, "bfloat16": torch.bfloat16}
+NATIVE_DTYPES = (torch.float32, torch.float64)
 
-_TO_OWNER, _ROUND = 0, 1
+_SCATTER_TAG, _GATHER_TAG = 0, 1
 
 
 def tensor_bytes(tensor: torch.Tensor) -> np.ndarray:
@@ -34,7 +34,7 @@ def tensor_bytes(tensor: torch.Tensor) -> np.ndarray:
     return tensor.detach().view(torch.uint8).numpy()
 
 
-def describe(comm: Communicator, wire_dtype: WireDtype) -> str:
+def describe_algorithm(comm: Communicator, wire_dtype: WireDtype) -> str:
     """Return a human-readable name of the all-reduce algorithm for a wire dtype. Local."""
     if wire_dtype == "native":
         return comm.algorithm
@@ -51,7 +51,7 @@ def cast_bucket(
     return wire.copy_(bucket)
 
 
-class BucketOrder:
+class BucketOrderChecker:
     """Checks that gradient buckets are reducible and are started once per step in index order.
 
     Args:
@@ -80,12 +80,12 @@ class BucketOrder:
             )
         self._next += 1
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Reset the expected bucket index to 0 for the next step. Local."""
         self._next = 0
 
 
-class BucketSum:
+class BucketAllreduce:
     """In-place all-reduce of CPU buckets, with bitwise identical results on all ranks.
 
     Args:
@@ -98,7 +98,7 @@ class BucketSum:
 
     def __init__(self, comm: Communicator, wire_dtype: WireDtype, *, scatter: bool = False) -> None:
         self._comm, self._scatter = comm, scatter
-        self._wire = TORCH_DTYPES.get(wire_dtype)
+        self._wire = HALF_DTYPES.get(wire_dtype)
         self._half = torch.empty(0, dtype=self._wire, device="cpu")
         self._parts = torch.empty(0, dtype=self._wire, device="cpu")
         self._total = torch.empty(0, dtype=torch.float32, device="cpu")
@@ -110,7 +110,7 @@ class BucketSum:
             TypeError: a half-precision bucket with wire_dtype = "native".
         """
         if self._wire is None:
-            if bucket.dtype not in NATIVE:
+            if bucket.dtype not in NATIVE_DTYPES:
                 raise TypeError(
                     f"a {bucket.dtype} bucket cannot be summed natively (float32 and float64 "
                     'can); set exchange.wire_dtype = "bfloat16" or "float16"'
@@ -120,22 +120,22 @@ class BucketSum:
         elif self._comm.size == 1:
             bucket.copy_(bucket.to(self._wire))
         elif bucket.dtype == self._wire:
-            self._exchange(bucket)
+            self._reduce_half(bucket)
         else:
             if self._half.numel() < bucket.numel():
                 self._half = torch.empty(bucket.numel(), dtype=self._wire, device="cpu")
             half = self._half[: bucket.numel()]
             half.copy_(bucket)
-            self._exchange(half)
+            self._reduce_half(half)
             bucket.copy_(half)
 
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
+    def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         """All-gather contiguous 1-D tensors in place, from each rank's shard. Collective.
 
         GPU tensors are staged in host memory, with one host synchronization for all of them.
         """
         detached = [vector.detach() for vector in vectors]
-        on_host = [self._leave(vector) for vector in detached]
+        on_host = [self._stage_shard(vector) for vector in detached]
         if detached and detached[0].is_cuda:
             torch.cuda.current_stream(detached[0].device).synchronize()
         for vector, host in zip(detached, on_host, strict=True):
@@ -143,32 +143,32 @@ class BucketSum:
             if vector.is_cuda:
                 vector.copy_(host, non_blocking=True)
 
-    def _leave(self, vector: torch.Tensor) -> torch.Tensor:
+    def _stage_shard(self, vector: torch.Tensor) -> torch.Tensor:
         """Return a host buffer for a GPU vector, and start copying this rank's shard into it.
 
         A CPU vector is returned as it is.
         """
         if not vector.is_cuda:
             return vector
-        host = host_buffer(vector.shape, vector.dtype, vector.device)
+        host = empty_host_buffer(vector.shape, vector.dtype, vector.device)
         shard = slice(*shard_bounds(vector.numel(), self._comm.rank, self._comm.size))
         host[shard].copy_(vector[shard], non_blocking=True)
         return host
 
-    def _exchange(self, half: torch.Tensor) -> None:
+    def _reduce_half(self, half: torch.Tensor) -> None:
         """All-reduce a half-precision vector: all-to-all, float32 sum, then ring all-gather."""
         comm, rank, size = self._comm, self._comm.rank, self._comm.size
         bounds = [shard_bounds(half.numel(), owner, size) for owner in range(size)]
         shard = half[slice(*bounds[rank])]
         slices = [tensor_bytes(half[start:stop]) for start, stop in bounds]
-        self._reserve(shard.numel())
+        self._grow_buffers(shard.numel())
         parts = self._parts[: size * shard.numel()].view(size, shard.numel())
 
         handles: list[Handle] = []
         for step in range(1, size):
             source, dest = (rank - step) % size, (rank + step) % size
-            handles.append(comm.irecv(tensor_bytes(parts[source]), source, _TO_OWNER))
-            handles.append(comm.isend(slices[dest], dest, _TO_OWNER))
+            handles.append(comm.irecv(tensor_bytes(parts[source]), source, _SCATTER_TAG))
+            handles.append(comm.isend(slices[dest], dest, _SCATTER_TAG))
         parts[rank].copy_(shard)
         for handle in handles:
             handle.wait()
@@ -183,12 +183,12 @@ class BucketSum:
 
         successor, predecessor = (rank + 1) % size, (rank - 1) % size
         for step in range(size - 1):
-            receive = comm.irecv(slices[(rank - step - 1) % size], predecessor, _ROUND)
-            send = comm.isend(slices[(rank - step) % size], successor, _ROUND)
+            receive = comm.irecv(slices[(rank - step - 1) % size], predecessor, _GATHER_TAG)
+            send = comm.isend(slices[(rank - step) % size], successor, _GATHER_TAG)
             receive.wait()
             send.wait()
 
-    def _reserve(self, slice_numel: int) -> None:
+    def _grow_buffers(self, slice_numel: int) -> None:
         if self._total.numel() < slice_numel:
             self._total = torch.empty(slice_numel, dtype=torch.float32, device="cpu")
             self._parts = torch.empty(slice_numel * self._comm.size, dtype=self._wire, device="cpu")

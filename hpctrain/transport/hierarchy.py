@@ -14,8 +14,8 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.numa import numa_ranks, own_domain
-from hpctrain.transport.topology import Topology, numbered
+from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
+from hpctrain.transport.topology import Topology, number_labels
 
 if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator  # which loads NumPy
@@ -24,7 +24,7 @@ _ADDRESS, _PATTERN, _NODE = "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN"
 
 
 @dataclass(frozen=True)
-class Address:
+class SlurmTopologyAddress:
     """One rank's position in the network, as given by SLURM's environment variables."""
 
     host: str
@@ -37,11 +37,13 @@ class Address:
     """SLURM_TOPOLOGY_ADDR_PATTERN."""
 
     @staticmethod
-    def of(host: str, env: Mapping[str, str]) -> Address:
+    def from_env(host: str, env: Mapping[str, str]) -> SlurmTopologyAddress:
         """Read the address from this rank's environment variables. Local."""
-        return Address(host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, ""))
+        return SlurmTopologyAddress(
+            host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, "")
+        )
 
-    def parts(self) -> tuple[tuple[str, ...], str]:
+    def parse(self) -> tuple[tuple[str, ...], str]:
         """Return the switch names from the top down and the node name, which may have dots. Local.
 
         Raises:
@@ -63,16 +65,16 @@ class Address:
 
 
 @dataclass(frozen=True)
-class Switches:
+class SwitchPaths:
     """The network switches above every rank, or the reason why they are unknown."""
 
-    above: tuple[tuple[str, ...], ...] | None
+    paths: tuple[tuple[str, ...], ...] | None
     """Each rank's switch names from the top down, () without switches; None if unknown."""
     reason: str
     """Explanation of why switches are unknown or absent; "" if there are some."""
 
 
-def find_switches(addresses: Sequence[Address], topology: Topology) -> Switches:
+def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology) -> SwitchPaths:
     """Validate the SLURM topology addresses of all ranks, and return their switch paths. Local.
 
     Args:
@@ -80,29 +82,31 @@ def find_switches(addresses: Sequence[Address], topology: Topology) -> Switches:
         topology: The node placement of the same ranks.
     """
     if not any(address.address for address in addresses):
-        return Switches(None, f"{_ADDRESS} is not set (no SLURM step, or an old SLURM)")
+        return SwitchPaths(None, f"{_ADDRESS} is not set (no SLURM step, or an old SLURM)")
     paths: list[tuple[str, ...]] = []
     nodes: dict[str, int] = {}
     for rank, address in enumerate(addresses):
         try:
-            switches, name = address.parts()
+            switches, name = address.parse()
         except ValueError as error:
-            return Switches(None, f"rank {rank} on {address.host}: {error}")
+            return SwitchPaths(None, f"rank {rank} on {address.host}: {error}")
         first = topology.ranks_on(topology.node_of[rank])[0]
         if first < rank and paths[first] != switches:
-            return Switches(None, f"ranks {first} and {rank} share a node and name other switches")
+            return SwitchPaths(
+                None, f"ranks {first} and {rank} share a node and name other switches"
+            )
         if nodes.setdefault(name, topology.node_of[rank]) != topology.node_of[rank]:
-            return Switches(
+            return SwitchPaths(
                 None,
                 f'ranks on several nodes have the address of node "{name}": inherited from the '
                 "node where the launcher was started",
             )
         paths.append(switches)
     reason = "" if any(paths) else "SLURM names no switch (no topology plugin is configured)"
-    return Switches(tuple(paths), reason)
+    return SwitchPaths(tuple(paths), reason)
 
 
-def check_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
+def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
     """Convert user-defined lists of ranks to a group number per rank. Local.
 
     Raises:
@@ -129,47 +133,53 @@ def check_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
     return tuple(group_of[rank] for rank in range(size))
 
 
-def require_valid_groups(groups: str | Sequence[Sequence[int]]) -> None:
+def check_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
     """Check that a `topology.groups` value could be valid on some machine. Local.
 
     Raises:
         UsageError: there is no such rule, or the lists do not hold the ranks from 0 on once each.
     """
     if not isinstance(groups, str):
-        check_groups(groups, max(1, sum(map(len, groups))))
+        parse_rank_groups(groups, max(1, sum(map(len, groups))))
     elif groups not in ("numa", "switch"):
-        Levels.of_nodes(1, 1).groups(groups)
+        Hierarchy.from_job_shape(1, 1).group_ranks(groups)
 
 
 @dataclass(frozen=True)
-class Levels:
+class Hierarchy:
     """The switches, nodes and NUMA domains on which the ranks of a job run."""
 
     topology: Topology
-    switches: Switches
+    switches: SwitchPaths
     domains: tuple[int | None, ...]
     """The NUMA domain that each rank is bound to, or None if it is not bound to one."""
 
     @staticmethod
-    def of(comm: Communicator, environment: Mapping[str, str]) -> Levels:
+    def discover(comm: Communicator, environment: Mapping[str, str]) -> Hierarchy:
         """Build the hierarchy from every rank's environment and CPU affinity. Collective.
 
         The result is identical on all ranks.
         """
         topology = comm.topology
-        address = Address.of(topology.hosts[comm.rank], environment)
-        gathered = comm.allgather_json({"address": asdict(address), "domain": own_domain()})
-        switches = find_switches([Address(**entry["address"]) for entry in gathered], topology)
-        return Levels(topology, switches, tuple(entry["domain"] for entry in gathered))
+        address = SlurmTopologyAddress.from_env(topology.hosts[comm.rank], environment)
+        gathered = comm.allgather_json(
+            {"address": asdict(address), "domain": current_numa_domain()}
+        )
+        switches = find_switches(
+            [SlurmTopologyAddress(**entry["address"]) for entry in gathered], topology
+        )
+        return Hierarchy(topology, switches, tuple(entry["domain"] for entry in gathered))
 
     @staticmethod
-    def of_nodes(nodes: int, ranks_per_node: int) -> Levels:
+    def from_job_shape(nodes: int, ranks_per_node: int) -> Hierarchy:
         """Build the hierarchy of a job that has not started, without switches or domains. Local."""
         size = nodes * ranks_per_node
         topology = Topology.from_labels([rank // ranks_per_node for rank in range(size)])
-        return Levels(topology, Switches(None, "the job has not started"), (None,) * size)
+        return Hierarchy(topology, SwitchPaths(None, "the job has not started"), (None,) * size)
 
-    def scope(self, scope: str, groups: str | Sequence[Sequence[int]]) -> tuple[int, ...]:
+    def groups_for_scope(
+        self, scope: str, groups: str | Sequence[Sequence[int]]
+    ) -> tuple[int, ...]:
         """Return each rank's group number in a scope such as "rank", "node" or "group". Local.
 
         The scope "group" is defined by `groups`, the value of `topology.groups`.
@@ -180,12 +190,12 @@ class Levels:
         if scope == "rank":
             return tuple(range(self.topology.size))
         if scope != "group":
-            return self.groups(scope)
+            return self.group_ranks(scope)
         if isinstance(groups, str):
-            return self.groups(groups)
-        return check_groups(groups, self.topology.size)
+            return self.group_ranks(groups)
+        return parse_rank_groups(groups, self.topology.size)
 
-    def groups(self, rule: str) -> tuple[int, ...]:
+    def group_ranks(self, rule: str) -> tuple[int, ...]:
         """Group the ranks by a hardware level or a size, and return each rank's group number.
 
         Groups are numbered by first appearance. Local.
@@ -203,15 +213,15 @@ class Levels:
         if rule == "world":
             return (0,) * topology.size
         if rule == "numa":
-            return numa_ranks(self.domains, topology)
+            return group_ranks_by_numa(self.domains, topology)
         if rule == "switch":
-            paths = self.switches.above
+            paths = self.switches.paths
             if paths is None or not all(paths):
                 reason = self.switches.reason or "not every node has a switch"
                 raise UsageError(
                     f'groups by "switch": {reason}; use node, nodes:N, world or size:N'
                 )
-            return numbered(paths)
+            return number_labels(paths)
         unit, _, number = rule.partition(":")
         indices = {"size": range(topology.size), "nodes": topology.node_of}.get(unit)
         if indices is not None and re.fullmatch(r"0*[1-9]\d{0,8}", number):

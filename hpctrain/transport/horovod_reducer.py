@@ -25,31 +25,31 @@ import torch
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.communicator_base import timed
-from hpctrain.transport.half_allreduce import BucketOrder, WireDtype, cast_bucket
-from hpctrain.transport.io_activity import in_background
+from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_bucket
+from hpctrain.transport.io_activity import ignore_new_threads
 from hpctrain.transport.mpi_reducer import MpiReducer
-from hpctrain.transport.openmpi_tuning import loaded_library
+from hpctrain.transport.openmpi_tuning import find_loaded_library
 
-_FUSION = "HOROVOD_FUSION_THRESHOLD"
-_CYCLE = "HOROVOD_CYCLE_TIME"
+_FUSION_ENV = "HOROVOD_FUSION_THRESHOLD"
+_CYCLE_ENV = "HOROVOD_CYCLE_TIME"
 _CYCLE_MS = "0.1"
 """Horovod's polling interval on a single node; its default of 1 ms exceeds a small step."""
 _POLL_S = 5e-5
 _CPU = torch.device("cpu")
 
 
-class _Running:
+class _Runtime:
     """Process-wide state of the Horovod runtime. Ranks are world ranks."""
 
     ranks: tuple[int, ...] = ()
     """The ranks on which hpctrain started it; empty if hpctrain did not."""
     sets: ClassVar[dict[tuple[int, ...], Any]] = {}
     """The registered process sets, keyed by their ranks."""
-    takes_sets = False
+    dynamic_sets = False
     """True if process sets can be added at run time; such a Horovod cannot be restarted."""
     open_reducers = 0
-    next_number = 0
+    next_id = 0
     """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
 
 
@@ -83,74 +83,74 @@ class HorovodReducer:
         stall_check_s: float | None = 60.0,
         device: torch.device = _CPU,
     ) -> None:
-        self._bytes: MpiReducer | None = None
+        self._mpi_fallback: MpiReducer | None = None
         self._current = -1
         self.completed = 0
         """The number of all-reduces that Horovod completed in the last step."""
         if wire_dtype == "bfloat16":
-            self._bytes = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
-            self.algorithm = f"{self._bytes.algorithm} (by mpi4py: Horovod has no bfloat16)"
+            self._mpi_fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
+            self.algorithm = f"{self._mpi_fallback.algorithm} (by mpi4py: Horovod has no bfloat16)"
             return
         self._comm = comm
         self._half = wire_dtype == "float16"
-        self._order = BucketOrder(names)
+        self._order = BucketOrderChecker(names)
         self._wires: dict[int, torch.Tensor] = {}
         self._started: list[tuple[int, torch.Tensor, torch.Tensor]] = []
-        self._hvd = _load()
-        if not _takes(self._hvd, device):
+        self._hvd = _import_horovod()
+        if not _supports_device(self._hvd, device):
             # Horovod would accept GPU tensors, its thread would die, and the run would hang.
             raise BackendError(
                 "this Horovod was built without CUDA and the gradients are on a GPU; build one "
                 "where the CUDA toolkit is loaded (`hpctrain horovod`), or set "
                 'exchange.dense_backend = "auto", which takes NCCL or MPI'
             )
-        gathered = comm.allgather_json((_world().rank, _Running.next_number))
+        gathered = comm.allgather_json((_world_comm().rank, _Runtime.next_id))
         launched, numbers = zip(*gathered, strict=True)
         ranks = tuple(sorted(launched))
-        self._number = max(numbers)
-        _Running.next_number = self._number + 1
+        self._id = max(numbers)
+        _Runtime.next_id = self._id + 1
         if not self._hvd.is_initialized():
-            _start(self._hvd, ranks, [], stall_check_s)
-        self._set = _process_set(self._hvd, ranks)
+            _init_horovod(self._hvd, ranks, [], stall_check_s)
+        self._set = _find_process_set(self._hvd, ranks)
         if self._set is None:
             raise BackendError(
                 f"Horovod already runs on {self._hvd.size()} rank(s) and has no process set of the "
                 f"{comm.size} rank(s) of this exchange, which cannot add one on their own; set "
                 'exchange.dense_backend = "mpi" for this exchange'
             )
-        _Running.open_reducers += 1
+        _Runtime.open_reducers += 1
         self._open = True
         self.algorithm = comm.algorithm
-        if ranks in _Running.sets:
+        if ranks in _Runtime.sets:
             self.algorithm += f", in a process set of {comm.size} ranks"
-        if (fusion := os.environ.get(_FUSION, "0")) != "0":
-            self.algorithm += f", {_FUSION}={fusion} kept: sums may differ between runs"
+        if (fusion := os.environ.get(_FUSION_ENV, "0")) != "0":
+            self.algorithm += f", {_FUSION_ENV}={fusion} kept: sums may differ between runs"
 
     @property
     def current(self) -> int:
         """Index of the bucket whose all-reduce is being waited for, or -1."""
-        return self._current if self._bytes is None else self._bytes.current
+        return self._current if self._mpi_fallback is None else self._mpi_fallback.current
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
-        if self._bytes is not None:
-            self._bytes.start(index, bucket)
+        if self._mpi_fallback is not None:
+            self._mpi_fallback.start(index, bucket)
             return
         self._order.check(index, bucket)
         wire = cast_bucket(self._wires, index, bucket, torch.float16) if self._half else bucket
-        name = f"{self._number}.{index}:{self._order.names[index]}"
+        name = f"{self._id}.{index}:{self._order.names[index]}"
         handle = self._hvd.allreduce_async_(
             wire, name=name, op=self._hvd.Sum, process_set=self._set
         )
         self._started.append((handle, bucket, wire))
         nbytes = wire.numel() * wire.element_size()
-        intra, inter = self._comm.topology.ring_bytes(self._comm.rank, nbytes)
+        intra, inter = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
         self._comm.ledger.add(intra=intra, inter=inter, source="formula")
 
     def finish(self) -> None:
-        if self._bytes is not None:
-            self._bytes.finish()
+        if self._mpi_fallback is not None:
+            self._mpi_fallback.finish()
             return
-        with timed(self._comm.ledger):
+        with time_communication(self._comm.ledger):
             for index, (handle, bucket, wire) in enumerate(self._started):
                 self._current = index
                 # synchronize() spins, and would take the core from the thread that it waits for.
@@ -162,17 +162,17 @@ class HorovodReducer:
         self._current = -1
         self.completed = len(self._started)
         self._started.clear()
-        self._order.restart()
+        self._order.reset()
 
     def close(self) -> None:
-        if self._bytes is not None:
-            self._bytes.close()
+        if self._mpi_fallback is not None:
+            self._mpi_fallback.close()
         elif self._open and not self._started:
             self._open = False
-            _Running.open_reducers -= 1
+            _Runtime.open_reducers -= 1
             # One rank's shutdown ends all process sets, of which others may still be summing. With
             # sets, Horovod therefore runs until the process ends.
-            if not _Running.sets:
+            if not _Runtime.sets:
                 _shut_down_if_unused(self._hvd)
 
 
@@ -190,54 +190,54 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
         BackendError: Horovod cannot be loaded, or is running and accepts no further sets.
     """
     groups: dict[Hashable, list[int]] = {}
-    for label, rank in zip(labels, comm.allgather_json(_world().rank), strict=True):
+    for label, rank in zip(labels, comm.allgather_json(_world_comm().rank), strict=True):
         groups.setdefault(label, []).append(rank)
     all_ranks = tuple(sorted(rank for group in groups.values() for rank in group))
     sets = [tuple(sorted(group)) for group in groups.values() if 1 < len(group) < comm.size]
     if not sets:
         return
-    hvd = _load()
-    if any(ranks not in _Running.sets for ranks in sets):
+    hvd = _import_horovod()
+    if any(ranks not in _Runtime.sets for ranks in sets):
         _shut_down_if_unused(hvd)
     if not hvd.is_initialized():
-        _start(hvd, all_ranks, sets, stall_check_s)
-    missing = [ranks for ranks in sets if ranks not in _Running.sets]
-    if missing and not (_Running.ranks == all_ranks and _Running.takes_sets):
+        _init_horovod(hvd, all_ranks, sets, stall_check_s)
+    missing = [ranks for ranks in sets if ranks not in _Runtime.sets]
+    if missing and not (_Runtime.ranks == all_ranks and _Runtime.dynamic_sets):
         raise BackendError(
             "Horovod was started earlier in this process and takes no further process sets; close "
             'what uses it first, or set exchange.dense_backend = "mpi"'
         )
     for ranks in missing:
-        _Running.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
+        _Runtime.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
 
 
-def _start(
+def _init_horovod(
     hvd: ModuleType,
     ranks: tuple[int, ...],
     sets: Sequence[tuple[int, ...]],
     stall_check_s: float | None,
 ) -> None:
     """Start Horovod on these ranks, with these process sets. Collective over `ranks`."""
-    world = _world()
+    world = _world_comm()
     is_world = len(ranks) == world.size
-    os.environ.setdefault(_FUSION, "0")
+    os.environ.setdefault(_FUSION_ENV, "0")
     os.environ["HOROVOD_STALL_CHECK_DISABLE"] = "1" if stall_check_s is None else "0"
     if stall_check_s is not None:
         os.environ["HOROVOD_STALL_CHECK_TIME_SECONDS"] = str(max(1, round(stall_check_s)))
     os.environ["HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"] = "0"  # the watchdog ends a run that hangs
     if is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
-        os.environ.setdefault(_CYCLE, _CYCLE_MS)
+        os.environ.setdefault(_CYCLE_ENV, _CYCLE_MS)
     # Polling for new sets adds a collective to every cycle, so only a Horovod that cannot be
     # restarted with other sets does it.
-    _Running.takes_sets = _CYCLE in os.environ
-    if _Running.takes_sets:
+    _Runtime.dynamic_sets = _CYCLE_ENV in os.environ
+    if _Runtime.dynamic_sets:
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
     created = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
-    with in_background():  # without `comm`, a restart keeps the ranks of the last start
+    with ignore_new_threads():  # without `comm`, a restart keeps the ranks of the last start
         hvd.init(comm=list(ranks), process_sets=list(created.values()))
-    _Running.ranks = ranks
-    _Running.sets.clear()
-    _Running.sets.update(created)
+    _Runtime.ranks = ranks
+    _Runtime.sets.clear()
+    _Runtime.sets.update(created)
 
 
 def _shut_down_if_unused(hvd: ModuleType) -> None:
@@ -246,28 +246,28 @@ def _shut_down_if_unused(hvd: ModuleType) -> None:
     With a cycle time and a fusion threshold given, Horovod crashes when it is started again, so it
     then runs until the process ends.
     """
-    if _Running.ranks and not _Running.open_reducers and not _Running.takes_sets:
+    if _Runtime.ranks and not _Runtime.open_reducers and not _Runtime.dynamic_sets:
         hvd.shutdown()
-        _Running.ranks = ()
-        _Running.sets.clear()
+        _Runtime.ranks = ()
+        _Runtime.sets.clear()
 
 
-def _process_set(hvd: ModuleType, ranks: tuple[int, ...]) -> Any:
+def _find_process_set(hvd: ModuleType, ranks: tuple[int, ...]) -> Any:
     """Return the running Horovod's process set of these ranks, or None. Local."""
-    by_script = not _Running.ranks and hvd.size() == len(ranks) == _world().size
-    if by_script or ranks == _Running.ranks:
+    by_script = not _Runtime.ranks and hvd.size() == len(ranks) == _world_comm().size
+    if by_script or ranks == _Runtime.ranks:
         return hvd.global_process_set
-    return _Running.sets.get(ranks)
+    return _Runtime.sets.get(ranks)
 
 
-def _world() -> Communicator:
+def _world_comm() -> Communicator:
     """Return the communicator of all ranks. Local, since MPI runs already."""
     from hpctrain.transport import mpi
 
     return mpi.start()
 
 
-def fits(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tuple[bool, str]:
+def is_usable(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tuple[bool, str]:
     """Return whether Horovod can be selected automatically for these ranks and gradients. Local.
 
     It must be installed, and `comm` must contain all ranks. Horovod is imported if everything else
@@ -276,19 +276,19 @@ def fits(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tup
     Returns:
         The answer, and the reason if an installed Horovod cannot be loaded, else "".
     """
-    world = _world()
+    world = _world_comm()
     is_world = (comm.rank, comm.size) == (world.rank, world.size)
-    is_world &= len(_Running.ranks) in (0, world.size)
+    is_world &= len(_Runtime.ranks) in (0, world.size)
     installed = importlib.util.find_spec("horovod") is not None
     if not (installed and is_world and comm.any_thread) or wire_dtype == "bfloat16":
         return False, ""
     try:
-        return _takes(_load(), device), ""
+        return _supports_device(_import_horovod(), device), ""
     except BackendError as error:
         return False, str(error).partition(";")[0]
 
 
-def features() -> dict[str, str | bool | list[str] | None]:
+def get_build_info() -> dict[str, str | bool | list[str] | None]:
     """Return the version and build options of the installed Horovod, without starting it. Local.
 
     `dtypes` are the tensor types of its all-reduce, `mpi_library` the libmpi that it brought into
@@ -297,10 +297,10 @@ def features() -> dict[str, str | bool | list[str] | None]:
     Raises:
         BackendError: it cannot be loaded, or was built without MPI.
     """
-    hvd = _load()
+    hvd = _import_horovod()
     names = dir(hvd.mpi_ops.mpi_lib)
     matches = (re.fullmatch(r"horovod_torch_allreduce_async_torch_(\w+)Tensor", n) for n in names)
-    library = loaded_library()
+    library = find_loaded_library()
     return {
         "version": importlib.metadata.version("horovod"),
         "mpi": bool(hvd.mpi_built()),
@@ -312,12 +312,12 @@ def features() -> dict[str, str | bool | list[str] | None]:
     }
 
 
-def _takes(hvd: ModuleType, device: torch.device) -> bool:
+def _supports_device(hvd: ModuleType, device: torch.device) -> bool:
     """Return whether this Horovod build can all-reduce tensors on `device`."""
     return device.type == "cpu" or bool(hvd.cuda_built() or hvd.rocm_built())
 
 
-def _load() -> ModuleType:
+def _import_horovod() -> ModuleType:
     try:
         import horovod.torch as hvd
     except ImportError as error:

@@ -12,21 +12,21 @@ from typing import Protocol
 
 import torch
 
-from hpctrain.transport.half_allreduce import TORCH_DTYPES, BucketSum, WireDtype
-from hpctrain.transport.pinned_memory import host_buffer
+from hpctrain.transport.half_allreduce import HALF_DTYPES, BucketAllreduce, WireDtype
+from hpctrain.transport.pinned_memory import empty_host_buffer
 
 
-class Staged(Protocol):
+class StagedBucket(Protocol):
     """A gradient bucket that is available in host memory for an all-reduce."""
 
-    def sum_with(self, allreduce: BucketSum) -> None:
+    def all_reduce(self, allreduce: BucketAllreduce) -> None:
         """All-reduce the host copy of the bucket. Blocks; may run in another thread. Collective."""
 
-    def arrive(self) -> None:
+    def wait_on_stream(self) -> None:
         """Make the calling thread's stream wait until the result is back in the bucket. Local."""
 
 
-class Staging:
+class HostStager:
     """Copies gradient buckets to host memory, reusing its pinned buffers between steps.
 
     Args:
@@ -34,38 +34,41 @@ class Staging:
     """
 
     def __init__(self, wire_dtype: WireDtype) -> None:
-        self._wire = TORCH_DTYPES.get(wire_dtype)
+        self._wire = HALF_DTYPES.get(wire_dtype)
         self._buffers: dict[int, tuple[torch.Tensor | None, torch.Tensor]] = {}
         self._stream: torch.cuda.Stream | None = None
 
-    def leave(self, index: int, bucket: torch.Tensor) -> Staged:
+    def stage(self, index: int, bucket: torch.Tensor) -> StagedBucket:
         """Start copying a bucket to the host. Call it in the thread that produced it. Local."""
         if bucket.device.type == "cpu":
-            return _OnHost(bucket)
+            return _CpuBucket(bucket)
         if self._stream is None:
             self._stream = torch.cuda.Stream(bucket.device)
         wire = self._wire or bucket.dtype
         buffers = self._buffers.get(index)
         if buffers is None or buffers[1].shape != bucket.shape or buffers[1].dtype != wire:
             cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
-            buffers = self._buffers[index] = cast, host_buffer(bucket.shape, wire, bucket.device)
-        return _FromCuda(bucket, *buffers, self._stream)
+            buffers = self._buffers[index] = (
+                cast,
+                empty_host_buffer(bucket.shape, wire, bucket.device),
+            )
+        return _CudaBucket(bucket, *buffers, self._stream)
 
 
-class _OnHost:
+class _CpuBucket:
     """A `StagedBucket` that is already in host memory and needs no copies."""
 
     def __init__(self, bucket: torch.Tensor) -> None:
         self._bucket = bucket
 
-    def sum_with(self, allreduce: BucketSum) -> None:
+    def all_reduce(self, allreduce: BucketAllreduce) -> None:
         allreduce.run(self._bucket)
 
-    def arrive(self) -> None:
+    def wait_on_stream(self) -> None:
         pass
 
 
-class _FromCuda:
+class _CudaBucket:
     """A `StagedBucket` that is copied between the GPU and pinned memory on a side stream."""
 
     def __init__(
@@ -87,7 +90,7 @@ class _FromCuda:
         # The allocator must not hand the bucket's memory out while the side stream reads it.
         bucket.record_stream(stream)
 
-    def sum_with(self, allreduce: BucketSum) -> None:
+    def all_reduce(self, allreduce: BucketAllreduce) -> None:
         # A new thread defaults to GPU 0, where leaving the stream block would create a context.
         torch.cuda.set_device(self._bucket.device)
         self._copied.synchronize()
@@ -100,5 +103,5 @@ class _FromCuda:
                 self._bucket.copy_(self._rounded)
             self._returned.record(self._stream)
 
-    def arrive(self) -> None:
+    def wait_on_stream(self) -> None:
         torch.cuda.current_stream(self._bucket.device).wait_event(self._returned)

@@ -10,72 +10,72 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-_PAGES = 16
-_COMPUTED_S, _SHARE = 0.005, 0.001
-_TURNS, _TURNS_PER_S = 5, 1.0
+_MIN_PAGES = 16
+_MIN_CPU_S, _MIN_CPU_SHARE = 0.005, 0.001
+_MIN_SLICES, _MIN_SLICES_PER_S = 5, 1.0
 """Thresholds above which new pages, CPU time, CPU share and scheduler time slices count as
 activity. hpctrain's background threads use at most half of this while the main thread hangs.
 """
 
 
-_BACKGROUND: set[str] = set()
+_IGNORED_THREADS: set[str] = set()
 """IDs of threads that are always busy, whatever the process does."""
 
 
 @contextmanager
-def in_background() -> Iterator[None]:
+def ignore_new_threads() -> Iterator[None]:
     """Exclude threads started in this block from activity detection, as Horovod's spins. Local."""
     tasks = Path("/proc/self/task")
     before = set(os.listdir(tasks)) if tasks.is_dir() else set()
     yield
     if before:
-        _BACKGROUND.update(set(os.listdir(tasks)) - before)
+        _IGNORED_THREADS.update(set(os.listdir(tasks)) - before)
 
 
-class _Counters(NamedTuple):
+class _ProcCounters(NamedTuple):
     """I/O, memory and CPU counters of a process and all its descendants."""
 
-    read: int = 0
+    read_bytes: int = 0
     """Bytes read from files and pipes, and from sockets that are read like files."""
     pages: int = 0
     """Resident pages, which grow during a long read and when a mapped file is read."""
-    computed_s: float = 0.0
-    turns: int = 0
+    cpu_s: float = 0.0
+    timeslices: int = 0
     """Scheduler time slices: at least one for each reply of a file system or the network."""
 
 
-class Activity:
+class ActivityMonitor:
     """Detects whether this process or its descendants are reading or computing. Local."""
 
     def __init__(self) -> None:
-        self._before, self._at_s = _counters(), time.monotonic()
+        self._before, self._at_s = _read_counters(), time.monotonic()
 
-    def seen(self) -> bool:
+    def was_active(self) -> bool:
         """Return whether the process read or computed since the last call, ignoring this thread.
 
         Returns True if the system provides no counters, so that no live process is taken for hung.
         """
-        now, now_s = _counters(), time.monotonic()
+        now, now_s = _read_counters(), time.monotonic()
         before, since_s = self._before, now_s - self._at_s
         self._before, self._at_s = now, now_s
         if now is None or before is None:
             return True
         return (
-            now.read > before.read
-            or now.pages > before.pages + _PAGES
-            or now.computed_s > before.computed_s + max(_COMPUTED_S, _SHARE * since_s)
-            or now.turns > before.turns + _TURNS + _TURNS_PER_S * since_s
+            now.read_bytes > before.read_bytes
+            or now.pages > before.pages + _MIN_PAGES
+            or now.cpu_s > before.cpu_s + max(_MIN_CPU_S, _MIN_CPU_SHARE * since_s)
+            or now.timeslices > before.timeslices + _MIN_SLICES + _MIN_SLICES_PER_S * since_s
         )
 
 
-def _counters() -> _Counters | None:
+def _read_counters() -> _ProcCounters | None:
     try:
-        return _of(os.getpid())
+        return _read_process_tree(os.getpid())
     except (OSError, ValueError, IndexError):
         return None
 
 
-def _of(pid: int) -> _Counters:
+def _read_process_tree(pid: int) -> _ProcCounters:
     """Sum the /proc counters over a process's threads and, recursively, its children.
 
     Linux counts per thread. Only the main thread is sure to exist as long as the process.
@@ -90,13 +90,13 @@ def _of(pid: int) -> _Counters:
             *() if is_main else (FileNotFoundError, ProcessLookupError)
         ):  # it may have ended
             children += (thread / "children").read_text().split()
-            if thread.name != caller and thread.name not in _BACKGROUND:
+            if thread.name != caller and thread.name not in _IGNORED_THREADS:
                 read += int((thread / "io").read_text().split()[1])
                 schedstat = (thread / "schedstat").read_text().split()
                 cpu_ns += int(schedstat[0])
                 timeslices += int(schedstat[2])
-    counters = [_Counters(read, pages, cpu_ns / 1e9, timeslices)]
+    counters = [_ProcCounters(read, pages, cpu_ns / 1e9, timeslices)]
     for child in children:
         with suppress(OSError):
-            counters.append(_of(int(child)))
-    return _Counters(*map(sum, zip(*counters, strict=True)))
+            counters.append(_read_process_tree(int(child)))
+    return _ProcCounters(*map(sum, zip(*counters, strict=True)))

@@ -14,84 +14,89 @@ from typing import Literal
 
 from hpctrain.errors import BackendError
 
-Family = Literal["openmpi", "pals", "mpich", "pmix", "slurm", "none"]
+LauncherFamily = Literal["openmpi", "pals", "mpich", "pmix", "slurm", "none"]
 
 
 @dataclass(frozen=True)
-class _Variables:
+class _LauncherEnvNames:
     """Names of the environment variables in which one launcher passes rank and world size."""
 
-    family: Family
+    family: LauncherFamily
     title: str
     rank: str
     size: str
     local_rank: str
 
 
-_TABLE = (
-    _Variables(
+_LAUNCHERS = (
+    _LauncherEnvNames(
         "openmpi",
         "Open MPI's mpirun",
         "OMPI_COMM_WORLD_RANK",
         "OMPI_COMM_WORLD_SIZE",
         "OMPI_COMM_WORLD_LOCAL_RANK",
     ),
-    _Variables("pals", "PALS mpiexec (Cray)", "PALS_RANKID", "PMI_SIZE", "PALS_LOCAL_RANKID"),
-    _Variables("mpich", "MPICH's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+    _LauncherEnvNames(
+        "pals", "PALS mpiexec (Cray)", "PALS_RANKID", "PMI_SIZE", "PALS_LOCAL_RANKID"
+    ),
+    _LauncherEnvNames("mpich", "MPICH's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
     # The step's size, not the job's: a batch script itself has SLURM_NTASKS but is one process.
-    _Variables("slurm", "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
-    _Variables("pmix", "a PMIx launcher", "PMIX_RANK", "", ""),
+    _LauncherEnvNames("slurm", "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
+    _LauncherEnvNames("pmix", "a PMIx launcher", "PMIX_RANK", "", ""),
 )
-_LOCAL_RANKS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
-_BATCH = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")
-_STARTS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
+_LOCAL_RANK_ENVS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
+_JOB_ID_ENVS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")
+_LAUNCH_ID_ENVS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
 """Variables in which launchers identify one launch, with the same value on all ranks."""
 
 RUN_ID = "TORCHELASTIC_RUN_ID"
 """The variable by which torch and libraries on top of it detect that a launcher set RANK etc."""
-BY_HPCTRAIN = "hpctrain-"
+RUN_ID_PREFIX = "hpctrain-"
 """Prefix of the TORCHELASTIC_RUN_ID that `hpctrain run --ddp` sets."""
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchInfo:
     """Rank and world size of this process according to its launcher; rank 0 of 1 without one."""
 
-    family: Family
+    family: LauncherFamily
     rank: int
     size: int | None
     """World size, or None if the launcher does not provide it (PMIx)."""
     local_rank: int | None
-    under_batch: bool
+    in_batch_job: bool
     """True if a batch scheduler started the job."""
     title: str = "no launcher"
-    start: str = ""
+    launch_id: str = ""
     """Identifier that is unique among concurrent launches, or "" if the launcher has none."""
 
 
-def launch_from_environment(environ: Mapping[str, str] | None = None) -> Launch:
+def launch_from_environment(environ: Mapping[str, str] | None = None) -> LaunchInfo:
     """Detect the launcher, rank and world size from the environment, without loading MPI. Local."""
     env = os.environ if environ is None else environ
-    in_job = any(name in env for name in _BATCH)
-    for row in _TABLE:
-        rank, size = _number(env, row.rank), _number(env, row.size)
+    in_job = any(name in env for name in _JOB_ID_ENVS)
+    for row in _LAUNCHERS:
+        rank, size = _get_env_int(env, row.rank), _get_env_int(env, row.size)
         if rank is None or (row.size and size is None):
             continue
-        local_ranks = (_number(env, name) for name in (row.local_rank, *_LOCAL_RANKS))
+        local_ranks = (_get_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
         local_rank = next((value for value in local_ranks if value is not None), None)
         title = row.title
-        if (_number(env, "SLURM_PROCID"), _number(env, "SLURM_STEP_NUM_TASKS")) == (rank, size):
+        if (_get_env_int(env, "SLURM_PROCID"), _get_env_int(env, "SLURM_STEP_NUM_TASKS")) == (
+            rank,
+            size,
+        ):
             title = "srun"  # whose PMI plugins set the variables of MPICH and PALS
         elif "FLUX_TASK_RANK" in env:
             title = "flux run"
-        launch_id = next((env[name] for name in _STARTS if name in env), "")
+        launch_id = next((env[name] for name in _LAUNCH_ID_ENVS if name in env), "")
         if title == "srun" and not launch_id:
             launch_id = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
-        return Launch(row.family, rank, size, local_rank, in_job, title, launch_id)
-    return Launch("none", 0, 1, 0, in_job)
+        return LaunchInfo(row.family, rank, size, local_rank, in_job, title, launch_id)
+    return LaunchInfo("none", 0, 1, 0, in_job)
 
 
-def torch_launcher(
+def detect_torch_launcher(
     environ: Mapping[str, str] | None = None,
 ) -> Literal["hpctrain run --ddp", "torchrun"] | None:
     """Return the launcher that set RANK and MASTER_ADDR for torch.distributed, or None. Local.
@@ -101,10 +106,10 @@ def torch_launcher(
     env = os.environ if environ is None else environ
     if RUN_ID not in env:
         return None
-    return "hpctrain run --ddp" if env[RUN_ID].startswith(BY_HPCTRAIN) else "torchrun"
+    return "hpctrain run --ddp" if env[RUN_ID].startswith(RUN_ID_PREFIX) else "torchrun"
 
 
-def check_launch(launch: Launch, mpi_size: int, library: str) -> None:
+def check_launch(launch: LaunchInfo, mpi_size: int, library: str) -> None:
     """Check that MPI sees more than one rank if the launcher started several processes. Local.
 
     Without this check, N trainers would each act as rank 0 and overwrite one run directory.
@@ -125,12 +130,12 @@ def check_launch(launch: Launch, mpi_size: int, library: str) -> None:
         f"1 rank, so each process would train alone (this is launcher rank {launch.rank} on "
         f"{socket.gethostname()}). Launcher and library belong to different MPI families, or the "
         f"launcher's variables do not reach into the container. Library: {library.strip()}. "
-        f"What to do: {_remedy(family)} In a container pass the launcher's variables "
+        f"What to do: {_mpi_mismatch_hint(family)} In a container pass the launcher's variables "
         "through (no --cleanenv, no --containall)."
     )
 
 
-def _remedy(family: Family) -> str:
+def _mpi_mismatch_hint(family: LauncherFamily) -> str:
     """Return advice on making the MPI library match a launcher of this family."""
     if family == "openmpi":
         return (
@@ -150,6 +155,6 @@ def _remedy(family: Family) -> str:
     )
 
 
-def _number(env: Mapping[str, str], name: str) -> int | None:
+def _get_env_int(env: Mapping[str, str], name: str) -> int | None:
     text = env.get(name, "")
     return int(text) if text.isdigit() else None

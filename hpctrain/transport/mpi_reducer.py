@@ -16,11 +16,16 @@ from threading import Condition, Thread
 import torch
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.communicator_base import timed
-from hpctrain.transport.half_allreduce import BucketOrder, BucketSum, WireDtype, describe
-from hpctrain.transport.host_staging import Staged, Staging
+from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.half_allreduce import (
+    BucketAllreduce,
+    BucketOrderChecker,
+    WireDtype,
+    describe_algorithm,
+)
+from hpctrain.transport.host_staging import HostStager, StagedBucket
 
-_LANES = 2
+_N_WORKERS = 2
 
 
 class MpiReducer:
@@ -47,19 +52,21 @@ class MpiReducer:
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
     ) -> None:
-        self.algorithm = describe(comm, wire_dtype)
+        self.algorithm = describe_algorithm(comm, wire_dtype)
         self._ledger = comm.ledger
-        self._order = BucketOrder(names)
-        self._staging = Staging(wire_dtype)
-        self._pending: list[Staged] = []
+        self._order = BucketOrderChecker(names)
+        self._staging = HostStager(wire_dtype)
+        self._pending: list[StagedBucket] = []
         self._progress = Condition()
-        self._own = _Lane(comm, wire_dtype, scatter, self._progress)
+        self._main = _ReducerWorker(comm, wire_dtype, scatter, self._progress)
         """The worker that runs in the calling thread."""
-        count = min(_LANES, len(names) - 1) if comm.any_thread else 0
-        self._lanes = [_Lane(comm, wire_dtype, scatter, self._progress) for _ in range(count)]
-        self._rest: list[tuple[int, Staged]] = []
+        count = min(_N_WORKERS, len(names) - 1) if comm.any_thread else 0
+        self._workers = [
+            _ReducerWorker(comm, wire_dtype, scatter, self._progress) for _ in range(count)
+        ]
+        self._main_tasks: list[tuple[int, StagedBucket]] = []
         """Buckets that the calling thread reduces in `finish`."""
-        for worker in self._lanes:
+        for worker in self._workers:
             worker.start()
         if not comm.any_thread:
             self.algorithm += ", no overlap (needs MPI_THREAD_MULTIPLE)"
@@ -67,53 +74,53 @@ class MpiReducer:
     @property
     def current(self) -> int:
         """Index of the first bucket that is being all-reduced, or -1."""
-        workers = [self._own, *self._lanes]
+        workers = [self._main, *self._workers]
         return min((worker.current for worker in workers if worker.current >= 0), default=-1)
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
         self._order.check(index, bucket)
-        staged = self._staging.leave(index, bucket)
+        staged = self._staging.stage(index, bucket)
         self._pending.append(staged)
-        if self._lanes and index < len(self._order.names) - 1:
-            self._lanes[index % len(self._lanes)].tasks.put((index, staged))
+        if self._workers and index < len(self._order.names) - 1:
+            self._workers[index % len(self._workers)].tasks.put((index, staged))
         else:
-            self._rest.append((index, staged))
+            self._main_tasks.append((index, staged))
 
     def finish(self) -> None:
-        with timed(self._ledger):
-            for task in self._rest:
-                self._own.run(*task)
+        with time_communication(self._ledger):
+            for task in self._main_tasks:
+                self._main.reduce_bucket(*task)
             with self._progress:
-                self._progress.wait_for(self._is_settled)
-        for worker in self._lanes:
+                self._progress.wait_for(self._workers_done)
+        for worker in self._workers:
             if worker.error is not None:
                 raise worker.error
         for staged in self._pending:
-            staged.arrive()
+            staged.wait_on_stream()
         self._pending.clear()
-        self._rest.clear()
-        self._order.restart()
-        for worker in (self._own, *self._lanes):
+        self._main_tasks.clear()
+        self._order.reset()
+        for worker in (self._main, *self._workers):
             worker.n_done = 0
-            self._collect_bytes(worker)
+            self._merge_byte_counts(worker)
 
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
-        with timed(self._ledger):
-            self._own.allreduce.spread(vectors)
-        self._collect_bytes(self._own)
+    def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
+        with time_communication(self._ledger):
+            self._main.allreduce.all_gather(vectors)
+        self._merge_byte_counts(self._main)
 
     def close(self) -> None:
-        for worker in self._lanes:
+        for worker in self._workers:
             # While an exception unwinds, buckets may be in flight that will never complete.
-            worker.end(wait=not self._pending)
+            worker.stop(wait=not self._pending)
 
-    def _is_settled(self) -> bool:
+    def _workers_done(self) -> bool:
         """Return whether the worker threads have reduced all queued buckets, or one has failed."""
-        done = sum(worker.n_done for worker in self._lanes)
-        queued = len(self._pending) - len(self._rest)
-        return done == queued or any(worker.error for worker in self._lanes)
+        done = sum(worker.n_done for worker in self._workers)
+        queued = len(self._pending) - len(self._main_tasks)
+        return done == queued or any(worker.error for worker in self._workers)
 
-    def _collect_bytes(self, worker: _Lane) -> None:
+    def _merge_byte_counts(self, worker: _ReducerWorker) -> None:
         """Move a worker's byte counts into the traffic counter of the main communicator."""
         counter = worker.ledger
         self._ledger.add(
@@ -122,7 +129,7 @@ class MpiReducer:
         counter.bytes_sent_intra = counter.bytes_sent_inter = 0
 
 
-class _Lane:
+class _ReducerWorker:
     """A worker that all-reduces queued buckets on its own communicator. Collective to create.
 
     It notifies `progress` whenever a bucket has completed or failed.
@@ -134,20 +141,20 @@ class _Lane:
         duplicate = comm.duplicate()
         # Each worker has its own traffic counter, since a counter is not thread-safe.
         duplicate.ledger = self.ledger = type(comm.ledger)()
-        self.tasks: queue.SimpleQueue[tuple[int, Staged] | None] = queue.SimpleQueue()
+        self.tasks: queue.SimpleQueue[tuple[int, StagedBucket] | None] = queue.SimpleQueue()
         self.current = -1
         self.n_done = 0
         self.error: BaseException | None = None
-        self.allreduce = BucketSum(duplicate, wire_dtype, scatter=scatter)
+        self.allreduce = BucketAllreduce(duplicate, wire_dtype, scatter=scatter)
         self._progress = progress
         self._thread: Thread | None = None
 
     def start(self) -> None:
         """Start the background thread that all-reduces the queued buckets. Local."""
-        self._thread = Thread(target=self._serve, name="mpi-reducer", daemon=True)
+        self._thread = Thread(target=self._run_loop, name="mpi-reducer", daemon=True)
         self._thread.start()
 
-    def end(self, *, wait: bool) -> None:
+    def stop(self, *, wait: bool) -> None:
         """Stop the background thread after its queued buckets, and join it if `wait`. Local."""
         if self._thread is not None:
             self.tasks.put(None)
@@ -155,16 +162,16 @@ class _Lane:
                 self._thread.join()
             self._thread = None
 
-    def run(self, index: int, staged: Staged) -> None:
+    def reduce_bucket(self, index: int, staged: StagedBucket) -> None:
         """All-reduce one staged bucket in the calling thread. Collective."""
         self.current = index
-        staged.sum_with(self.allreduce)
+        staged.all_reduce(self.allreduce)
         self.current = -1
 
-    def _serve(self) -> None:
+    def _run_loop(self) -> None:
         while (task := self.tasks.get()) is not None:
             try:
-                self.run(*task)
+                self.reduce_bucket(*task)
             except BaseException as error:  # finish() raises it in the main thread
                 self.error = error
             with self._progress:

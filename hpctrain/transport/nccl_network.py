@@ -15,31 +15,31 @@ from contextlib import contextmanager
 from pathlib import Path
 
 TCP = "TCP"
-REMEDY = (
+TCP_HINT = (
     "where the nodes have a faster network, load the site's plugin for it (such as aws-ofi-nccl or "
     "rccl-net-plugin), and let a container see /dev/infiniband and its libraries"
 )
 
-_taken = ""
+_network = ""
 
 
-def taken() -> str:
+def detected_network() -> str:
     """Return the network that NCCL uses, such as "TCP" or "IB", or "" if it is unknown. Local."""
-    return _taken
+    return _network
 
 
-def remark(n_nodes: int) -> str:
+def format_network_suffix(n_nodes: int) -> str:
     """Return ", between nodes over NETWORK", or "" for one node or an unknown network. Local."""
-    return f", between nodes over {_taken}" if _taken and n_nodes > 1 else ""
+    return f", between nodes over {_network}" if _network and n_nodes > 1 else ""
 
 
 @contextmanager
-def listening() -> Iterator[None]:
+def detect_network() -> Iterator[None]:
     """Detect NCCL's network from the log of its first collective, made inside this block. Local.
 
     If the user has enabled NCCL's log (NCCL_DEBUG), it is left alone and nothing is detected.
     """
-    global _taken
+    global _network
     if any(name.startswith("NCCL_DEBUG") for name in os.environ):
         yield
         return
@@ -54,4 +54,4 @@ def listening() -> Iterator[None]:
                 del os.environ[name]
         text = log.read_text(errors="replace") if log.exists() else ""
     if match := re.search(r"Using network (.+)", text):
-        _taken = TCP if match[1] == "Socket" else match[1]
+        _network = TCP if match[1] == "Socket" else match[1]

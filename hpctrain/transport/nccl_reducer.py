@@ -19,13 +19,18 @@ from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.communicator_base import timed
-from hpctrain.transport.half_allreduce import TORCH_DTYPES, BucketOrder, WireDtype, cast_bucket
-from hpctrain.transport.rendezvous_address import HOST, reachable
+from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.half_allreduce import (
+    HALF_DTYPES,
+    BucketOrderChecker,
+    WireDtype,
+    cast_bucket,
+)
+from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address
 
-TAKEN = "taken"
+FOREIGN_GROUP = "taken"
 """Status of a default process group that hpctrain did not create for these ranks."""
-_MEETING_S = 1800.0
+_RENDEZVOUS_TIMEOUT_S = 1800.0
 # Older releases of torch know the second name only, newer ones warn of it.
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -68,7 +73,7 @@ class NcclReducer:
                 f'this torch has no "{backend}" backend; install a build for your GPUs, or set '
                 'exchange.dense_backend = "mpi"'
             )
-        if standing(comm) == TAKEN:
+        if process_group_status(comm) == FOREIGN_GROUP:
             raise BackendError(
                 "torch.distributed runs already, begun by the script or among other ranks, and "
                 "hpctrain makes a process group of its own: leave init_process_group out, or set "
@@ -76,17 +81,17 @@ class NcclReducer:
             )
         self.averages = False
         self._comm = comm
-        self._wire = TORCH_DTYPES.get(wire_dtype)
+        self._wire = HALF_DTYPES.get(wire_dtype)
         self._scatter = scatter
-        self._order = BucketOrder(names)
+        self._order = BucketOrderChecker(names)
         self._wires: dict[int, torch.Tensor] = {}
         self._started: list[tuple[dist.Work, torch.Tensor, torch.Tensor]] = []
         self._works: list[dist.Work] = []
         """Work handles of the last step, which may still be queued on the GPU after `finish`."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
         self._timeout_s = timeout_s
-        self._group = _join(backend, comm, timeout_s)
-        network = nccl_network.remark(comm.topology.n_nodes)
+        self._group = _acquire_process_group(backend, comm, timeout_s)
+        network = nccl_network.format_network_suffix(comm.topology.n_nodes)
         self.algorithm = f"chosen by {backend} (torch.distributed){network}"
 
     @property
@@ -105,10 +110,10 @@ class NcclReducer:
         wire = bucket
         if self._wire is not None and bucket.dtype != self._wire:
             wire = cast_bucket(self._wires, index, bucket, self._wire)
-        work = self._reduce(wire)
+        work = self._enqueue_reduction(wire)
         self._works.append(work)
         self._started.append((work, bucket, wire))
-        self._count(wire, ways=1 if self._scatters(wire) else 2)
+        self._count_bytes(wire, phases=1 if self._uses_reduce_scatter(wire) else 2)
 
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
         """All-reduce zeros of each bucket's size, so that no later `start` blocks. Collective.
@@ -117,32 +122,34 @@ class NcclReducer:
         algorithm at its first use, and blocks until all ranks have arrived.
         """
         for bucket in {bucket.numel(): bucket for bucket in buckets}.values():
-            self._reduce(bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)).wait()
+            self._enqueue_reduction(
+                bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)
+            ).wait()
 
     def finish(self) -> None:
-        with timed(self._comm.ledger):
+        with time_communication(self._comm.ledger):
             for work, bucket, wire in self._started:
                 # NCCL: makes the current stream wait, not this thread.
                 work.wait()
                 if wire is not bucket:
                     bucket.copy_(wire)
         self._started.clear()
-        self._order.restart()
+        self._order.reset()
 
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
+    def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         size = self._comm.size
-        with timed(self._comm.ledger):
+        with time_communication(self._comm.ledger):
             for vector in vectors:
                 if vector.numel() % size == 0:
                     shard = vector.view(size, -1)[self._comm.rank]
                     _all_gather(vector, shard, group=self._group)
                 else:
-                    self._spread_uneven(vector)
-                self._count(vector, ways=1)
+                    self._all_gather_padded(vector)
+                self._count_bytes(vector, phases=1)
 
-    def between(self, groups: Sequence[Sequence[int]]) -> NcclParties:
+    def make_collectives(self, groups: Sequence[Sequence[int]]) -> NcclCollectives:
         """Create process groups within and across equally large groups of ranks. Collective."""
-        return NcclParties(self._comm.rank, groups, self._timeout_s)
+        return NcclCollectives(self._comm.rank, groups, self._timeout_s)
 
     def close(self) -> None:
         # While an exception unwinds, buckets may be in flight that will never complete.
@@ -150,16 +157,16 @@ class NcclReducer:
             if self._device is not None:
                 torch.cuda.synchronize()  # before 2.6 torch aborts unfinished collectives
             self._comm.barrier()
-            _leave(self._group)
+            _release_process_group(self._group)
 
-    def _scatters(self, wire: torch.Tensor) -> bool:
+    def _uses_reduce_scatter(self, wire: torch.Tensor) -> bool:
         """Return whether this tensor is reduce-scattered instead of all-reduced. Local."""
         return self._scatter and wire.numel() % self._comm.size == 0
 
-    def _reduce(self, wire: torch.Tensor) -> dist.Work:
+    def _enqueue_reduction(self, wire: torch.Tensor) -> dist.Work:
         """Enqueue the in-place all-reduce or reduce-scatter of a tensor. Collective."""
         work: dist.Work | None
-        if self._scatters(wire):
+        if self._uses_reduce_scatter(wire):
             shard = wire.view(self._comm.size, -1)[self._comm.rank]
             work = _reduce_scatter(shard, wire, group=self._group, async_op=True)
         else:
@@ -168,7 +175,7 @@ class NcclReducer:
         assert work is not None
         return work
 
-    def _spread_uneven(self, vector: torch.Tensor) -> None:
+    def _all_gather_padded(self, vector: torch.Tensor) -> None:
         """All-gather a vector with uneven shards, by padding them to the same length."""
         size = self._comm.size
         bounds = [shard_bounds(vector.numel(), rank, size) for rank in range(size)]
@@ -180,14 +187,16 @@ class NcclReducer:
         parts = zip(gathered.view(size, -1), bounds, strict=True)
         torch.cat([part[: stop - start] for part, (start, stop) in parts], out=vector)
 
-    def _count(self, buffer: torch.Tensor, ways: int) -> None:
+    def _count_bytes(self, buffer: torch.Tensor, phases: int) -> None:
         """Count the bytes of a ring reduce-scatter or all-gather (1 phase) or all-reduce (2)."""
         nbytes = buffer.numel() * buffer.element_size()
-        intra, inter = self._comm.topology.ring_bytes(self._comm.rank, nbytes)
-        self._comm.ledger.add(intra=intra * ways // 2, inter=inter * ways // 2, source="formula")
+        intra, inter = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
+        self._comm.ledger.add(
+            intra=intra * phases // 2, inter=inter * phases // 2, source="formula"
+        )
 
 
-class NcclParties:
+class NcclCollectives:
     """Two-level GPU collectives, within and across groups of ranks, with torch.distributed.
 
     Implements `GpuCollectives`. torch.distributed must be initialized. Creating one is collective
@@ -200,13 +209,13 @@ class NcclParties:
     """
 
     def __init__(self, rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> None:
-        self._inside = _group_of(rank, groups, timeout_s)
-        self._across = _group_of(rank, list(zip(*groups, strict=True)), timeout_s)
-        self.party, self.count = dist.get_rank(self._across), len(groups)
-        self.place, self.places = dist.get_rank(self._inside), len(groups[0])
+        self._intra_group = _create_subgroups(rank, groups, timeout_s)
+        self._inter_group = _create_subgroups(rank, list(zip(*groups, strict=True)), timeout_s)
+        self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
+        self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
         self._stream = torch.cuda.Stream() if dist.get_backend() == "nccl" else None
 
-    def beside(self) -> AbstractContextManager[object]:
+    def side_stream(self) -> AbstractContextManager[object]:
         if self._stream is None:
             return nullcontext()
         self._stream.wait_stream(torch.cuda.current_stream())
@@ -216,20 +225,22 @@ class NcclParties:
         if self._stream:
             torch.cuda.current_stream().wait_stream(self._stream)
 
-    def part_of_sum(self, full_N: torch.Tensor) -> torch.Tensor:
-        if self.places == 1:
+    def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:
+        if self.group_size == 1:
             return full_N
-        shard = full_N.new_empty(len(full_N) // self.places)
-        _reduce_scatter(shard, full_N, group=self._inside)
+        shard = full_N.new_empty(len(full_N) // self.group_size)
+        _reduce_scatter(shard, full_N, group=self._intra_group)
         return shard
 
-    def swap(self, send_PN: torch.Tensor) -> torch.Tensor:
+    def all_to_all(self, send_PN: torch.Tensor) -> torch.Tensor:
         recv_PN = torch.empty_like(send_PN)
-        dist.all_to_all_single(recv_PN, send_PN, group=self._across)
+        dist.all_to_all_single(recv_PN, send_PN, group=self._inter_group)
         return recv_PN
 
-    def gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        group, size = (self._inside, self.places) if inside else (self._across, self.count)
+    def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
+        group, size = (
+            (self._intra_group, self.group_size) if inside else (self._inter_group, self.n_groups)
+        )
         if size == 1:
             return rows_PN
         gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
@@ -237,7 +248,9 @@ class NcclParties:
         return gathered
 
 
-def _group_of(rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> dist.ProcessGroup:
+def _create_subgroups(
+    rank: int, groups: Sequence[Sequence[int]], timeout_s: float
+) -> dist.ProcessGroup:
     """Create a process group for each list of ranks, and return this rank's. Collective.
 
     torch requires every rank to take part in creating every group.
@@ -247,11 +260,11 @@ def _group_of(rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> d
     ]
     subgroup = next(group for group, ranks in zip(created, groups, strict=True) if rank in ranks)
     assert isinstance(subgroup, dist.ProcessGroup)
-    _connect(subgroup)
+    _warm_up_group(subgroup)
     return subgroup
 
 
-def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:
+def init_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:
     """Initialize torch.distributed on the ranks of `comm`, without torchrun. Collective.
 
     Args:
@@ -262,9 +275,9 @@ def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCP
     Returns:
         The TCP store, which rank 0 serves for as long as it holds a reference to it.
     """
-    store = _rendezvous(comm, min(timeout_s, _MEETING_S))
+    store = _create_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
-    with nccl_network.listening() if detect else nullcontext():
+    with nccl_network.detect_network() if detect else nullcontext():
         dist.init_process_group(
             backend,
             store=store,
@@ -272,11 +285,11 @@ def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCP
             world_size=comm.size,
             timeout=timedelta(seconds=timeout_s),
         )
-        _connect(dist.group.WORLD)
+        _warm_up_group(dist.group.WORLD)
     return store
 
 
-def _connect(group: dist.ProcessGroup | None) -> None:
+def _warm_up_group(group: dist.ProcessGroup | None) -> None:
     """Run a group's first all-reduce, which blocks until all its ranks call it. Collective.
 
     Left to the backward pass, it could deadlock: one rank would block in it, while another, whose
@@ -287,7 +300,7 @@ def _connect(group: dist.ProcessGroup | None) -> None:
 
 
 @dataclass
-class _World:
+class _DefaultGroupState:
     """Reference count and store of a default process group that several reducers share."""
 
     name: str
@@ -295,11 +308,11 @@ class _World:
     users: int = 0
 
 
-_WORLDS: dict[dist.ProcessGroup | None, _World] = {}
+_DEFAULT_GROUPS: dict[dist.ProcessGroup | None, _DefaultGroupState] = {}
 """State of the current default process group, keyed by that group, if hpctrain created it."""
 
 
-def standing(comm: Communicator) -> str:
+def process_group_status(comm: Communicator) -> str:
     """Return who initialized torch.distributed's default process group. Local.
 
     Returns:
@@ -308,45 +321,47 @@ def standing(comm: Communicator) -> str:
     """
     if not dist.is_initialized():
         return ""
-    world = _WORLDS.get(dist.group.WORLD)
+    world = _DEFAULT_GROUPS.get(dist.group.WORLD)
     same = (dist.get_rank(), dist.get_world_size()) == (comm.rank, comm.size)
-    return world.name if world and same else TAKEN
+    return world.name if world and same else FOREIGN_GROUP
 
 
-def _join(backend: str, comm: Communicator, timeout_s: float) -> dist.ProcessGroup | None:
+def _acquire_process_group(
+    backend: str, comm: Communicator, timeout_s: float
+) -> dist.ProcessGroup | None:
     """Return a process group of these ranks that no other model uses. Collective."""
     group: dist.ProcessGroup | None
     if dist.is_initialized():
         group = dist.new_group(timeout=timedelta(seconds=timeout_s))
-        _connect(group)
+        _warm_up_group(group)
     else:
         name = comm.broadcast_json(secrets.token_hex(8))
-        store = begin_distributed(backend, comm, timeout_s)
+        store = init_distributed(backend, comm, timeout_s)
         group = dist.group.WORLD
-        _WORLDS[group] = _World(name, store)
-    _WORLDS[dist.group.WORLD].users += 1
+        _DEFAULT_GROUPS[group] = _DefaultGroupState(name, store)
+    _DEFAULT_GROUPS[dist.group.WORLD].users += 1
     return group
 
 
-def _leave(group: dist.ProcessGroup | None) -> None:
+def _release_process_group(group: dist.ProcessGroup | None) -> None:
     """Release a reducer's process group; the last release ends torch.distributed. Collective."""
     default = dist.group.WORLD
-    state = _WORLDS[default]
+    state = _DEFAULT_GROUPS[default]
     state.users -= 1
     if not state.users:
-        del _WORLDS[default]
+        del _DEFAULT_GROUPS[default]
         dist.destroy_process_group()
     elif group is not default:
         dist.destroy_process_group(group)
 
 
-def _rendezvous(comm: Communicator, timeout_s: float) -> TCPStore:
+def _create_store(comm: Communicator, timeout_s: float) -> TCPStore:
     """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
     timeout = timedelta(seconds=timeout_s)
-    host, problem = reachable(comm)
+    host, problem = find_rank0_address(comm)
     if problem:
         raise BackendError(
-            f"{problem}, and NCCL starts there. Name the network between the nodes: {HOST}=ib0, or "
+            f"{problem}, and NCCL starts there. Name the network between the nodes: {HOST_ENV}=ib0, or "
             'an address of the first one; or set exchange.dense_backend = "mpi"'
         )
     if comm.rank == 0:

@@ -19,20 +19,20 @@ import time
 from collections.abc import Callable, Sequence
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.rendezvous_address import reachable
+from hpctrain.transport.rendezvous_address import find_rank0_address
 
-SILENT_S = 20
+NODE_TIMEOUT_S = 20
 """Time without a keepalive reply after which a node counts as lost."""
-_ASK_EVERY_S = 5
-_CONNECT_S = 5.0
-_SAYS_SO_WITHIN_S = 1.0
+_KEEPALIVE_S = 5
+_CONNECT_TIMEOUT_S = 5.0
+_HANDSHAKE_TIMEOUT_S = 1.0
 """Time within which a new connection must send its token and rank."""
-_GONE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
+_HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 """Errors for a host that does not respond; a connection reset comes from a live host."""
-_WELCOME = b"+"
+_ACK = b"+"
 
 
-class NodeWatch:
+class NodeHeartbeat:
     """Detects lost nodes by TCP keepalive connections to rank 0. Collective to create.
 
     Args:
@@ -47,33 +47,35 @@ class NodeWatch:
     ) -> None:
         self.note = ""
         """Reason why a lost node would be detected late, or "" if all nodes are monitored."""
-        self._lost = on_loss
+        self._on_loss = on_loss
         self._peers: dict[socket.socket, str] = {}
         self._closed = False
         hosts, nodes = comm.topology.hosts, comm.topology.n_nodes
         if nodes == 1:
             return
         leaders = [comm.topology.ranks_on(node)[0] for node in range(1, nodes)]
-        address, unreachable = (host, "") if host else reachable(comm)
+        address, unreachable = (host, "") if host else find_rank0_address(comm)
         server = socket.create_server(("", 0), backlog=nodes) if comm.rank == 0 else None
         endpoint = (server.getsockname()[1], secrets.token_hex(16)) if server else None
         port, token = comm.broadcast_json(endpoint)
         problem = "" if address else unreachable
         if comm.rank in leaders and address:
             try:
-                peer = socket.create_connection((address, port), timeout=_CONNECT_S)
+                peer = socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S)
                 peer.sendall(f"{token} {comm.rank:8}".encode())
-                self._add(peer, hosts[0])
+                self._add_peer(peer, hosts[0])
             except OSError as error:
                 problem = f"{hosts[comm.rank]} cannot reach {address}:{port} ({error})"
         # After this all-gather, every connection is either waiting to be accepted or has failed.
         problems = comm.allgather_json(problem)
         if server:
             with server:
-                self._accept(server, token, sum(not problems[rank] for rank in leaders), hosts)
+                self._accept_peers(
+                    server, token, sum(not problems[rank] for rank in leaders), hosts
+                )
         self.note = next(filter(None, problems), self.note)
         if self._peers:
-            threading.Thread(target=self._watch, name="node watch", daemon=True).start()
+            threading.Thread(target=self._monitor_peers, name="node watch", daemon=True).start()
 
     def close(self) -> None:
         """Shut the connections down and stop reporting lost nodes, as this process exits. Local."""
@@ -82,9 +84,11 @@ class NodeWatch:
             with contextlib.suppress(OSError):  # the peer has already disconnected
                 peer.shutdown(socket.SHUT_RDWR)
 
-    def _accept(self, server: socket.socket, token: str, count: int, hosts: Sequence[str]) -> None:
+    def _accept_peers(
+        self, server: socket.socket, token: str, count: int, hosts: Sequence[str]
+    ) -> None:
         """Accept `count` connections on rank 0, dropping those that do not send the token."""
-        deadline_s = time.monotonic() + 2 * _CONNECT_S  # unrelated clients may connect too
+        deadline_s = time.monotonic() + 2 * _CONNECT_TIMEOUT_S  # unrelated clients may connect too
         while len(self._peers) < count:
             server.settimeout(max(deadline_s - time.monotonic(), 0.001))
             try:
@@ -93,29 +97,29 @@ class NodeWatch:
                 self.note = f"{count - len(self._peers)} nodes are not watched ({error})"
                 return
             try:
-                peer.settimeout(_SAYS_SO_WITHIN_S)
+                peer.settimeout(_HANDSHAKE_TIMEOUT_S)
                 greeting = peer.recv(len(token) + 9, socket.MSG_WAITALL).decode()
                 if greeting[: len(token)] != token:
                     raise ValueError("wrong token")
-                peer.sendall(_WELCOME)
+                peer.sendall(_ACK)
             except (OSError, ValueError):
                 peer.close()
             else:
-                self._add(peer, hosts[int(greeting[len(token) :])])
+                self._add_peer(peer, hosts[int(greeting[len(token) :])])
 
-    def _add(self, peer: socket.socket, host: str) -> None:
+    def _add_peer(self, peer: socket.socket, host: str) -> None:
         """Enable TCP keepalive on a connection, and add it to the monitored ones."""
         peer.settimeout(None)
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (
-            ("TCP_KEEPIDLE", _ASK_EVERY_S),
-            ("TCP_KEEPINTVL", _ASK_EVERY_S),
-            ("TCP_KEEPCNT", SILENT_S // _ASK_EVERY_S - 1),
+            ("TCP_KEEPIDLE", _KEEPALIVE_S),
+            ("TCP_KEEPINTVL", _KEEPALIVE_S),
+            ("TCP_KEEPCNT", NODE_TIMEOUT_S // _KEEPALIVE_S - 1),
         ):
             peer.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         self._peers[peer] = host
 
-    def _watch(self) -> None:
+    def _monitor_peers(self) -> None:
         """Monitor the connections until all are closed or lost. Runs in a background thread."""
         with selectors.DefaultSelector() as selector:
             for peer in self._peers:
@@ -123,16 +127,16 @@ class NodeWatch:
             while selector.get_map():
                 ready = {key.fileobj for key, _ in selector.select()}
                 for peer in [sock for sock in self._peers if sock in ready]:
-                    if not self._hear(peer):
+                    if not self._is_peer_alive(peer):
                         selector.unregister(peer)
                         peer.close()
 
-    def _hear(self, peer: socket.socket) -> bool:
+    def _is_peer_alive(self, peer: socket.socket) -> bool:
         """Read from a readable connection and return whether it is open; report a lost node."""
         try:
-            return peer.recv(1) == _WELCOME
+            return peer.recv(1) == _ACK
         except OSError as error:
-            if error.errno in _GONE and not self._closed:
+            if error.errno in _HOST_DOWN_ERRNOS and not self._closed:
                 self._closed = True
-                self._lost(f"{self._peers[peer]} does not answer any more ({error.strerror})")
+                self._on_loss(f"{self._peers[peer]} does not answer any more ({error.strerror})")
             return False

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.topology import Topology, numbered
+from hpctrain.transport.topology import Topology, number_labels
 
 _DOMAINS = Path("/sys/devices/system/node")
 
 
-def own_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int | None:
+def current_numa_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int | None:
     """Return the NUMA domain that contains all cores this process may use, or None. Local.
 
     Args:
@@ -26,12 +26,12 @@ def own_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int |
     """
     cores = set(os.sched_getaffinity(0)) if cores is None else cores
     for folder in sorted(domains.glob("node[0-9]*")):
-        if cores <= cores_in((folder / "cpulist").read_text()):
+        if cores <= parse_cpu_list((folder / "cpulist").read_text()):
             return int(folder.name.removeprefix("node"))
     return None
 
 
-def numa_ranks(domains: Sequence[int | None], topology: Topology) -> tuple[int, ...]:
+def group_ranks_by_numa(domains: Sequence[int | None], topology: Topology) -> tuple[int, ...]:
     """Return each rank's group number, with one group per NUMA domain of each node. Local.
 
     Args:
@@ -48,10 +48,10 @@ def numa_ranks(domains: Sequence[int | None], topology: Topology) -> tuple[int, 
             f"{topology.hosts[unbound[0]]} is not. Start with mpirun --map-by numa --bind-to core, "
             'or use "node"'
         )
-    return numbered(list(zip(topology.node_of, domains, strict=True)))
+    return number_labels(list(zip(topology.node_of, domains, strict=True)))
 
 
-def cores_in(text: str) -> set[int]:
+def parse_cpu_list(text: str) -> set[int]:
     """Parse a Linux CPU list such as "0-3,8" into core numbers, ignoring invalid parts. Local."""
     cores: set[int] = set()
     for part in text.strip().split(","):

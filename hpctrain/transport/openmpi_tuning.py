@@ -35,34 +35,34 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.private_tmpdir import private_folder
+from hpctrain.transport.private_tmpdir import make_private_dir
 
 RING_FROM_BYTES = 1 << 20
 EAGER_BYTES = 2 << 20
 _HEADER_BYTES = 4096
-_OPEN_MPI_4_LAUNCHES = "OMPI_MCA_orte_launch"
+_OPEN_MPI_4_LAUNCH_ENV = "OMPI_MCA_orte_launch"
 """Variable that Open MPI 4's mpirun sets. SLURM's pmix sets others with the same prefix."""
-_LEFT_OUT_ANYWAY = "127.0.0.1/8,sppp"
+_DEFAULT_EXCLUDES = "127.0.0.1/8,sppp"
 """Open MPI's default of `btl_tcp_if_exclude`."""
-_NOBODY = 65534
+_NOBODY_UID = 65534
 """The owner that a container shows for files that belong to the host system."""
-_INNER_PORTS = ("veth", "vnet", "tap")
+_VIRTUAL_PORTS = ("veth", "vnet", "tap")
 """Name prefixes of the host-side network interfaces of containers and virtual machines."""
 
 
 @dataclass(frozen=True)
-class Tuning:
+class OpenMpiTuning:
     """Open MPI parameters to set before MPI_Init, and a description of the resulting all-reduce."""
 
     files: dict[str, str]
     """Contents of the rules files, keyed by the environment variable that must name each file."""
     variables: dict[str, str]
     """Further environment variables."""
-    report: str
+    description: str
     """Human-readable description of the all-reduce algorithm that will run."""
 
 
-_HCOLL = "OMPI_MCA_coll_hcoll_enable"
+_HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
 
 
 def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
@@ -96,13 +96,13 @@ def han_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
     )
 
 
-def choose(
+def choose_tuning(
     library: str,
     environ: Mapping[str, str],
     conf_files: Sequence[Path],
     bridges: Sequence[str] = (),
     memory: Path | None = None,
-) -> Tuning:
+) -> OpenMpiTuning:
     """Select the Open MPI parameters for this library version, keeping the site's settings.
 
     Local.
@@ -116,30 +116,32 @@ def choose(
     """
     version = re.search(r"Open MPI v?(\d+)\.(\d+)", library)
     if version is None:
-        return Tuning({}, {}, _describe_other(library, environ))
+        return OpenMpiTuning({}, {}, _describe_other_mpi(library, environ))
     title = f"Open MPI {version[1]}.{version[2]}"
     if int(version[1]) not in (4, 5):
-        return Tuning({}, {}, f"library default ({title})")
-    others = _eager(environ, conf_files) | _without(bridges, environ, conf_files)
+        return OpenMpiTuning({}, {}, f"library default ({title})")
+    others = _eager_limit_params(environ, conf_files) | _exclude_bridges_params(
+        bridges, environ, conf_files
+    )
     if memory:
-        others |= _backed_by(memory, version[1], environ, conf_files)
+        others |= _shm_dir_params(memory, version[1], environ, conf_files)
     if version[1] == "5":
-        others |= _only_what_is_used(environ, conf_files)
+        others |= _disable_one_sided_params(environ, conf_files)
     set_by_site = sorted(name for name in environ if name.startswith("OMPI_MCA_coll"))
     if set_by_site:
         shown = ", ".join(f"{name}={environ[name]}" for name in set_by_site)
-        return Tuning({}, others, f"as the site set it ({title}: {shown})")
+        return OpenMpiTuning({}, others, f"as the site set it ({title}: {shown})")
     for path in conf_files:
-        if line := _line_about(r"coll(_\w+)?", path):
-            return Tuning({}, others, f"as the site set it ({title}: {line} in {path})")
+        if line := _find_param_line(r"coll(_\w+)?", path):
+            return OpenMpiTuning({}, others, f"as the site set it ({title}: {line} in {path})")
     files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": tuned_rules()}
     variables = {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | others
-    if version[1] == "5" and _OPEN_MPI_4_LAUNCHES in environ:
+    if version[1] == "5" and _OPEN_MPI_4_LAUNCH_ENV in environ:
         variables["OMPI_MCA_coll_han_priority"] = "0"
     elif version[1] == "5":
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = han_rules()
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
-    return Tuning(
+    return OpenMpiTuning(
         files,
         variables,
         f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below ({title} tuned)",
@@ -147,7 +149,7 @@ def choose(
 
 
 @contextmanager
-def applied(tuning: Tuning) -> Iterator[None]:
+def apply_tuning(tuning: OpenMpiTuning) -> Iterator[None]:
     """Set Open MPI's parameters in the environment for the duration of a `with` block. Local.
 
     Open MPI reads its parameters and the rules files once, in MPI_Init. Nothing remains after the
@@ -167,7 +169,7 @@ def applied(tuning: Tuning) -> Iterator[None]:
                 os.environ.pop(name, None)
 
 
-def configuration_files(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
+def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
     """Return the paths of the Open MPI parameter files (mca-params.conf) that exist. Local.
 
     Args:
@@ -191,17 +193,17 @@ def configuration_files(environ: Mapping[str, str], library_path: Path | None) -
     return [path for path in dict.fromkeys(paths) if path.is_file()]
 
 
-def inner_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]:
+def find_virtual_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]:
     """Return the network bridges that connect only containers and virtual machines. Local."""
     names = []
     for bridge in sorted(interfaces.glob("*/bridge")):
         ports = [port.name for port in bridge.with_name("brif").glob("*")]
-        if all(port.startswith(_INNER_PORTS) for port in ports):
+        if all(port.startswith(_VIRTUAL_PORTS) for port in ports):
             names.append(bridge.parent.name)
     return names
 
 
-def loaded_library(name: str = "libmpi") -> Path | None:
+def find_loaded_library(name: str = "libmpi") -> Path | None:
     """Return the path of a shared library that this process has loaded, or None. Local."""
     try:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
@@ -211,26 +213,26 @@ def loaded_library(name: str = "libmpi") -> Path | None:
     return next((file for file in files if file.name.startswith(f"{name}.so")), None)
 
 
-def what_runs(tuning: Tuning, environ: Mapping[str, str]) -> str:
+def describe_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) -> str:
     """Describe the all-reduce algorithm that is in effect after MPI_Init. Local.
 
     NVIDIA's builds of Open MPI have a component for all-reduces of its own, which goes before those
     that are tuned here.
     """
-    if loaded_library("libhcoll") is None or environ.get(_HCOLL) == "0":
-        return tuning.report
-    return f"hcoll, of NVIDIA's HPC-X ({_HCOLL}=0 leaves the sums to Open MPI's own ring)"
+    if find_loaded_library("libhcoll") is None or environ.get(_HCOLL_ENV) == "0":
+        return tuning.description
+    return f"hcoll, of NVIDIA's HPC-X ({_HCOLL_ENV}=0 leaves the sums to Open MPI's own ring)"
 
 
-def private_memory(parent: Path = Path("/dev/shm")) -> Path | None:
+def private_shm_dir(parent: Path = Path("/dev/shm")) -> Path | None:
     """Return a directory in /dev/shm that only this user can open, or None on failure. Local."""
     try:
-        return private_folder(parent, f"hpctrain-{os.geteuid()}") if parent.is_dir() else None
+        return make_private_dir(parent, f"hpctrain-{os.geteuid()}") if parent.is_dir() else None
     except OSError:
         return None
 
 
-def check_session(environ: Mapping[str, str]) -> None:
+def check_session_dir(environ: Mapping[str, str]) -> None:
     """Check that the launcher's temporary directory does not belong to another user. Local.
 
     Raises:
@@ -243,7 +245,7 @@ def check_session(environ: Mapping[str, str]) -> None:
         if folder in (base, *base.parents) or not folder.exists():
             continue
         owner = folder.lstat().st_uid
-        if owner not in (0, os.geteuid(), _NOBODY):
+        if owner not in (0, os.geteuid(), _NOBODY_UID):
             raise BackendError(
                 f"{folder}, where the launcher keeps its files, was made by another user (uid "
                 f"{owner}), who can change them. Start again with a folder of your own: "
@@ -251,7 +253,7 @@ def check_session(environ: Mapping[str, str]) -> None:
             )
 
 
-def _backed_by(
+def _shm_dir_params(
     memory: Path, version: str, environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
     """Return the variables that put shared memory into `memory`, unless the site set them."""
@@ -259,11 +261,13 @@ def _backed_by(
     return {
         f"OMPI_MCA_{name}_backing_directory": str(memory)
         for name in names
-        if not _site_set(f"{name}_backing_directory", environ, conf_files)
+        if not _is_set_by_site(f"{name}_backing_directory", environ, conf_files)
     }
 
 
-def _only_what_is_used(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
+def _disable_one_sided_params(
+    environ: Mapping[str, str], conf_files: Sequence[Path]
+) -> dict[str, str]:
     """Return the variables that disable Open MPI 5's unused inter-node one-sided components.
 
     hpctrain's windows live in shared memory. Where UCX does not work it prints an error for each of
@@ -274,35 +278,35 @@ def _only_what_is_used(environ: Mapping[str, str], conf_files: Sequence[Path]) -
     return {
         f"OMPI_MCA_{name}": exclusion
         for name, exclusion in unused.items()
-        if not _site_set(name, environ, conf_files)
+        if not _is_set_by_site(name, environ, conf_files)
     }
 
 
-def _eager(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
+def _eager_limit_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
     """Return the variables that raise the TCP eager limit, unless the site has tuned TCP."""
-    if _site_set("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
+    if _is_set_by_site("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
         return {}
     names = [f"OMPI_MCA_btl_tcp_{name}" for name in ("eager_limit", "max_send_size")]
     return dict.fromkeys(names, str(EAGER_BYTES + _HEADER_BYTES))
 
 
-def _without(
+def _exclude_bridges_params(
     bridges: Sequence[str], environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
     """Return the variables that keep TCP off these bridges, unless the site chose interfaces."""
-    if not bridges or _site_set("btl_tcp_if_(in|ex)clude", environ, conf_files):
+    if not bridges or _is_set_by_site("btl_tcp_if_(in|ex)clude", environ, conf_files):
         return {}
-    return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_LEFT_OUT_ANYWAY, *bridges])}
+    return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_DEFAULT_EXCLUDES, *bridges])}
 
 
-def _site_set(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
+def _is_set_by_site(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
     """Return whether the environment or a file sets an MCA parameter that matches a regex."""
     return any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ) or any(
-        _line_about(parameter, path) for path in conf_files
+        _find_param_line(parameter, path) for path in conf_files
     )
 
 
-def _line_about(parameter: str, path: Path) -> str:
+def _find_param_line(parameter: str, path: Path) -> str:
     """Return the first line of a parameter file that sets a matching parameter, or ""."""
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -312,7 +316,7 @@ def _line_about(parameter: str, path: Path) -> str:
     return next((line.strip() for line in lines if re.match(pattern, line)), "")
 
 
-def _describe_other(library: str, environ: Mapping[str, str]) -> str:
+def _describe_other_mpi(library: str, environ: Mapping[str, str]) -> str:
     """Describe the all-reduce algorithm of an MPI library other than Open MPI."""
     title = library.strip().splitlines()[0].strip() if library.strip() else "unknown MPI"
     for name in ("MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "I_MPI_ADJUST_ALLREDUCE"):

@@ -16,23 +16,23 @@ _LIBRARY_ERRORS = (
     "horovod.common.exceptions.HorovodInternalError",
     "mpi4py.MPI.Exception",
 )
-_MESSAGES = re.compile(
+_LOSS_PATTERN = re.compile(
     r"gloo/transport/|Gloo connectFullMesh failed|Application timeout caused pair closure"
     r"|failed to pass monitoredBarrier|NCCL communicator was aborted|NCCL error"
     r"|Watchdog caught collective operation timeout|Horovod has been shut down"
     r"|^DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)"
 )
-_MISUSE = re.compile(
+_MISUSE_PATTERN = re.compile(
     r"enforce fail|ncclInvalid(Usage|Argument)|Mismatched |Requested to .* with the same name"
     r"|MPI_ERR_(ARG|BUFFER|COMM|COUNT|OP|RANK|ROOT|TAG|TRUNCATE|TYPE)\b|[Mm]essage truncated"
     r"|^Invalid "
 )
 """Errors of the same libraries that a wrong call causes, and that a retry would repeat."""
-_READS_FROM_WORKER = "torch.multiprocessing.reductions"
+_WORKER_IPC_MODULE = "torch.multiprocessing.reductions"
 """The module that fetches a batch's shared memory from the DataLoader worker that produced it."""
 
 
-def is_lost_process(error: BaseException) -> bool:
+def is_peer_failure(error: BaseException) -> bool:
     """Return whether an exception, or any of its causes, reports the loss of a process. Local.
 
     A lost process is another rank that died or timed out, or a DataLoader worker that was killed.
@@ -40,19 +40,21 @@ def is_lost_process(error: BaseException) -> bool:
     visited: set[int] = set()
     cause: BaseException | None = error
     while cause is not None and id(cause) not in visited:
-        if _reports_loss(cause):
+        if _matches_peer_failure(cause):
             return True
         visited.add(id(cause))
         cause = cause.__cause__
     return False
 
 
-def _reports_loss(error: BaseException) -> bool:
+def _matches_peer_failure(error: BaseException) -> bool:
     """Return whether this one exception, ignoring its causes, reports the loss of a process."""
     if isinstance(error, (ConnectionError, EOFError, FileNotFoundError)):
         frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-        return any(frame.f_globals.get("__name__") == _READS_FROM_WORKER for frame in frames)
-    if not isinstance(error, RuntimeError) or _MISUSE.search(str(error)):
+        return any(frame.f_globals.get("__name__") == _WORKER_IPC_MODULE for frame in frames)
+    if not isinstance(error, RuntimeError) or _MISUSE_PATTERN.search(str(error)):
         return False
     classes = (f"{kind.__module__}.{kind.__name__}" for kind in type(error).__mro__)
-    return any(name in _LIBRARY_ERRORS for name in classes) or bool(_MESSAGES.search(str(error)))
+    return any(name in _LIBRARY_ERRORS for name in classes) or bool(
+        _LOSS_PATTERN.search(str(error))
+    )

@@ -8,17 +8,17 @@ import torch
 from torch import Tensor
 
 
-def host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
+def empty_host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Allocate an uninitialized host tensor, which is pinned if `device` is a GPU."""
     return torch.empty(tuple(shape), dtype=dtype, pin_memory=device.type == "cuda", device="cpu")
 
 
-def host_copy(values: Tensor, device: torch.device) -> Tensor:
+def pinned_copy(values: Tensor, device: torch.device) -> Tensor:
     """Copy a tensor to host memory, pinned if `device` is a GPU, for a non-blocking transfer."""
-    return host_buffer(values.shape, values.dtype, device).copy_(values)
+    return empty_host_buffer(values.shape, values.dtype, device).copy_(values)
 
 
-class HostCopy:
+class AsyncHostCopy:
     """Non-blocking device-to-host copy of a tensor, with the interface of a `Handle`. Local.
 
     The copy is enqueued after the work that produces the tensor.
@@ -29,22 +29,22 @@ class HostCopy:
 
     def __init__(self, values: Tensor) -> None:
         self._host = values
-        self._arrived: torch.cuda.Event | None = None
+        self._copied: torch.cuda.Event | None = None
         if values.is_cuda:
-            self._host = host_buffer(values.shape, values.dtype, values.device)
+            self._host = empty_host_buffer(values.shape, values.dtype, values.device)
             self._host.copy_(values, non_blocking=True)
-            self._arrived = torch.cuda.Event()
+            self._copied = torch.cuda.Event()
             # A thread's current GPU need not be that of `values`.
-            self._arrived.record(torch.cuda.current_stream(values.device))
+            self._copied.record(torch.cuda.current_stream(values.device))
 
     def test(self) -> bool:
         """Return whether the copy to the host has completed, without blocking."""
-        return self._arrived is None or self._arrived.query()
+        return self._copied is None or self._copied.query()
 
     def wait(self) -> None:
         """Block until the copy to the host has completed."""
-        if self._arrived is not None and not self._arrived.query():
-            self._arrived.synchronize()
+        if self._copied is not None and not self._copied.query():
+            self._copied.synchronize()
 
     def read(self) -> Tensor:
         """Return the host tensor, after waiting for the copy if it has not completed."""

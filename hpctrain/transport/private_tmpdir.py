@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def private_folder(parent: Path, name: str) -> Path:
+def make_private_dir(parent: Path, name: str) -> Path:
     """Create or reuse a directory that only this user can write to, and return it. Local.
 
     Every call returns the same directory: `parent/name`, or `parent/name-...` if that name is
@@ -28,19 +28,19 @@ def private_folder(parent: Path, name: str) -> Path:
     folder = parent / name
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)
-    if is_private(folder):
+    if is_private_dir(folder):
         return folder
-    existing = [other for other in sorted(parent.glob(f"{name}-*")) if is_private(other)]
+    existing = [other for other in sorted(parent.glob(f"{name}-*")) if is_private_dir(other)]
     if existing:
         return existing[0]
     created = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=parent))
-    if not is_private(created):  # as on a disk without owners
+    if not is_private_dir(created):  # as on a disk without owners
         created.rmdir()
         raise PermissionError(errno.EPERM, "others can write to every folder there", str(parent))
     return created
 
 
-def is_private(folder: Path) -> bool:
+def is_private_dir(folder: Path) -> bool:
     """Return whether a path is a directory, not a link, that only this user can write to. Local."""
     try:
         info = folder.lstat()

@@ -14,17 +14,17 @@ import struct
 from contextlib import closing, nullcontext, suppress
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.openmpi_tuning import inner_bridges
+from hpctrain.transport.openmpi_tuning import find_virtual_bridges
 
-HOST = "HPCTRAIN_HOST"
+HOST_ENV = "HPCTRAIN_HOST"
 """Environment variable that gives rank 0's address or interface; a site profile can set it."""
-LOCAL = "127.0.0.1"
-_TRY_S = 2.0
-_ADDRESS_OF = 0x8915
+LOCALHOST = "127.0.0.1"
+_CONNECT_TIMEOUT_S = 2.0
+_SIOCGIFADDR = 0x8915
 """The Linux ioctl request that returns the address of a network interface."""
 
 
-def reachable(comm: Communicator) -> tuple[str, str]:
+def find_rank0_address(comm: Communicator) -> tuple[str, str]:
     """Find an address under which this node can connect to rank 0's node. Collective.
 
     Returns:
@@ -33,55 +33,55 @@ def reachable(comm: Communicator) -> tuple[str, str]:
     """
     topology = comm.topology
     if topology.n_nodes == 1:
-        return LOCAL, ""
+        return LOCALHOST, ""
     server = socket.create_server(("", 0), backlog=topology.n_nodes) if comm.rank == 0 else None
     with closing(server) if server else nullcontext():
-        endpoint = (own_addresses(), server.getsockname()[1]) if server else None
+        endpoint = (local_addresses(), server.getsockname()[1]) if server else None
         addresses, port = comm.broadcast_json(endpoint)
         leader = topology.ranks_on(topology.node_of[comm.rank])[0]
-        working = LOCAL if leader == 0 else ""
+        working = LOCALHOST if leader == 0 else ""
         if comm.rank == leader != 0:
-            working = next((address for address in addresses if _answers(address, port)), "")
+            working = next((address for address in addresses if _can_connect(address, port)), "")
         by_rank = comm.allgather_json(working)
     failed = [topology.hosts[rank] for rank, *_ in topology.ranks_by_node if not by_rank[rank]]
     problem = f"{failed[0]} cannot reach {' or '.join(addresses)} by TCP" if failed else ""
     return by_rank[leader], problem
 
 
-def own_addresses(name: str | None = None) -> list[str]:
+def local_addresses(name: str | None = None) -> list[str]:
     """Return this node's host name and IPv4 addresses, or only the one in HPCTRAIN_HOST. Local.
 
     Args:
         name: The name of this node, if it is not its host name.
     """
-    interfaces = _interfaces()
-    if configured := os.environ.get(HOST):
+    interfaces = _interface_addresses()
+    if configured := os.environ.get(HOST_ENV):
         return [interfaces.get(configured, configured)]
-    excluded = {"lo", *inner_bridges()}
+    excluded = {"lo", *find_virtual_bridges()}
     return [
         name or socket.gethostname(),
         *(address for interface, address in interfaces.items() if interface not in excluded),
     ]
 
 
-def _interfaces() -> dict[str, str]:
+def _interface_addresses() -> dict[str, str]:
     """Return the IPv4 address of each network interface, keyed by the interface's name."""
     addresses = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # it has no address
-                reply = fcntl.ioctl(sock, _ADDRESS_OF, struct.pack("256s", name.encode()))
+                reply = fcntl.ioctl(sock, _SIOCGIFADDR, struct.pack("256s", name.encode()))
                 addresses[name] = socket.inet_ntoa(reply[20:24])
     return addresses
 
 
-def _answers(address: str, port: int) -> bool:
+def _can_connect(address: str, port: int) -> bool:
     """Return whether a remote host accepts a TCP connection at this address and port.
 
     A connection to this node itself does not count, since it may have the same address.
     """
     try:
-        with socket.create_connection((address, port), timeout=_TRY_S) as peer:
+        with socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S) as peer:
             return bool(peer.getsockname()[0] != peer.getpeername()[0])
     except OSError:
         return False

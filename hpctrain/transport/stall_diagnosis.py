@@ -10,14 +10,14 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from hpctrain.transport.topology import name_ranks
+from hpctrain.transport.topology import format_ranks
 
-SILENT_BEATS = 4
+MAX_MISSED_BEATS = 4
 """Number of heartbeat intervals without a heartbeat after which a rank is unresponsive."""
 
 
 @dataclass(frozen=True)
-class RankPosition:
+class RankStatus:
     """The step, phase and line of code that a rank reports in its heartbeat."""
 
     step: int
@@ -34,7 +34,7 @@ class RankPosition:
     """File, line and function that the main thread is executing."""
 
     @property
-    def where(self) -> str:
+    def phase_text(self) -> str:
         """The phase and step as a phrase for messages, such as "in exchange of step 7"."""
         if self.step < 0:
             return f"in the start ({self.phase})" if self.phase else "in the start"
@@ -45,24 +45,24 @@ class RankPosition:
         return json.dumps(asdict(self)).encode()
 
     @staticmethod
-    def decode(payload: bytes) -> RankPosition:
+    def decode(payload: bytes) -> RankStatus:
         """Parse a status from the JSON bytes of a heartbeat message. Local."""
-        return RankPosition(**json.loads(payload))
+        return RankStatus(**json.loads(payload))
 
 
 @dataclass(frozen=True)
-class LastReport:
+class LastHeartbeat:
     """The latest status received from a rank, and its age."""
 
-    place: RankPosition | None
+    status: RankStatus | None
     """The status, or None if the rank has not sent one yet."""
-    silent_s: float
+    age_s: float
     """Seconds since the heartbeat was received."""
 
     @property
     def idle_s(self) -> float:
         """Seconds without known progress of the rank, including the age of its heartbeat."""
-        return self.silent_s + (self.place.idle_s if self.place is not None else 0.0)
+        return self.age_s + (self.status.idle_s if self.status is not None else 0.0)
 
 
 @dataclass(frozen=True)
@@ -70,20 +70,20 @@ class Stall:
     """A detected stall of the run, with the message that describes it."""
 
     message: str
-    longest_s: float
+    duration_s: float
     """Seconds for which the run has made no progress."""
     key: tuple[object, ...]
     """Identity of the stall: it stays equal while the same ranks are stuck at the same points."""
 
 
-def classify(
-    heartbeats: Sequence[LastReport],
+def diagnose_stall(
+    heartbeats: Sequence[LastHeartbeat],
     *,
     hosts: Sequence[str],
     bucket_names: Sequence[str],
     warn_s: float,
     heartbeat_s: float,
-    own_pace: bool = False,
+    asynchronous: bool = False,
 ) -> Stall | None:
     """Detect a stall from the ranks' heartbeats, and name the waiting and missing ranks. Local.
 
@@ -95,14 +95,16 @@ def classify(
         rank that is not waiting for others must have made progress, but only from the first step
         on: before it, a rank may be idle while another one prepares something, such as a file.
     """
-    silent = [beat.silent_s > SILENT_BEATS * heartbeat_s for beat in heartbeats]
+    silent = [beat.age_s > MAX_MISSED_BEATS * heartbeat_s for beat in heartbeats]
     waits = {
-        rank: beat.place
+        rank: beat.status
         for rank, beat in enumerate(heartbeats)
-        if beat.place is not None and beat.place.waits and not silent[rank]
+        if beat.status is not None and beat.status.waits and not silent[rank]
     }
     stalled_s = min(beat.idle_s for beat in heartbeats)
-    if own_pace and any(beat.place is not None and beat.place.step >= 0 for beat in heartbeats):
+    if asynchronous and any(
+        beat.status is not None and beat.status.step >= 0 for beat in heartbeats
+    ):
         busy = [beat.idle_s for rank, beat in enumerate(heartbeats) if rank not in waits]
         stalled_s = max([stalled_s, *busy])
     if stalled_s < warn_s:
@@ -114,7 +116,7 @@ def classify(
     for rank in stalled:
         status = waits.get(rank)
         if status is not None and (status.step, status.bucket) == furthest:
-            waiting[status.where, status.bucket].append(rank)
+            waiting[status.phase_text, status.bucket].append(rank)
         else:
             missing.append(rank)
 
@@ -123,11 +125,14 @@ def classify(
         lines[0] += f" on {len(stalled)} of {len(heartbeats)} ranks"
     for (where, bucket), ranks in waiting.items():
         since_s = max(heartbeats[rank].idle_s for rank in ranks)
-        position = where + _bucket(bucket, bucket_names)
-        lines.append(f"  waiting: {name_ranks(ranks)} {position} for {since_s:.0f} s")
+        position = where + _format_bucket(bucket, bucket_names)
+        lines.append(f"  waiting: {format_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
         lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
-    lines += [f"  {_describe(rank, heartbeats[rank], silent[rank], hosts)}" for rank in missing]
+    lines += [
+        f"  {_describe_missing_rank(rank, heartbeats[rank], silent[rank], hosts)}"
+        for rank in missing
+    ]
     if not missing:
         lines.append("  no rank is missing: the network or the communication library has stalled")
     elif not waiting and len(heartbeats) > 1:
@@ -136,15 +141,17 @@ def classify(
     return Stall("\n".join(lines), stalled_s, key)
 
 
-def _describe(rank: int, beat: LastReport, silent: bool, hosts: Sequence[str]) -> str:
+def _describe_missing_rank(
+    rank: int, beat: LastHeartbeat, silent: bool, hosts: Sequence[str]
+) -> str:
     label = f"{'missing: ' if len(hosts) > 1 else ''}rank {rank} ({hosts[rank]})"
-    status = beat.place
+    status = beat.status
     if status is None:
-        return f"{label} has not answered since the start, {beat.silent_s:.0f} s ago"
+        return f"{label} has not answered since the start, {beat.age_s:.0f} s ago"
     if silent:
-        return f"{label} does not answer since {beat.silent_s:.0f} s; last seen {status.where}"
-    return f"{label} {status.where} for {beat.idle_s:.0f} s, at {status.at}"
+        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {status.phase_text}"
+    return f"{label} {status.phase_text} for {beat.idle_s:.0f} s, at {status.at}"
 
 
-def _bucket(bucket: int, names: Sequence[str]) -> str:
+def _format_bucket(bucket: int, names: Sequence[str]) -> str:
     return f", bucket {bucket} ({names[bucket]})" if 0 <= bucket < len(names) else ""

@@ -15,24 +15,26 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
-_COMMUNICATING = (
+_COMM_MODULES = (
     "hpctrain.transport.",
     "hpctrain.exchange.topk.bucket_pipeline",
     "horovod.",
     "torch.distributed.distributed_c10d",
 )
 """Modules in which a thread waits for other ranks; top-k's pipeline has a communication thread."""
-_WAITS_FOR_DISK = "hpctrain.transport.private_tmpdir"
-_BACKWARD = "torch.autograd.graph"
-_DDP_WAITS = (_BACKWARD, "torch.nn.parallel.distributed")
+_DISK_IO_MODULE = "hpctrain.transport.private_tmpdir"
+_BACKWARD_MODULE = "torch.autograd.graph"
+_DDP_MODULES = (_BACKWARD_MODULE, "torch.nn.parallel.distributed")
 """Modules from which DistributedDataParallel enters its collectives, which run in C++."""
-_UNINFORMATIVE = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
+_SKIPPED_PACKAGES = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
 _LOOP_WRAPPERS = "hpctrain.custom_loop."
 
-_READING = threading.Lock()
+_STACK_LOCK = threading.Lock()
 # A child that is forked during a read, such as a DataLoader worker, would never collect garbage.
 os.register_at_fork(
-    before=_READING.acquire, after_in_parent=_READING.release, after_in_child=_READING.release
+    before=_STACK_LOCK.acquire,
+    after_in_parent=_STACK_LOCK.release,
+    after_in_child=_STACK_LOCK.release,
 )
 
 
@@ -42,19 +44,19 @@ def thread_stacks() -> dict[int, list[FrameType]]:
     The caller's stack starts above the caller's own frame. That frame would form a reference cycle
     with the result, and keep a step's gradients alive until the next garbage collection.
     """
-    with _READING:
+    with _STACK_LOCK:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
             frames: dict[int, FrameType | None] = {**sys._current_frames()}
             frames[threading.get_ident()] = sys._getframe(1).f_back
-            return {thread: _outwards(frame) for thread, frame in frames.items()}
+            return {thread: _walk_stack(frame) for thread, frame in frames.items()}
         finally:
             if was_enabled:
                 gc.enable()
 
 
-def locate(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
+def locate_thread(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
     """Find out whether a thread waits for other ranks, and at which line of code it is. Local.
 
     On a GPU, the hooks of a backward pass run in threads of torch, which count as this thread.
@@ -69,24 +71,24 @@ def locate(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
     """
     stacks = thread_stacks()
     stack = stacks.get(thread, [])
-    waits, line = _describe(stack)
+    waits, line = _describe_stack(stack)
     if waits:
         return waits, line
-    if uses_ddp and stack and _module(stack[0]) in _DDP_WAITS:
+    if uses_ddp and stack and _module_name(stack[0]) in _DDP_MODULES:
         return True, line
-    if any(_module(frame) == _BACKWARD for frame in stack):
+    if any(_module_name(frame) == _BACKWARD_MODULE for frame in stack):
         python_threads = {
             known.ident
             for known in threading.enumerate()
             if not isinstance(known, threading._DummyThread)
         }
         for ident in stacks.keys() - python_threads:
-            if (hook := _describe(stacks[ident]))[0]:
+            if (hook := _describe_stack(stacks[ident]))[0]:
                 return hook
     return waits, line
 
 
-def _outwards(frame: FrameType | None) -> list[FrameType]:
+def _walk_stack(frame: FrameType | None) -> list[FrameType]:
     frames = []
     while frame is not None:
         frames.append(frame)
@@ -94,33 +96,35 @@ def _outwards(frame: FrameType | None) -> list[FrameType]:
     return frames
 
 
-def _describe(stack: Sequence[FrameType]) -> tuple[bool, str]:
+def _describe_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
     """Return whether a stack is inside a communication call, and its most informative line."""
     waits = False
     callers: list[FrameType] = []
     for frame in stack:
-        module = _module(frame)
-        if module.startswith(_COMMUNICATING) and module != _WAITS_FOR_DISK:
+        module = _module_name(frame)
+        if module.startswith(_COMM_MODULES) and module != _DISK_IO_MODULE:
             waits, callers = True, []
-        elif not (module.partition(".")[0] in _UNINFORMATIVE or module.startswith(_LOOP_WRAPPERS)):
+        elif not (
+            module.partition(".")[0] in _SKIPPED_PACKAGES or module.startswith(_LOOP_WRAPPERS)
+        ):
             callers.append(frame)
     if not callers:
         return waits, "?"
-    line = _line(callers[0])
-    if _is_library(callers[0]):
-        script = next((frame for frame in callers if not _is_library(frame)), None)
-        if script is not None and not _module(callers[0]).startswith("hpctrain."):
-            line += f", called from {_line(script)}"
+    line = _format_frame(callers[0])
+    if _is_library_frame(callers[0]):
+        script = next((frame for frame in callers if not _is_library_frame(frame)), None)
+        if script is not None and not _module_name(callers[0]).startswith("hpctrain."):
+            line += f", called from {_format_frame(script)}"
     return waits, line
 
 
-def _module(frame: FrameType) -> str:
+def _module_name(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", ""))
 
 
-def _is_library(frame: FrameType) -> bool:
-    return "-packages" in frame.f_code.co_filename or _module(frame).startswith("hpctrain.")
+def _is_library_frame(frame: FrameType) -> bool:
+    return "-packages" in frame.f_code.co_filename or _module_name(frame).startswith("hpctrain.")
 
 
-def _line(frame: FrameType) -> str:
+def _format_frame(frame: FrameType) -> str:
     return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno} {frame.f_code.co_name}"

@@ -30,7 +30,7 @@ class Topology:
                 f"a topology needs at least one rank and one host name for each; got "
                 f"{len(self.node_of)} node numbers and {len(self.hosts)} host names"
             )
-        if self.node_of != numbered(self.node_of):
+        if self.node_of != number_labels(self.node_of):
             raise ValueError(
                 f"nodes are numbered 0, 1, ... by first appearance; got {self.node_of}; "
                 "Topology.from_labels numbers any labels"
@@ -42,7 +42,7 @@ class Topology:
 
         Host names default to node0, node1, ...
         """
-        node_of = numbered(labels)
+        node_of = number_labels(labels)
         return Topology(node_of, tuple(hosts or (f"node{node}" for node in node_of)))
 
     @property
@@ -70,7 +70,7 @@ class Topology:
     @cached_property
     def local_ranks(self) -> tuple[int, ...]:
         """The local rank of each rank: its index among the ranks of its node."""
-        return ranks_in(self.node_of)
+        return ranks_within_groups(self.node_of)
 
     def local_rank(self, rank: int) -> int:
         """Return a rank's index among the ranks of its node, starting at 0."""
@@ -124,27 +124,27 @@ class Topology:
             return None, tuple(destinations)
         return (leader_at(hop - 1) if rank == leader else chain[index - 1]), tuple(destinations)
 
-    def to_peer_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
+    def p2p_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
         """Split a message's bytes into (intra-node, inter-node); both are 0 if sent to oneself."""
         if peer == rank:
             return 0, 0
         return (nbytes, 0) if self.same_node(rank, peer) else (0, nbytes)
 
-    def ring_bytes(self, rank: int, nbytes: int) -> tuple[int, int]:
+    def ring_allreduce_bytes(self, rank: int, nbytes: int) -> tuple[int, int]:
         """Return the bytes that `rank` sends in a ring all-reduce: 2(P-1)/P of `nbytes`.
 
         They all go to the next rank.
         """
         size = self.size
-        return self.to_peer_bytes(rank, (rank + 1) % size, 2 * (size - 1) * nbytes // size)
+        return self.p2p_bytes(rank, (rank + 1) % size, 2 * (size - 1) * nbytes // size)
 
-    def gather_bytes(self, rank: int, parts: Sequence[int]) -> tuple[int, int]:
+    def allgather_sent_bytes(self, rank: int, parts: Sequence[int]) -> tuple[int, int]:
         """Return the bytes that `rank` sends in a ring all-gather of parts of the given sizes.
 
         It forwards every part to the next rank, except that rank's own.
         """
         successor = (rank + 1) % self.size
-        return self.to_peer_bytes(rank, successor, sum(parts) - parts[successor])
+        return self.p2p_bytes(rank, successor, sum(parts) - parts[successor])
 
     def alltoall_bytes(self, rank: int, slice_bytes: int) -> tuple[int, int]:
         """Return the bytes that `rank` sends in an all-to-all: one slice to each other rank."""
@@ -152,13 +152,13 @@ class Topology:
         return peers * slice_bytes, (self.size - 1 - peers) * slice_bytes
 
 
-def numbered(labels: Sequence[Hashable]) -> tuple[int, ...]:
+def number_labels(labels: Sequence[Hashable]) -> tuple[int, ...]:
     """Replace each label by a number 0, 1, ..., assigned in order of first appearance. Local."""
     numbers: dict[Hashable, int] = {}
     return tuple(numbers.setdefault(label, len(numbers)) for label in labels)
 
 
-def ranks_in(groups: Sequence[int]) -> tuple[int, ...]:
+def ranks_within_groups(groups: Sequence[int]) -> tuple[int, ...]:
     """Return each rank's index within its group, given each rank's group number. Local."""
     counts: Counter[int] = Counter()
     ranks = []
@@ -168,12 +168,12 @@ def ranks_in(groups: Sequence[int]) -> tuple[int, ...]:
     return tuple(ranks)
 
 
-def name_ranks(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Format ascending rank numbers as "rank 3" or "ranks 0-2, 5". Local."""
-    return f"rank{'' if len(ranks) == 1 else 's'} {fold(ranks)}"
+    return f"rank{'' if len(ranks) == 1 else 's'} {format_ranges(ranks)}"
 
 
-def fold(numbers: Sequence[int]) -> str:
+def format_ranges(numbers: Sequence[int]) -> str:
     """Format ascending integers with consecutive ones as ranges, such as "0-2, 5". Local."""
     spans: list[list[int]] = []
     for number in numbers:

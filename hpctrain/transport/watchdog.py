@@ -26,37 +26,37 @@ from weakref import WeakSet
 import numpy as np
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
-from hpctrain.transport.communicator import Communicator, Ledger, Mailbox
-from hpctrain.transport.io_activity import Activity
+from hpctrain.transport.communicator import Communicator, Mailbox, TrafficCounter
+from hpctrain.transport.io_activity import ActivityMonitor
 from hpctrain.transport.stall_diagnosis import (
-    SILENT_BEATS,
-    LastReport,
-    RankPosition,
+    MAX_MISSED_BEATS,
+    LastHeartbeat,
+    RankStatus,
     Stall,
-    classify,
+    diagnose_stall,
 )
-from hpctrain.transport.thread_stacks import locate
-from hpctrain.units import seconds
+from hpctrain.transport.thread_stacks import locate_thread
+from hpctrain.units import parse_seconds
 
 log = logging.getLogger(__name__)
 
-HEARTBEAT_TIMEOUT = "HPCTRAIN_HEARTBEAT_TIMEOUT"
+HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 """Environment variable that sets how long a rank may be unresponsive; 0 means no limit."""
 _HEARTBEAT_TIMEOUT_S = 90.0
 
 _GOODBYE = b"bye"
-_GOODBYE_PATIENCE_S = 2.0
-_ABORT_S = 30.0
+_GOODBYE_TIMEOUT_S = 2.0
+_ABORT_TIMEOUT_S = 30.0
 """Time after which an aborting rank exits by itself, in case its log is on a hung file system."""
-_JOIN_S = 5.0
+_JOIN_TIMEOUT_S = 5.0
 """Longest wait for the thread, which may be blocked in a report or in the abort."""
 _ACTIVE: WeakSet[Watchdog] = WeakSet()
 
 
-def silence_all() -> None:
+def stop_all_watchdogs() -> None:
     """Stop the threads of all watchdogs, which must not call MPI after MPI_Finalize. Local."""
     for watchdog in list(_ACTIVE):
-        watchdog.silence()
+        watchdog.stop_locally()
 
 
 class Watchdog:
@@ -94,46 +94,46 @@ class Watchdog:
         *,
         heartbeat_s: float = 5.0,
         bucket: Callable[[], int] = lambda: -1,
-        own_pace: bool = False,
-        start: Callable[[], str] | None = None,
+        asynchronous: bool = False,
+        startup_phase: Callable[[], str] | None = None,
     ) -> None:
         self.note: str | None = None
         self._comm, self._bucket_names, self._bucket = comm, tuple(bucket_names), bucket
         self._warn_s, self._abort_s, self._heartbeat_s = warn_s, abort_s, heartbeat_s
-        self._report, self._abort, self._own_pace = report, abort, own_pace
-        self._main = threading.get_ident()
-        self._moved_at_s = time.monotonic()
-        self._step, self._phase, self._detail = -1 if start else 0, "start", -1
-        self._doing, self._activity = start or str, Activity()
-        self._ends_at_first_step = comm.size == 1 and start is not None
-        self._heartbeat_timeout_s = _heartbeat_timeout_s()
+        self._report, self._abort, self._asynchronous = report, abort, asynchronous
+        self._main_thread = threading.get_ident()
+        self._progress_at_s = time.monotonic()
+        self._step, self._phase, self._bucket_index = -1 if startup_phase else 0, "start", -1
+        self._startup_phase, self._activity = startup_phase or str, ActivityMonitor()
+        self._ends_at_first_step = comm.size == 1 and startup_phase is not None
+        self._heartbeat_timeout_s = _read_heartbeat_timeout()
         self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
-        no_heartbeat: tuple[RankPosition | None, float] = (None, self._moved_at_s)
-        self._places = [no_heartbeat] * comm.size
-        self._heard_root_at_s = self._moved_at_s
+        no_heartbeat: tuple[RankStatus | None, float] = (None, self._progress_at_s)
+        self._statuses = [no_heartbeat] * comm.size
+        self._root_beat_at_s = self._progress_at_s
         self._departed: set[int] = set()
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         if comm.size == 1:
             self.note = "no stall watchdog: a single rank waits for nobody"
-            if not start:
+            if not startup_phase:
                 return
         elif not comm.any_thread:
             self.note = "no stall watchdog: it needs MPI_THREAD_MULTIPLE"
             return
         else:
             duplicate = comm.duplicate()
-            duplicate.ledger = Ledger()
+            duplicate.ledger = TrafficCounter()
             self._mailbox: Mailbox = duplicate.mailbox()
         self._start_thread()
 
     def _start_thread(self) -> None:
-        self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
+        self._thread = threading.Thread(target=self._heartbeat_loop, name="watchdog", daemon=True)
         self._thread.start()
         _ACTIVE.add(self)
 
-    def judge_by(self, warn_s: float, abort_s: float | None) -> None:
+    def set_timeouts(self, warn_s: float, abort_s: float | None) -> None:
         """Set the stall times for warning and aborting. Without `abort_s` it never aborts.
 
         Local.
@@ -142,13 +142,17 @@ class Watchdog:
         if abort_s is None:
             self._heartbeat_timeout_s = None
 
-    def expect_steps(
-        self, bucket_names: Sequence[str], bucket: Callable[[], int], *, own_pace: bool
+    def configure_training(
+        self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:
         """Set the bucket names, bucket callback and training mode before the first step. Local."""
-        self._bucket_names, self._bucket, self._own_pace = tuple(bucket_names), bucket, own_pace
+        self._bucket_names, self._bucket, self._asynchronous = (
+            tuple(bucket_names),
+            bucket,
+            asynchronous,
+        )
 
-    def beat(self, step: int, phase: str, bucket_index: int = -1) -> None:
+    def mark_progress(self, step: int, phase: str, bucket_index: int = -1) -> None:
         """Note that the training loop has reached a step and phase; this is very cheap. Local.
 
         Args:
@@ -156,12 +160,12 @@ class Watchdog:
             phase: Name of the phase for messages, such as "compute" or "exchange".
             bucket_index: The current gradient bucket, if the loop knows it.
         """
-        self._step, self._phase, self._detail = step, phase, bucket_index
-        self._moved_at_s = time.monotonic()
+        self._step, self._phase, self._bucket_index = step, phase, bucket_index
+        self._progress_at_s = time.monotonic()
 
-    def enter(self, phase: str) -> None:
+    def enter_phase(self, phase: str) -> None:
         """Note that the training loop has entered another phase of the current step. Local."""
-        self.beat(max(self._step, 0), phase)
+        self.mark_progress(max(self._step, 0), phase)
 
     def close(self) -> None:
         """Stop the watchdog thread, and receive the heartbeats that are still in flight.
@@ -171,54 +175,58 @@ class Watchdog:
         """
         if self._thread is not None:
             stopped = self._stop.is_set()
-            self.silence()
+            self.stop_locally()
             self._thread = None
             if not stopped:
-                self._say_goodbye()
+                self._drain_mailbox()
 
-    def silence(self) -> None:
+    def stop_locally(self) -> None:
         """Stop the watchdog thread without waiting for other ranks, as after an exception.
 
         Local.
         """
         self._stop.set()
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(_JOIN_S)
+            self._thread.join(_JOIN_TIMEOUT_S)
 
-    def _watch(self) -> None:
+    def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
         polled_s = time.monotonic()
         while not self._stop.wait(self._heartbeat_s):
             asleep_s = time.monotonic() - polled_s - self._heartbeat_s
-            if asleep_s > SILENT_BEATS * self._heartbeat_s:
-                self._leave_out(asleep_s)
+            if asleep_s > MAX_MISSED_BEATS * self._heartbeat_s:
+                self._discount_suspension(asleep_s)
             polled_s = time.monotonic()
-            status = self._place()
+            status = self._current_status()
             if self._ends_at_first_step and status.step >= 0:
                 return  # a single rank is monitored only during startup
             if self._comm.rank == 0:
-                self._places[0] = (status, time.monotonic())
+                self._statuses[0] = (status, time.monotonic())
                 for rank in range(1, self._comm.size):
-                    self._post(rank, b"")
+                    self._send_message(rank, b"")
             else:
-                self._post(0, status.encode())
+                self._send_message(0, status.encode())
             if self._comm.size > 1:
-                self._receive()
-            if status.step >= 0 and (lost := self._unresponsive()):
-                self._end(EXIT_PROCESS_LOST, lost)
+                self._receive_heartbeats()
+            if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
+                self._report_and_abort(EXIT_PROCESS_LOST, lost)
             else:
-                self._judge(self._everyone() if self._comm.rank == 0 else self._only_me(status))
+                self._handle_stall(
+                    self._diagnose_all_ranks()
+                    if self._comm.rank == 0
+                    else self._diagnose_local_stall(status)
+                )
 
-    def _unresponsive(self) -> str | None:
+    def _find_unresponsive_ranks(self) -> str | None:
         """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
         if self._heartbeat_timeout_s is None:
             return None
         rank, now_s = self._comm.rank, time.monotonic()
-        limit_s = max(self._heartbeat_timeout_s, SILENT_BEATS * self._heartbeat_s)
+        limit_s = max(self._heartbeat_timeout_s, MAX_MISSED_BEATS * self._heartbeat_s)
         if rank == 0:
-            beat_at_s = {other: at_s for other, (_, at_s) in enumerate(self._places) if other}
+            beat_at_s = {other: at_s for other, (_, at_s) in enumerate(self._statuses) if other}
         else:
-            beat_at_s = {0: self._heard_root_at_s}
+            beat_at_s = {0: self._root_beat_at_s}
             limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
         lost = [
             f"rank {other} ({self._comm.topology.hosts[other]})"
@@ -231,46 +239,46 @@ class Watchdog:
         return (
             f"no heartbeat for {limit_s:.0f} s from {', '.join(lost[:4])}{suffix}: ending all "
             "ranks; the run can resume from its last checkpoint. If the process was only busy in "
-            f"one long native call, allow more time: {HEARTBEAT_TIMEOUT}=30m"
+            f"one long native call, allow more time: {HEARTBEAT_TIMEOUT_ENV}=30m"
         )
 
-    def _leave_out(self, asleep_s: float) -> None:
+    def _discount_suspension(self, asleep_s: float) -> None:
         """Exclude from all timeouts the time for which a scheduler had suspended the job."""
-        self._moved_at_s = min(self._moved_at_s + asleep_s, time.monotonic())
-        self._heard_root_at_s += asleep_s
-        self._places = [(status, at_s + asleep_s) for status, at_s in self._places]
+        self._progress_at_s = min(self._progress_at_s + asleep_s, time.monotonic())
+        self._root_beat_at_s += asleep_s
+        self._statuses = [(status, at_s + asleep_s) for status, at_s in self._statuses]
 
-    def _everyone(self) -> Stall | None:
+    def _diagnose_all_ranks(self) -> Stall | None:
         """Return the stall that the heartbeats of all ranks show, or None. Runs on rank 0."""
         now_s = time.monotonic()
-        return classify(
-            [LastReport(status, now_s - at_s) for status, at_s in self._places],
+        return diagnose_stall(
+            [LastHeartbeat(status, now_s - at_s) for status, at_s in self._statuses],
             hosts=self._comm.topology.hosts,
             bucket_names=self._bucket_names,
             warn_s=self._warn_s,
             heartbeat_s=self._heartbeat_s,
-            own_pace=self._own_pace,
+            asynchronous=self._asynchronous,
         )
 
-    def _only_me(self, status: RankPosition) -> Stall | None:
+    def _diagnose_local_stall(self, status: RankStatus) -> Stall | None:
         """Return this rank's stall if rank 0, which normally reports it, is unresponsive."""
-        silent_s = time.monotonic() - self._heard_root_at_s
-        if silent_s <= SILENT_BEATS * self._heartbeat_s or status.idle_s < self._warn_s:
+        silent_s = time.monotonic() - self._root_beat_at_s
+        if silent_s <= MAX_MISSED_BEATS * self._heartbeat_s or status.idle_s < self._warn_s:
             return None
         message = (
             f"no progress for {status.idle_s:.0f} s\n"
-            f"  this rank {self._comm.rank} is {status.where}, at {status.at}\n"
+            f"  this rank {self._comm.rank} is {status.phase_text}, at {status.at}\n"
             f"  rank 0 ({self._comm.topology.hosts[0]}) does not answer since {silent_s:.0f} s"
         )
         return Stall(message, status.idle_s, (status.step, status.phase))
 
-    def _judge(self, stall: Stall | None) -> None:
+    def _handle_stall(self, stall: Stall | None) -> None:
         """Report a stall, or abort all ranks if it has lasted for `abort_s`."""
         if stall is None:
             self._last_key = None
-        elif self._abort_s is not None and stall.longest_s >= self._abort_s:
+        elif self._abort_s is not None and stall.duration_s >= self._abort_s:
             ending = f"ending all ranks after {self._abort_s:.0f} s"
-            self._end(EXIT_INTERNAL, f"{stall.message}\n  {ending}")
+            self._report_and_abort(EXIT_INTERNAL, f"{stall.message}\n  {ending}")
         else:
             self._report_once(stall)
 
@@ -279,8 +287,8 @@ class Watchdog:
             self._last_key = stall.key
             self._report(stall.message)
 
-    def _end(self, exit_code: int, message: str) -> None:
-        last_resort = threading.Timer(_ABORT_S, os._exit, [exit_code])
+    def _report_and_abort(self, exit_code: int, message: str) -> None:
+        last_resort = threading.Timer(_ABORT_TIMEOUT_S, os._exit, [exit_code])
         last_resort.daemon = True
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             last_resort.start()
@@ -290,62 +298,62 @@ class Watchdog:
         last_resort.cancel()
         self._stop.set()
 
-    def _place(self) -> RankPosition:
+    def _current_status(self) -> RankStatus:
         """Return the main thread's step, phase, idle time and line of code for a heartbeat."""
         step, phase = self._step, self._phase
-        waits, at = locate(self._main, uses_ddp=self._uses_ddp)
+        waits, at = locate_thread(self._main_thread, uses_ddp=self._uses_ddp)
         waits = waits and self._comm.size > 1
         if step < 0:
-            phase = self._doing()
-            if self._activity.seen() and not waits:  # waiting in MPI may spin on a CPU
-                self._moved_at_s = time.monotonic()
+            phase = self._startup_phase()
+            if self._activity.was_active() and not waits:  # waiting in MPI may spin on a CPU
+                self._progress_at_s = time.monotonic()
         bucket = self._bucket()
-        return RankPosition(
+        return RankStatus(
             step=step,
             phase=phase,
-            bucket=self._detail if bucket < 0 else bucket,
-            idle_s=time.monotonic() - self._moved_at_s,
+            bucket=self._bucket_index if bucket < 0 else bucket,
+            idle_s=time.monotonic() - self._progress_at_s,
             waits=waits,
             at=at,
         )
 
-    def _post(self, rank: int, payload: bytes) -> None:
+    def _send_message(self, rank: int, payload: bytes) -> None:
         self._mailbox.post(rank, np.frombuffer(payload, np.uint8))
 
-    def _receive(self) -> None:
+    def _receive_heartbeats(self) -> None:
         now_s = time.monotonic()
         for source, payload in self._mailbox.poll():
             message = payload.tobytes()
             if message == _GOODBYE:
                 self._departed.add(source)
             elif self._comm.rank == 0:
-                self._places[source] = (RankPosition.decode(message), now_s)
+                self._statuses[source] = (RankStatus.decode(message), now_s)
             if source == 0:
-                self._heard_root_at_s = now_s
+                self._root_beat_at_s = now_s
 
-    def _say_goodbye(self) -> None:
+    def _drain_mailbox(self) -> None:
         """Exchange final messages, since MPI libraries complain about unreceived ones.
 
         It has a timeout, because the other ranks do not get here while an exception unwinds.
         """
         partners = range(1, self._comm.size) if self._comm.rank == 0 else range(1)
         for rank in partners:
-            self._post(rank, _GOODBYE)
-        deadline_s = time.monotonic() + _GOODBYE_PATIENCE_S
+            self._send_message(rank, _GOODBYE)
+        deadline_s = time.monotonic() + _GOODBYE_TIMEOUT_S
         while not self._departed.issuperset(partners) and time.monotonic() < deadline_s:
-            self._receive()
+            self._receive_heartbeats()
             time.sleep(0.001)
 
 
-def _heartbeat_timeout_s() -> float | None:
+def _read_heartbeat_timeout() -> float | None:
     """Return the heartbeat timeout in seconds from the environment, or None for no limit. Local."""
-    value = os.environ.get(HEARTBEAT_TIMEOUT) or _HEARTBEAT_TIMEOUT_S
+    value = os.environ.get(HEARTBEAT_TIMEOUT_ENV) or _HEARTBEAT_TIMEOUT_S
     try:
-        limit_s = seconds(value)
+        limit_s = parse_seconds(value)
     except ValueError:
         limit_s = -1.0
     if not limit_s >= 0:
         raise UsageError(
-            f"{HEARTBEAT_TIMEOUT}={value}: give a duration such as 90 or 30m, or 0 for no limit"
+            f"{HEARTBEAT_TIMEOUT_ENV}={value}: give a duration such as 90 or 30m, or 0 for no limit"
         )
     return limit_s or None

@@ -11,25 +11,25 @@ from multiprocessing import util
 
 from hpctrain.errors import BackendError
 
-MOST_LETTERS = 107 - len("/pymp-12345678/listener-12345678")
+MAX_TMPDIR_LENGTH = 107 - len("/pymp-12345678/listener-12345678")
 """The longest TMPDIR that leaves enough characters for a worker's socket name."""
 
 
-def tmpdir_letters() -> int:
+def tmpdir_length() -> int:
     """Return the length of the TMPDIR path, or 0 if Python itself avoids a long one. Local."""
     if hasattr(util, "_get_base_temp_dir"):  # in newer versions
         return 0
     return len(os.fsencode(tempfile.gettempdir()))
 
 
-def require_short_tmpdir() -> None:
+def check_tmpdir_length() -> None:
     """Check that TMPDIR is short enough for DataLoader workers, before they start. Local.
 
     Raises:
         BackendError: The workers could not open their sockets.
     """
-    if (length := tmpdir_letters()) > MOST_LETTERS:
+    if (length := tmpdir_length()) > MAX_TMPDIR_LENGTH:
         raise BackendError(
             f"TMPDIR has {length} characters, but the sockets of DataLoader workers allow at "
-            f"most {MOST_LETTERS}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without workers"
+            f"most {MAX_TMPDIR_LENGTH}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without workers"
         )

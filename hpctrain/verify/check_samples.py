@@ -5,30 +5,37 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hpctrain.doctor.finding import Finding
-from hpctrain.verify.diagnoses import fault
-from hpctrain.verify.trace import Epoch, Step, Trace
+from hpctrain.verify.diagnoses import report_fault
+from hpctrain.verify.trace import EpochRecord, StepRecord, Trace
 
 
-def samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
+def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
     """Check the sharding of the epochs that start at this update, and its inputs. Local."""
     step = ranks[0].steps[number]
-    by_trace = [[epoch for epoch in trace.epochs if epoch.learnt] for trace in (*ranks, alone)]
+    by_trace = [
+        [epoch for epoch in trace.epochs if epoch.had_backward] for trace in (*ranks, alone)
+    ]
     for index, (*epochs, reference) in enumerate(zip(*by_trace, strict=False)):
         if epochs[0].step == number:
-            finding = _divided(step, epochs, reference) or _order(
+            finding = _check_sharding(step, epochs, reference) or _check_reshuffling(
                 step, by_trace[0][:index], epochs[0]
             )
             if finding:
                 return finding
-    return _inputs(ranks, number)
+    return _check_inputs_differ(ranks, number)
 
 
-def _divided(step: Step, epochs: Sequence[Epoch], alone: Epoch) -> Finding | None:
+def _check_sharding(
+    step: StepRecord, epochs: Sequence[EpochRecord], alone: EpochRecord
+) -> Finding | None:
     """Return a fault if the ranks' shards of an epoch overlap or leave samples out."""
-    data, line = epochs[0].data, epochs[0].line
-    parts = [epoch.samples() for epoch in epochs]
+    data, line = epochs[0].dataset_fingerprint, epochs[0].line
+    parts = [epoch.sample_indices() for epoch in epochs]
     if not data or any(
-        epoch.batches is None or epoch.data != data or not epoch.ended or len({*part}) < len(part)
+        epoch.batches is None
+        or epoch.dataset_fingerprint != data
+        or not epoch.ended
+        or len({*part}) < len(part)
         for epoch, part in zip(epochs, parts, strict=True)
     ):
         return None  # each rank has its own dataset, or samples with replacement
@@ -37,27 +44,31 @@ def _divided(step: Step, epochs: Sequence[Epoch], alone: Epoch) -> Finding | Non
     doubles = sum(map(len, parts)) - len(union)
     if doubles > batch:
         cause = "undivided" if all(len(part) == len(union) for part in parts) else "doubles"
-        return fault(cause, step, line, samples=len(union), doubles=doubles)
-    missing = {*alone.samples()} - union if alone.data == data else {*()}
+        return report_fault(cause, step, line, samples=len(union), doubles=doubles)
+    missing = {*alone.sample_indices()} - union if alone.dataset_fingerprint == data else {*()}
     if len(missing) > batch:
-        n_reference = len({*alone.samples()})
-        return fault("gaps", step, line, missing=len(missing), such=min(missing), alone=n_reference)
+        n_reference = len({*alone.sample_indices()})
+        return report_fault(
+            "gaps", step, line, missing=len(missing), such=min(missing), alone=n_reference
+        )
     return None
 
 
-def _order(step: Step, before: Sequence[Epoch], epoch: Epoch) -> Finding | None:
+def _check_reshuffling(
+    step: StepRecord, before: Sequence[EpochRecord], epoch: EpochRecord
+) -> Finding | None:
     """Return a fault if an epoch starts in the same order as the previous one."""
     before = [e for e in before if e.line == epoch.line and len(e.batches or ()) > 1]
-    if not before or not epoch.reseeded:
+    if not before or not epoch.has_set_epoch:
         return None
-    first, now = before[-1].samples(), epoch.samples()
+    first, now = before[-1].sample_indices(), epoch.sample_indices()
     n_compared = min(len(first), len(now))
     if n_compared < 3 or first[:n_compared] != now[:n_compared] or now == sorted(now):
         return None
-    return fault("same order", step, epoch.line, ranks=now[:3])
+    return report_fault("same order", step, epoch.line, ranks=now[:3])
 
 
-def _inputs(ranks: Sequence[Trace], number: int) -> Finding:
+def _check_inputs_differ(ranks: Sequence[Trace], number: int) -> Finding:
     """Return a fault if the model gets identical inputs on several ranks, from any source."""
     steps = [trace.steps[number] for trace in ranks]
     inputs = [step.inputs for step in steps]
@@ -66,8 +77,8 @@ def _inputs(ranks: Sequence[Trace], number: int) -> Finding:
     constant = len(others) > 1 and all(other == others[0] for other in others)
     losses = [steps[rank].losses for rank in same]
     if same and (not constant or all(loss == losses[0] for loss in losses)):
-        return fault("same samples", steps[0], ranks=same)
-    rows = sum(step.given or step.rows for step in steps)
+        return report_fault("same samples", steps[0], ranks=same)
+    rows = sum(step.n_loaded or step.n_rows for step in steps)
     if constant or not all(inputs):
         reason = "the model's inputs do not show whether the ranks have different samples"
         return Finding("samples", "note", f"not compared: {reason}")

@@ -7,18 +7,24 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from hpctrain.doctor.finding import Finding, some
-from hpctrain.verify.lost_state import Lost, differing, listed, one_per_owner, remedies
-from hpctrain.verify.resume_job import Job, Update
-from hpctrain.verify.state_snapshot import Value, distance
+from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.verify.lost_state import (
+    LostValue,
+    diff_snapshots,
+    format_lost_values,
+    keep_one_per_owner,
+    suggest_fixes,
+)
+from hpctrain.verify.resume_job import JobTrace, UpdateRecord
+from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
 
-_CHECK = "resume"
-_EXACT = 1e-6
+_CHECK_NAME = "resume"
+_EXACT_TOLERANCE = 1e-6
 """Relative tolerance while the two runs have been bitwise identical so far."""
-_JUMP = 100.0
+_DRIFT_JUMP_FACTOR = 100.0
 """Rounding errors grow slowly: a difference counts if it is this many times the largest so far."""
-_STATEFUL = ("object", "generator", "hook")
-_UNKNOWN = {
+_STATEFUL_KINDS = ("object", "generator", "hook")
+_GENERIC_FIXES = {
     "batches": "give track the loader that the loop reads, and let the order and the random "
     "numbers of the data follow from a seed and the epoch",
     "": "give track all that the loop changes: objects with a state_dict() by name, and other "
@@ -26,14 +32,14 @@ _UNKNOWN = {
 }
 
 
-def not_rehearsed(jobs: Sequence[Job], reason: str = "") -> Finding:
+def report_resume_not_tested(jobs: Sequence[JobTrace], reason: str = "") -> Finding:
     """Return the warning that resume was not tested: a job failed or was too short. Local."""
-    error, values = _error(jobs)
+    error, values = _first_error(jobs)
     reason = reason or error or "it makes fewer than two updates in a loop that track follows"
-    return Finding(_CHECK, "warning", f"not rehearsed: {reason}", values=values)
+    return Finding(_CHECK_NAME, "warning", f"not rehearsed: {reason}", values=values)
 
 
-def _error(jobs: Sequence[Job]) -> tuple[str, dict[str, str]]:
+def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
     """Return the earliest error among a job's ranks, and the script's last output."""
     failed = sorted((job for job in jobs if job.error), key=lambda job: job.raised or [(1e300, "")])
     if not failed:
@@ -41,7 +47,9 @@ def _error(jobs: Sequence[Job]) -> tuple[str, dict[str, str]]:
     return failed[0].error, {"said": failed[0].raised[0][1]} if failed[0].raised else {}
 
 
-def compare_jobs(baseline: Sequence[Job], jobs: Sequence[Sequence[Job]]) -> list[Finding]:
+def compare_resumed_run(
+    baseline: Sequence[JobTrace], jobs: Sequence[Sequence[JobTrace]]
+) -> list[Finding]:
     """Compare the stopped and resumed jobs with the uninterrupted run, on each rank. Local.
 
     A fault or a warning, if there is one, is the last finding.
@@ -51,222 +59,254 @@ def compare_jobs(baseline: Sequence[Job], jobs: Sequence[Sequence[Job]]) -> list
         jobs: The per-rank traces of each job in the chain of stops and resumes.
     """
     ranks = [
-        _Rank(rank, trace, [job[rank] for job in jobs], rounds=len(baseline) > 2)
+        _RankComparison(rank, trace, [job[rank] for job in jobs], reorders_sums=len(baseline) > 2)
         for rank, trace in enumerate(baseline)
     ]
-    if differences := [finding for rank in ranks if (finding := rank.first_difference())]:
+    if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
         return [min(differences, key=lambda finding: finding.values["update"])]
-    error, values = _error(jobs[-1])
-    done, first = sum(len(job[0].made) for job in jobs[:-1]), ranks[0]
+    error, values = _first_error(jobs[-1])
+    done, first = sum(len(job[0].update_records) for job in jobs[:-1]), ranks[0]
     if len(jobs) == 1:
         if error or jobs[0][0].at_stop is None:
-            return [not_rehearsed(jobs[0], error or "it goes on after SIGUSR1, and saves nothing")]
+            return [
+                report_resume_not_tested(
+                    jobs[0], error or "it goes on after SIGUSR1, and saves nothing"
+                )
+            ]
         return []
-    n_made, n_expected = done + len(jobs[-1][0].made), min(len(trace.made) for trace in baseline)
+    n_made, n_expected = (
+        done + len(jobs[-1][0].update_records),
+        min(len(trace.update_records) for trace in baseline),
+    )
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
         problem = error or f"it ends after update {n_made}, and without the stop it goes on"
         text = f"resumed after update {done}, {problem}"
-        return [first.fault("", text, n_made + 1, values)]
-    lost = one_per_owner(d for rank in ranks for d in rank.lost if d.straight.kind != "data")
-    findings = [_agreement(ranks)]
+        return [first.report_fault("", text, n_made + 1, values)]
+    lost = keep_one_per_owner(d for rank in ranks for d in rank.lost if d.baseline.kind != "data")
+    findings = [_report_agreement(ranks)]
     if lost:
-        text = f"lost at the stop, without an effect on the compared updates: {listed(lost)}"
-        fix = f"if more than logging depends on it: {remedies(lost)}"
+        text = f"lost at the stop, without an effect on the compared updates: {format_lost_values(lost)}"
+        fix = f"if more than logging depends on it: {suggest_fixes(lost)}"
         findings.append(Finding("variables", "note", text, fix, {"lost": [d.name for d in lost]}))
     return findings
 
 
-def _agreement(ranks: Sequence[_Rank]) -> Finding:
+def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
     """Return the finding that the runs agree, listing what was and was not compared."""
-    first, compared = ranks[0], min(rank.compared for rank in ranks)
-    updates = first.straight.made
+    first, compared = ranks[0], min(rank.n_compared for rank in ranks)
+    updates = first.baseline.update_records
     stops = [stop for stop in first.stops if stop < compared]
     if not stops:
-        return not_rehearsed([], "two runs drift apart by rounding before the stop")
+        return report_resume_not_tested([], "two runs drift apart by rounding before the stop")
     stop_list = " and ".join(
         f"{stop}" + (f" (epoch {math.ceil(epoch)})" if (epoch := updates[stop - 1].epoch) else "")
         for stop in stops
     )
     state = updates[compared - 1].state.values()
-    objects = [*dict.fromkeys(leaf.owner for leaf in state if leaf.kind in _STATEFUL)]
+    objects = [*dict.fromkeys(leaf.owner for leaf in state if leaf.kind in _STATEFUL_KINDS)]
     subjects = ["batches"] * any(update.inputs for update in updates) + [
         "learning rates",
         "weights",
     ]
     text = (
-        f"stopped after update {stop_list}: {some([*subjects, *objects], 9)} are as without a "
+        f"stopped after update {stop_list}: {join_truncated([*subjects, *objects], 9)} are as without a "
         f"stop up to update {compared}" + ", but for rounding" * any(rank.drift for rank in ranks)
     )
-    text += "; long epochs were shortened" * first.straight.shortened
+    text += "; long epochs were shortened" * first.baseline.shortened
     values = {"stops": stops, "updates": compared, "objects": objects}
     if 0 < updates[compared - 1].epoch <= 1:
-        return Finding(_CHECK, "note", f"{text}. A second epoch was not compared", values=values)
-    return Finding(_CHECK, "ok", text, values=values)
+        return Finding(
+            _CHECK_NAME, "note", f"{text}. A second epoch was not compared", values=values
+        )
+    return Finding(_CHECK_NAME, "ok", text, values=values)
 
 
 @dataclass
-class _Rank:
+class _RankComparison:
     """Compares one rank's updates in the resumed jobs with those of the uninterrupted run."""
 
-    number: int
-    straight: Job
-    jobs: Sequence[Job]
-    rounds: bool
+    rank: int
+    baseline: JobTrace
+    jobs: Sequence[JobTrace]
+    reorders_sums: bool
     """True if a resume changes the summation order, as DDP's new buckets do on more than 2 ranks.
     """
     drift: float = 0.0
     """The largest relative difference so far that was attributed to rounding."""
-    compared: int = 0
+    n_compared: int = 0
     stops: list[int] = field(default_factory=list)
-    lost: list[Lost] = field(default_factory=list)
+    lost: list[LostValue] = field(default_factory=list)
     ignored: set[str] = field(default_factory=set)
     """Paths of values that differ even without a stop, such as times, or since an earlier stop."""
 
     @property
-    def _floor(self) -> float:
+    def _max_rounding_error(self) -> float:
         """The largest relative difference that rounding can explain at the run's precision."""
-        return 2e-2 if self.straight.half_precision else 1e-4
+        return 2e-2 if self.baseline.half_precision else 1e-4
 
     @property
     def _tolerance(self) -> float:
-        return self._floor if self.rounds or self.drift else _EXACT
+        return self._max_rounding_error if self.reorders_sums or self.drift else _EXACT_TOLERANCE
 
-    def first_difference(self) -> Finding | None:
+    def find_first_difference(self) -> Finding | None:
         """Compare the jobs' updates in order, and return the first mismatch, if any."""
         for job_index, job in enumerate(self.jobs):
-            pairs = [*zip(self.straight.made[self.compared :], job.made, strict=False)]
+            pairs = [
+                *zip(
+                    self.baseline.update_records[self.n_compared :],
+                    job.update_records,
+                    strict=False,
+                )
+            ]
             if job_index:
-                self._resume(self.jobs[job_index - 1], job)
+                self._collect_lost_state(self.jobs[job_index - 1], job)
             for index, (expected, actual) in enumerate(pairs):
-                mismatch = next(self._differences(expected, actual), None)
+                mismatch = next(self._compare_update(expected, actual), None)
                 if mismatch and not job_index:
-                    return self._not_repeatable(mismatch[1])
-                mismatch = mismatch or (self._state(pairs, index) if job_index else None)
+                    return self._report_nondeterminism(mismatch[1])
+                mismatch = mismatch or (
+                    self._compare_script_state(pairs, index) if job_index else None
+                )
                 if mismatch:
-                    return self.fault(*mismatch, self.compared + 1, {"line": actual.line})
-                if self.drift > self._floor:
+                    return self.report_fault(*mismatch, self.n_compared + 1, {"line": actual.line})
+                if self.drift > self._max_rounding_error:
                     return None
-                self.compared += 1
+                self.n_compared += 1
             for expected, actual in pairs[-3:]:
-                noisy = differing(expected.state, actual.state, 10 * self._floor * bool(self.drift))
+                noisy = diff_snapshots(
+                    expected.state, actual.state, 10 * self._max_rounding_error * bool(self.drift)
+                )
                 self.ignored |= {d.path for d in noisy}
         return None
 
-    def _resume(self, stopped: Job, job: Job) -> None:
+    def _collect_lost_state(self, stopped: JobTrace, job: JobTrace) -> None:
         """Collect the values that the stop has lost: the candidate causes of a later difference."""
-        self.stops.append(self.compared)
+        self.stops.append(self.n_compared)
         before, created = stopped.at_stop or {}, self.jobs[0].at_start
-        changed = {d.path for d in differing(before, created)}
+        changed = {d.path for d in diff_snapshots(before, created)}
         lost = [
             d._replace(is_constant=d.path not in changed and d.path in created)
-            for d in differing(before, job.at_start)
+            for d in diff_snapshots(before, job.at_start)
         ]
-        if job.made and self.compared < len(self.straight.made):
-            after_update = differing(self.straight.made[self.compared].state, job.made[0].state)
+        if job.update_records and self.n_compared < len(self.baseline.update_records):
+            after_update = diff_snapshots(
+                self.baseline.update_records[self.n_compared].state, job.update_records[0].state
+            )
             paths = {d.path for d in after_update}
             # What the loop assigns before it reads it is not lost. A loop index appears only now.
-            lost = [d for d in lost if d.path in paths or d.path not in job.made[0].state]
+            lost = [d for d in lost if d.path in paths or d.path not in job.update_records[0].state]
             lost += [
                 d._replace(is_index=True)
                 for d in after_update
                 if d.path not in job.at_start and type(d.resumed.value.exact) is int
-                and d.path in before and d.path == d.straight.owner
+                and d.path in before and d.path == d.baseline.owner
             ]  # fmt: skip
         self.lost += [d for d in lost if d.path not in self.ignored]
 
-    def _differences(self, expected: Update, actual: Update) -> Iterator[tuple[str, str]]:
+    def _compare_update(
+        self, expected: UpdateRecord, actual: UpdateRecord
+    ) -> Iterator[tuple[str, str]]:
         """Yield (cause, description) for each difference: inputs, learning rate, loss, weights."""
         # An input may be computed from the weights, and then it has their rounding.
-        limit = self._tolerance + _JUMP * self.drift
+        limit = self._tolerance + _DRIFT_JUMP_FACTOR * self.drift
         if len(actual.inputs) != len(expected.inputs):
             counts = len(actual.inputs), len(expected.inputs)
-            yield "batches", _both("the number of the model's inputs for this update", *counts)
+            yield (
+                "batches",
+                _format_value_pair("the number of the model's inputs for this update", *counts),
+            )
         for a, b in zip(actual.inputs, expected.inputs, strict=False):
-            if distance(a, b) > limit:
-                yield "batches", _both("the batch that the model gets", a.text, b.text)
-        for a, b in zip(actual.rates, expected.rates, strict=False):
-            if distance(a, b) > (limit if self.drift else 1e-9):
-                yield "learning rate", _both("the learning rate", a.text, b.text)
+            if relative_difference(a, b) > limit:
+                yield "batches", _format_value_pair("the batch that the model gets", a.text, b.text)
+        for a, b in zip(actual.learning_rates, expected.learning_rates, strict=False):
+            if relative_difference(a, b) > (limit if self.drift else 1e-9):
+                yield "learning rate", _format_value_pair("the learning rate", a.text, b.text)
         if len(actual.weights) != len(expected.weights):
             counts = len(actual.weights), len(expected.weights)
-            yield "weights", _both("the number of the optimizer's parameters", *counts)
+            yield "weights", _format_value_pair("the number of the optimizer's parameters", *counts)
         losses = [("the loss", *pair) for pair in zip(actual.losses, expected.losses, strict=False)]
         weights = [
             (n, a, b) for (n, a), (_, b) in zip(actual.weights, expected.weights, strict=False)
         ]
         for cause, values in (("loss", losses), ("weights", weights)):
-            if text := self._apart(values, limit):
+            if text := self._describe_mismatch(values, limit):
                 yield cause, text
         if self.stops and len(actual.files) > len(expected.files):
-            saved = (some(update.files) or "nothing" for update in (actual, expected))
-            yield "files", _both("what the script saves before this update", *saved)
+            saved = (join_truncated(update.files) or "nothing" for update in (actual, expected))
+            yield "files", _format_value_pair("what the script saves before this update", *saved)
 
-    def _apart(self, values: Sequence[tuple[str, Value, Value]], limit: float) -> str:
+    def _describe_mismatch(
+        self, values: Sequence[tuple[str, ValueSummary, ValueSummary]], limit: float
+    ) -> str:
         """Describe the worst mismatch among these values; "" if all are within the limit."""
-        gaps = [distance(a, b) for _, a, b in values] or [0.0]
+        gaps = [relative_difference(a, b) for _, a, b in values] or [0.0]
         # Adam turns the rounding of a gradient that should be 0 into whole steps of a few tensors.
-        gap = statistics.median_low(gaps) if self.rounds or self.drift else max(gaps)
+        gap = statistics.median_low(gaps) if self.reorders_sums or self.drift else max(gaps)
         if gap <= limit:
             self.drift = max(self.drift, gap)
             return ""
         name, a, b = values[gaps.index(max(gaps))]
-        return _both(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
+        return _format_value_pair(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
 
-    def _state(self, pairs: Sequence[tuple[Update, Update]], index: int) -> tuple[str, str] | None:
+    def _compare_script_state(
+        self, pairs: Sequence[tuple[UpdateRecord, UpdateRecord]], index: int
+    ) -> tuple[str, str] | None:
         """Return a mismatch in a stateful object, or in a script's tensor that stays different."""
         expected, actual = pairs[index]
         lost = {d.path for d in self.lost}
         shapes = {value.exact for _, value in expected.weights}
-        for diff in differing(expected.state, actual.state, _EXACT):
-            leaf = diff.straight
-            may_round = (self.rounds or self.drift) and leaf.value.numbers is not None
+        for diff in diff_snapshots(expected.state, actual.state, _EXACT_TOLERANCE):
+            leaf = diff.baseline
+            may_round = (self.reorders_sums or self.drift) and leaf.value.numbers is not None
             if diff.path in self.ignored or (may_round and diff.path not in lost):
                 continue
-            if leaf.kind in _STATEFUL:
+            if leaf.kind in _STATEFUL_KINDS:
                 self.lost.append(diff)
                 return "state", str(diff)
             if index == 0 and leaf.is_array and diff.path in lost and leaf.kind != "data":
                 # An EMA of the weights is a result; an epoch's logging sums reset with the next.
                 later = pairs[min(2, len(pairs) - 1) if leaf.value.exact in shapes else -1]
-                stays = {d.path for d in differing(later[0].state, later[1].state, _EXACT)}
+                stays = {
+                    d.path for d in diff_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
+                }
                 is_constant = any(d.is_constant for d in self.lost if d.path == diff.path)
                 if diff.path in stays and not is_constant:
                     self.lost.append(diff)
                     return "state", str(diff)
         return None
 
-    def _not_repeatable(self, text: str) -> Finding:
+    def _report_nondeterminism(self, text: str) -> Finding:
         """Return the warning that two launches of the script differ even before any stop."""
         text = text.replace("after the resume", "in one")
         text = text.replace("without the stop", "in the other")
         return Finding(
-            _CHECK,
+            _CHECK_NAME,
             "warning",
-            f"not rehearsed: two starts differ before any stop. At update {self.compared + 1}, "
+            f"not rehearsed: two starts differ before any stop. At update {self.n_compared + 1}, "
             f"{text}",
             "seed every generator that the script creates, and let no clock or file of an earlier "
             "start decide what is trained",
-            {"update": self.compared + 1},
+            {"update": self.n_compared + 1},
         )
 
-    def fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
+    def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
         """Return the fault for a difference, naming the lost state that can explain it."""
-        lost = one_per_owner(self.lost)
+        lost = keep_one_per_owner(self.lost)
         if cause:
-            rank = f" on rank {self.number}" * bool(self.number)
+            rank = f" on rank {self.rank}" * bool(self.rank)
             place = f"{values['line']}, update {update}{rank}"
             text = f"{place}, after a stop at update {self.stops[-1]}: {text}"
-        named = self.lost[-1].straight.owner if cause == "state" else ""
-        lost.sort(key=lambda d: d.straight.owner != named)
-        if others := [d for d in lost if d.straight.owner != named]:
-            text += f". Lost at the stop: {listed(others)}"
-        fixes = [remedies(lost)] * bool(lost)
-        if not lost or (cause == "batches" and all(d.straight.kind == "variable" for d in lost)):
-            fixes.append(_UNKNOWN.get(cause, _UNKNOWN[""]))
-        fields = {"cause": cause, "update": update, "rank": self.number}
+        named = self.lost[-1].baseline.owner if cause == "state" else ""
+        lost.sort(key=lambda d: d.baseline.owner != named)
+        if others := [d for d in lost if d.baseline.owner != named]:
+            text += f". Lost at the stop: {format_lost_values(others)}"
+        fixes = [suggest_fixes(lost)] * bool(lost)
+        if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
+            fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
+        fields = {"cause": cause, "update": update, "rank": self.rank}
         names = {"lost": [d.name for d in lost]}
-        return Finding(_CHECK, "fault", text, "; ".join(fixes), fields | names | values)
+        return Finding(_CHECK_NAME, "fault", text, "; ".join(fixes), fields | names | values)
 
 
-def _both(subject: str, resumed: object, baseline: object) -> str:
+def _format_value_pair(subject: str, resumed: object, baseline: object) -> str:
     return f"{subject} is {resumed} after the resume, and {baseline} without the stop"

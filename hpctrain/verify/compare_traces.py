@@ -5,194 +5,211 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from hpctrain.doctor.finding import Finding
-from hpctrain.verify.check_gradient import Runs, gradient
-from hpctrain.verify.check_samples import samples
-from hpctrain.verify.diagnoses import LR_CHECK, fault
-from hpctrain.verify.fingerprint import length, unequal
-from hpctrain.verify.trace import Step, Trace
+from hpctrain.verify.check_gradient import TraceSet, check_gradient
+from hpctrain.verify.check_samples import check_samples
+from hpctrain.verify.diagnoses import LR_CHECK, report_fault
+from hpctrain.verify.fingerprint import total_norm, unequal_indices
+from hpctrain.verify.trace import StepRecord, Trace
 
 
-def compare(runs: Runs, resumed: Sequence[Trace]) -> list[Finding]:
+def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
     """Return the checks that pass, followed by the first one that fails, if any. Local.
 
     Args:
         runs: The traces of the distributed run and of its single-process replays.
         resumed: The per-rank traces of a second launch, after the script has saved a file.
     """
-    if runs.alone is None:
-        errors = (trace.error for trace in (*runs.parts, runs.whole) if trace.error)
+    if runs.completed_replay is None:
+        errors = (
+            trace.error for trace in (*runs.per_rank_replays, runs.full_batch_replay) if trace.error
+        )
         reason = next(errors, "it makes fewer updates there")
         return [Finding("followed", "warning", f"in one process, {reason}")]
     passed: dict[str, Finding] = {}
     for reference, *steps in zip(
-        runs.alone.steps, *(trace.steps for trace in runs.ranks), strict=False
+        runs.completed_replay.steps, *(trace.steps for trace in runs.ranks), strict=False
     ):
-        for finding in _stages(runs, steps, reference, runs.alone):
+        for finding in _run_update_checks(runs, steps, reference, runs.completed_replay):
             if finding.level in ("warning", "fault"):
                 return [*(f for f in passed.values() if f.check != finding.check), finding]
             if finding.check not in passed or finding.level == "note":
                 passed[finding.check] = finding
     if reason := next((trace.unfinished for trace in runs.ranks if trace.unfinished), ""):
         return [*passed.values(), Finding("followed", "warning", reason)]
-    return [*passed.values(), *_second_epoch(runs.ranks[0]), *_resumed(runs.ranks, resumed)]
+    return [
+        *passed.values(),
+        *_note_missing_second_epoch(runs.ranks[0]),
+        *_check_script_resume(runs.ranks, resumed),
+    ]
 
 
-def _second_epoch(trace: Trace) -> Iterator[Finding]:
-    if sum(epoch.learnt for epoch in trace.epochs) == 1:
+def _note_missing_second_epoch(trace: Trace) -> Iterator[Finding]:
+    if sum(epoch.had_backward for epoch in trace.epochs) == 1:
         yield Finding("epochs", "note", "not compared: no second pass over a loader was seen")
 
 
-def _stages(runs: Runs, steps: Sequence[Step], reference: Step, trace: Trace) -> Iterator[Finding]:
+def _run_update_checks(
+    runs: TraceSet, steps: Sequence[StepRecord], reference: StepRecord, trace: Trace
+) -> Iterator[Finding]:
     """Yield the findings of all checks of one update, from data loading to optimizer step."""
-    yield samples(runs.ranks, trace, reference.number)
-    yield _draws(steps)
-    yield _statistics(runs, steps)
-    yield _weights(runs, steps)
-    yield from _clipped_early(runs, steps)
-    yield gradient(runs, steps)
-    yield _clipping(steps[0], reference)
-    yield _step_size(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
-    yield _update(runs, steps[0], reference)
+    yield check_samples(runs.ranks, trace, reference.number)
+    yield _check_rng_differs_across_ranks(steps)
+    yield _check_buffers_equal(runs, steps)
+    yield _check_weights_equal(runs, steps)
+    yield from _check_clipping_after_averaging(runs, steps)
+    yield check_gradient(runs, steps)
+    yield _check_clipped_gradient(steps[0], reference)
+    yield _check_learning_rate(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
+    yield _check_parameter_update(runs, steps[0], reference)
 
 
-def _draws(steps: Sequence[Step]) -> Finding:
+def _check_rng_differs_across_ranks(steps: Sequence[StepRecord]) -> Finding:
     """Return a fault if several ranks draw the same random numbers in the forward pass."""
     drawn = False
-    for pieces in zip(*(step.draws for step in steps), strict=False):
+    for pieces in zip(*(step.rng_hashes for step in steps), strict=False):
         for generator in zip(*pieces, strict=True):  # of the host, then of the GPU
             before = [state for state, _ in generator]
-            if steps[0].masked or any(state != after for state, after in generator):
+            if steps[0].has_dropout or any(state != after for state, after in generator):
                 drawn = True
                 if same := [rank for rank, state in enumerate(before) if before.count(state) > 1]:
-                    return fault("same draws", steps[0], ranks=same)
+                    return report_fault("same draws", steps[0], ranks=same)
     text = "differ between the ranks" if drawn else "none from torch's global generator"
     return Finding("random draws", "ok", text)
 
 
-def _statistics(runs: Runs, steps: Sequence[Step]) -> Finding:
+def _check_buffers_equal(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
     """Check that the model's buffers, such as batch norm statistics, are equal on all ranks."""
     for name, buffer in steps[0].buffers.items():
-        norms = [length([step.buffers.get(name, buffer)]) for step in steps]
-        gaps = [length([buffer - step.buffers.get(name, buffer)]) for step in steps]
+        norms = [total_norm([step.buffers.get(name, buffer)]) for step in steps]
+        gaps = [total_norm([buffer - step.buffers.get(name, buffer)]) for step in steps]
         if max(gaps) > 1e-5 * max(norms):
             if runs.ranks[0].attached:
                 return Finding("statistics", "note", "of each rank until sync.join(): their mean")
-            return fault("buffers", steps[0], name=name.partition(" ")[2], ranks=norms)
+            return report_fault("buffers", steps[0], name=name.partition(" ")[2], ranks=norms)
     return Finding("statistics", "ok", "equal on all ranks" if steps[0].buffers else "none")
 
 
-def _weights(runs: Runs, steps: Sequence[Step]) -> Finding:
-    if wrong := unequal([step.before for step in steps], runs.ranks[0].eps):
-        norms = [length([step.before[wrong[0]]]) for step in steps]
-        return fault("weights", steps[0], name=steps[0].names[wrong[0]], ranks=norms)
+def _check_weights_equal(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
+    if wrong := unequal_indices([step.before for step in steps], runs.ranks[0].eps):
+        norms = [total_norm([step.before[wrong[0]]]) for step in steps]
+        return report_fault("weights", steps[0], name=steps[0].names[wrong[0]], ranks=norms)
     return Finding("weights", "ok", "equal on all ranks")
 
 
-def _clipped_early(runs: Runs, steps: Sequence[Step]) -> Iterator[Finding]:
+def _check_clipping_after_averaging(
+    runs: TraceSet, steps: Sequence[StepRecord]
+) -> Iterator[Finding]:
     """Yield a fault if the ranks clip their local gradients before these are averaged."""
     eps, step = runs.ranks[0].eps, steps[0]
-    between = [s.between for s in steps]
-    if all(between) and unequal(between, eps):
-        yield fault("clipped between", step, ranks=[length(grads) for grads in between])
-    clips_local = any(step.clipped) and unequal([s.gradient for s in steps], eps)
-    if clips_local and (step.averages or not unequal([s.used for s in steps], eps)):
-        yield fault("clipped early", step, ranks=[length(s.gradient) for s in steps])
+    between = [s.early_clipped for s in steps]
+    if all(between) and unequal_indices(between, eps):
+        yield report_fault("clipped between", step, ranks=[total_norm(grads) for grads in between])
+    clips_local = any(step.clipped) and unequal_indices([s.gradient for s in steps], eps)
+    if clips_local and (
+        step.optimizer_averages or not unequal_indices([s.applied for s in steps], eps)
+    ):
+        yield report_fault("clipped early", step, ranks=[total_norm(s.gradient) for s in steps])
 
 
-def _clipping(s: Step, reference: Step) -> Finding:
+def _check_clipped_gradient(s: StepRecord, reference: StepRecord) -> Finding:
     """Check that the same gradient is clipped to the same result as in a single process."""
     clipped = [a or b for a, b in zip(s.clipped, reference.clipped, strict=True)]
     actual, expected = (
-        [grad for grad, is_clipped in zip(step.used, clipped, strict=True) if is_clipped]
+        [grad for grad, is_clipped in zip(step.applied, clipped, strict=True) if is_clipped]
         for step in (s, reference)
     )
-    apart = length([a - b for a, b in zip(actual, expected, strict=True)])
-    if apart > 1e-3 * max(length(actual), length(expected)):
-        return fault(
-            "clipped", s, ranks=length(actual), threshold=s.threshold,
-            alone=length(expected), threshold_alone=reference.threshold,
+    apart = total_norm([a - b for a, b in zip(actual, expected, strict=True)])
+    if apart > 1e-3 * max(total_norm(actual), total_norm(expected)):
+        return report_fault(
+            "clipped", s, ranks=total_norm(actual), threshold=s.threshold,
+            alone=total_norm(expected), threshold_alone=reference.threshold,
         )  # fmt: skip
     text = f"to {s.threshold:g}, as in one process" if any(clipped) else "none"
     return Finding("clipping", "ok", text)
 
 
-def _step_size(steps: Sequence[Step], reference: Step, history: Sequence[list[Step]]) -> Finding:
+def _check_learning_rate(
+    steps: Sequence[StepRecord], reference: StepRecord, history: Sequence[list[StepRecord]]
+) -> Finding:
     """Check the learning rate across ranks, and against the single-process replay.
 
     `history` holds all updates of rank 0, and those of the replay.
     """
     first, ranks, lrs = steps[0], len(steps), [step.lr for step in steps]
     if any(lr != first.lr for lr in lrs):
-        return fault("step sizes", first, ranks=[lr[0] for lr in lrs])
-    for values in zip(*(step.watched for step in steps), strict=False):
+        return report_fault("step sizes", first, ranks=[lr[0] for lr in lrs])
+    for values in zip(*(step.plateau_metrics for step in steps), strict=False):
         if max(values) - min(values) > 1e-5 * max(map(abs, values)):
-            return fault("plateau", first, ranks=values)
-    counts = [first.schedules, reference.schedules]
-    if first.number and counts[0] != counts[1] and not first.accelerated:
-        return fault("schedule", first, ranks=counts[0], alone=counts[1], lr=first.lr)
+            return report_fault("plateau", first, ranks=values)
+    counts = [first.n_scheduler_steps, reference.n_scheduler_steps]
+    if first.number and counts[0] != counts[1] and not first.uses_accelerate:
+        return report_fault("schedule", first, ranks=counts[0], alone=counts[1], lr=first.lr)
     if not first.lr:
         text = "not compared: the optimizer's groups have no learning rate"
         return Finding(LR_CHECK, "note", text)
     text = ", ".join(f"{lr:g}" for lr in first.lr[:4])
-    if _ratios([first], [reference]) == {1.0}:
+    if _lr_ratios([first], [reference]) == {1.0}:
         return Finding(LR_CHECK, "ok", text)
-    if _ratios(*history) in ({float(ranks)}, {_short(ranks**0.5)}):
+    if _lr_ratios(*history) in ({float(ranks)}, {_round_to_five_digits(ranks**0.5)}):
         text += ": that of one process, scaled with the number of ranks"
-    elif len(_ratios(*history)) > 1 == len(_ratios(history[0], history[1][::ranks])) and (
+    elif len(_lr_ratios(*history)) > 1 == len(_lr_ratios(history[0], history[1][::ranks])) and (
         len(history[0]) <= ranks or history[0][1].lr != history[1][1].lr
     ):
         text += f": its schedule is {ranks} times as short in updates, as epochs are"
     else:
-        return fault(LR_CHECK, first, ranks=first.lr, alone=reference.lr)
+        return report_fault(LR_CHECK, first, ranks=first.lr, alone=reference.lr)
     return Finding(LR_CHECK, "note", text)
 
 
-def _ratios(actual: Sequence[Step], other: Sequence[Step]) -> set[float]:
+def _lr_ratios(actual: Sequence[StepRecord], other: Sequence[StepRecord]) -> set[float]:
     """Return the distinct ratios of two runs' learning rates; {1.0} if there are none."""
     steps = zip(actual, other, strict=False)
     pairs = [pair for a, b in steps for pair in zip(a.lr, b.lr, strict=True)]
-    return {_short(a / b) if b else float(a == b) for a, b in pairs} or {1.0}
+    return {_round_to_five_digits(a / b) if b else float(a == b) for a, b in pairs} or {1.0}
 
 
-def _short(number: float) -> float:
+def _round_to_five_digits(number: float) -> float:
     return float(f"{number:.5g}")
 
 
-def _update(runs: Runs, step: Step, reference: Step) -> Finding:
+def _check_parameter_update(runs: TraceSet, step: StepRecord, reference: StepRecord) -> Finding:
     """Check that the optimizer moves each parameter as it does in a single process."""
     for name, before, actual, expected in zip(
         step.names, step.before, step.after, reference.after, strict=True
     ):
-        moved = [length([actual - before]), length([expected - before])]
-        tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * length([actual])
-        if length([actual - expected]) > tolerance:
-            return fault("update", step, name=name, ranks=moved[0], alone=moved[1])
+        moved = [total_norm([actual - before]), total_norm([expected - before])]
+        tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * total_norm([actual])
+        if total_norm([actual - expected]) > tolerance:
+            return report_fault("update", step, name=name, ranks=moved[0], alone=moved[1])
     return Finding("update", "ok", "as in one process")
 
 
-def _resumed(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> Iterator[Finding]:
+def _check_script_resume(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> Iterator[Finding]:
     """Check that a script's own checkpoint restores weights, learning rate and optimizer state."""
-    if not all(t.loaded and t.steps for t in resumed):
-        if error := next((t.error for t in resumed if t.loaded and t.error), ""):
+    if not all(t.on_file_loaded and t.steps for t in resumed):
+        if error := next((t.error for t in resumed if t.on_file_loaded and t.error), ""):
             yield Finding("resume", "note", f"started again, {error}")
         return
-    after, eps = ranks[0].saved.get(resumed[0].loaded, len(ranks[0].steps)), ranks[0].eps
+    after, eps = (
+        ranks[0].on_file_saved.get(resumed[0].on_file_loaded, len(ranks[0].steps)),
+        ranks[0].eps,
+    )
     for trace, other in zip(ranks, resumed, strict=True):
         for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
             if actual.lr != expected.lr:
-                yield fault("resumed step size", actual, ranks=actual.lr, alone=expected.lr)
+                yield report_fault("resumed step size", actual, ranks=actual.lr, alone=expected.lr)
                 return
             if actual.number:
                 continue  # later updates may draw other random numbers
-            if wrong := unequal([actual.before, expected.before], eps):
-                norm, ref = (length([step.before[wrong[0]]]) for step in (actual, expected))
+            if wrong := unequal_indices([actual.before, expected.before], eps):
+                norm, ref = (total_norm([step.before[wrong[0]]]) for step in (actual, expected))
                 name = actual.names[wrong[0]]
-                yield fault("resumed weights", actual, name=name, ranks=norm, alone=ref)
+                yield report_fault("resumed weights", actual, name=name, ranks=norm, alone=ref)
                 return
-            if len(actual.state) != len(expected.state) or unequal(
+            if len(actual.state) != len(expected.state) or unequal_indices(
                 [actual.state, expected.state], eps
             ):
-                yield fault("resumed state", actual)
+                yield report_fault("resumed state", actual)
                 return
     if after < len(ranks[0].steps):
         yield Finding("resume", "ok", "started again, it goes on as without the stop")

@@ -15,29 +15,31 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.data.nested_batch import tensors_of
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.trainer.rng_state import RngState
 
-RANDOM = RandomState(0, 0)
+GLOBAL_RNG_STATE = RngState(0, 0)
 """Saves and restores the global RNGs, which a script uses unless it names a generator."""
-_ENTRIES = 512
+_SKETCH_SIZE = 512
 """The number of elements in a sketch. A smaller tensor is its own sketch."""
-_ROOM = 10
+_TOLERANCE_FACTOR = 10
 """A relative difference counts if it exceeds the machine epsilon by this factor."""
 
 
-def sketch(tensor: Tensor) -> Tensor:
+def sketch_tensor(tensor: Tensor) -> Tensor:
     """Project a tensor onto at most 512 float64 numbers. Collective if it is sharded."""
-    flat = whole(tensor).to("cpu")
+    flat = full_tensor(tensor).to("cpu")
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
-    if len(flat) <= _ENTRIES:
+    if len(flat) <= _SKETCH_SIZE:
         return flat.clone()
-    padded = torch.zeros(-(-len(flat) // _ENTRIES) * _ENTRIES, dtype=torch.float64, device="cpu")
+    padded = torch.zeros(
+        -(-len(flat) // _SKETCH_SIZE) * _SKETCH_SIZE, dtype=torch.float64, device="cpu"
+    )
     padded[: len(flat)] = flat
-    return (padded * _signs(len(padded))).view(-1, _ENTRIES).sum(0)
+    return (padded * _random_signs(len(padded))).view(-1, _SKETCH_SIZE).sum(0)
 
 
-def whole(tensor: Tensor) -> Tensor:
+def full_tensor(tensor: Tensor) -> Tensor:
     """Return the tensor detached, dense and unsharded. Collective if it is a DTensor."""
     tensor = tensor.detach()
     full = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
@@ -45,36 +47,39 @@ def whole(tensor: Tensor) -> Tensor:
 
 
 @functools.cache
-def _signs(size: int) -> Tensor:
+def _random_signs(size: int) -> Tensor:
     generator = torch.Generator("cpu").manual_seed(size)
     return torch.randint(0, 2, (size,), generator=generator, device="cpu").to(torch.int8) * 2 - 1
 
 
-def length(tensors: Iterable[Tensor]) -> float:
+def total_norm(tensors: Iterable[Tensor]) -> float:
     """Return the L2 norm of several tensors taken together as one vector. Local."""
     return float(sum(tensor.square().sum() for tensor in tensors) ** 0.5)
 
 
-def unequal(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
+def unequal_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
     """Return the indices at which lists of sketches differ by more than rounding. Local."""
     return [
         index
         for index, group in enumerate(zip(*ranks, strict=True))
-        if any(length([other - group[0]]) > _ROOM * eps * length([group[0]]) for other in group[1:])
+        if any(
+            total_norm([other - group[0]]) > _TOLERANCE_FACTOR * eps * total_norm([group[0]])
+            for other in group[1:]
+        )
     ]
 
 
-def digest(tree: Any) -> str:
+def hash_nested(tree: Any) -> str:
     """Return a hash of all tensors and other leaves in nested containers. Local."""
     hasher = hashlib.blake2b(digest_size=8)
-    for leaf in tensors_of(tree):
+    for leaf in iter_leaves(tree):
         if isinstance(leaf, Tensor):
-            leaf = whole(leaf).cpu().contiguous().flatten().view(torch.uint8).numpy()
+            leaf = full_tensor(leaf).cpu().contiguous().flatten().view(torch.uint8).numpy()
         hasher.update(leaf.tobytes() if hasattr(leaf, "tobytes") else repr(leaf).encode())
     return hasher.hexdigest()
 
 
-def random_digests() -> list[str]:
+def hash_torch_rng_states() -> list[str]:
     """Return hashes of torch's CPU and CUDA RNG states, which drive dropout and noise. Local."""
-    states = RANDOM.state().tensors
-    return [digest(states[name].tensor) for name in ("torch", "cuda") if name in states]
+    states = GLOBAL_RNG_STATE.state().tensors
+    return [hash_nested(states[name].tensor) for name in ("torch", "cuda") if name in states]

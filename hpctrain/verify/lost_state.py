@@ -6,18 +6,18 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from hpctrain.verify.state_snapshot import Leaf, Snapshot, distance
+from hpctrain.verify.state_snapshot import SnapshotEntry, StateSnapshot, relative_difference
 
-_ORDER = ("object", "hook", "generator", "attribute", "variable", "data")
-_SHOWN = 5
+_KIND_PRIORITY = ("object", "hook", "generator", "attribute", "variable", "data")
+_MAX_SHOWN = 5
 
 
-class Lost(NamedTuple):
+class LostValue(NamedTuple):
     """A script variable or attribute whose value after a resume differs from the baseline's."""
 
     path: str
-    straight: Leaf
-    resumed: Leaf
+    baseline: SnapshotEntry
+    resumed: SnapshotEntry
     is_constant: bool = False
     """True if training does not change the value, so that each launch creates it differently."""
     is_index: bool = False
@@ -31,58 +31,60 @@ class Lost(NamedTuple):
     def __str__(self) -> str:
         return (
             f"{self.name} is {self.resumed.value.text} after the resume, and "
-            f"{self.straight.value.text} without the stop"
+            f"{self.baseline.value.text} without the stop"
         )
 
 
-def differing(baseline: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> list[Lost]:
+def diff_snapshots(
+    baseline: StateSnapshot, resumed: StateSnapshot, tolerance: float = 0.0
+) -> list[LostValue]:
     """Return the values that differ between two snapshots of the script's state. Local."""
     return [
-        Lost(path, leaf, resumed[path])
+        LostValue(path, leaf, resumed[path])
         for path, leaf in baseline.items()
         if path in resumed
-        and distance(leaf.value, resumed[path].value) > tolerance
+        and relative_difference(leaf.value, resumed[path].value) > tolerance
         and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
     ] + [  # a variable that starts as None, and holds a container or an object later
-        Lost(path, inner._replace(value=inner.value._replace(text="set")), leaf)
+        LostValue(path, inner._replace(value=inner.value._replace(text="set")), leaf)
         for path, leaf in resumed.items()
         if leaf.value.exact is None and (inner := baseline.get(f"{path}.__len__()"))
     ]
 
 
-def one_per_owner(lost: Iterable[Lost]) -> list[Lost]:
+def keep_one_per_owner(lost: Iterable[LostValue]) -> list[LostValue]:
     """Keep one lost value per owning object, with the likeliest causes first. Local."""
 
-    def priority(diff: Lost) -> tuple[int, bool, bool, bool]:
-        leaf = diff.straight
+    def priority(diff: LostValue) -> tuple[int, bool, bool, bool]:
+        leaf = diff.baseline
         is_secondary = leaf.is_array == (leaf.kind == "object")
-        return _ORDER.index(leaf.kind), diff.is_index, diff.name != diff.path, is_secondary
+        return _KIND_PRIORITY.index(leaf.kind), diff.is_index, diff.name != diff.path, is_secondary
 
-    by_owner: dict[str, Lost] = {}
+    by_owner: dict[str, LostValue] = {}
     for diff in sorted(lost, key=priority):
-        is_single = diff.straight.kind in ("attribute", "data") and "[" not in diff.path
-        by_owner.setdefault(diff.path if is_single else diff.straight.owner, diff)
+        is_single = diff.baseline.kind in ("attribute", "data") and "[" not in diff.path
+        by_owner.setdefault(diff.path if is_single else diff.baseline.owner, diff)
     return [*by_owner.values()]
 
 
-def listed(lost: list[Lost]) -> str:
+def format_lost_values(lost: list[LostValue]) -> str:
     """Describe the first few lost values, with the resumed and the baseline value. Local."""
-    rest = ", ".join(diff.name for diff in lost[_SHOWN : 4 * _SHOWN])
-    return "; ".join(map(str, lost[:_SHOWN])) + (f"; {rest} differ too" if rest else "")
+    rest = ", ".join(diff.name for diff in lost[_MAX_SHOWN : 4 * _MAX_SHOWN])
+    return "; ".join(map(str, lost[:_MAX_SHOWN])) + (f"; {rest} differ too" if rest else "")
 
 
-def remedies(lost: list[Lost]) -> str:
+def suggest_fixes(lost: list[LostValue]) -> str:
     """Return advice on how to checkpoint the first few lost values. Local."""
     names: dict[str, list[str]] = {}
-    for diff in lost[:_SHOWN]:
-        name = diff.straight.owner if diff.straight.kind == "variable" else diff.name
-        names.setdefault(_remedy(diff), []).append(name)
+    for diff in lost[:_MAX_SHOWN]:
+        name = diff.baseline.owner if diff.baseline.kind == "variable" else diff.name
+        names.setdefault(_fix_template(diff), []).append(name)
     return "; ".join(text.replace("{names}", ", ".join(group)) for text, group in names.items())
 
 
-def _remedy(lost: Lost) -> str:
+def _fix_template(lost: LostValue) -> str:
     """Return the advice for one lost value, with `{names}` standing for the variables."""
-    owner, kind = lost.straight.owner, lost.straight.kind
+    owner, kind = lost.baseline.owner, lost.baseline.kind
     keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
     if lost.is_constant:
         return (
@@ -100,7 +102,7 @@ def _remedy(lost: Lost) -> str:
             f"make {{names}} part of {owner}.state_dict() (in a module: a persistent buffer, or "
             "get_extra_state), or set it at the start of every epoch"
         )
-    if lost.straight.given:
+    if lost.baseline.is_tracked:
         return (
             f"{owner} is given to track: let its load_state_dict() restore all of its state, and "
             "do not replace or reset it after track"

@@ -14,12 +14,12 @@ from pathlib import Path
 from hpctrain.launch import torch_env
 from hpctrain.transport.launcher_env import launch_from_environment
 from hpctrain.verify import run_script, trace
-from hpctrain.verify.patches import install
+from hpctrain.verify.patches import install_patches
 from hpctrain.verify.recorder import ScriptRecorder
 
-_LOSSY = ("delayed", "int4_allreduce", "powersgd", "quantise", "topk.exchange")
+_LOSSY_EXCHANGE_MODULES = ("delayed", "int4_allreduce", "powersgd", "quantise", "topk.exchange")
 """Modules of the gradient exchanges that compress or delay the gradient."""
-_TRACKED = ("hpctrain.custom_loop.resume.manager", "hpctrain.callbacks.base")
+_TRACKING_MODULES = ("hpctrain.custom_loop.resume.manager", "hpctrain.callbacks.base")
 """Modules that are imported only if the script uses `track` or a framework callback."""
 
 
@@ -27,18 +27,18 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
     """Run the script and record `steps` updates, in epochs of `epoch` updates. Collective."""
     launch = launch_from_environment()
     folder.mkdir(exist_ok=True)
-    os.environ.update(torch_env.variables(launch, folder, argv))
+    os.environ.update(torch_env.rendezvous_torchrun_env(launch, folder, argv))
     rank, size = launch.rank, launch.size or 1
 
     def finish() -> None:
         recorder.trace.lossy |= any(
-            f"hpctrain.exchange.{module}" in sys.modules for module in _LOSSY
+            f"hpctrain.exchange.{module}" in sys.modules for module in _LOSSY_EXCHANGE_MODULES
         )
         try:
-            trace.write(recorder.batches, folder / f"batches-{rank}")
+            trace.save_atomic(recorder.batches, folder / f"batches-{rank}")
         except Exception as error:  # pickling the script's own classes can raise anything
             recorder.trace.error = f"its batches cannot be copied: {error}"
-        n_made = len(recorder.updated_s)
+        n_made = len(recorder.update_times_s)
         is_short = 0 < n_made < steps and not (recorder.trace.error or recorder.trace.unfinished)
         if is_short:
             recorder.trace.unfinished = (
@@ -48,16 +48,16 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
         if rank == 0:
             facts = {
                 "is_short": is_short,
-                "is_tracked": any(module in sys.modules for module in _TRACKED),
-                "update_s": min((b - a for a, b in pairwise(recorder.updated_s)), default=0.0),
+                "is_tracked": any(module in sys.modules for module in _TRACKING_MODULES),
+                "update_s": min((b - a for a, b in pairwise(recorder.update_times_s)), default=0.0),
                 "passes": max(len(recorder.trace.steps[0].losses), 1) if n_made else 1,
             }
             (folder / "facts.json").write_text(json.dumps(facts))
-        run_script.end_rank(recorder.trace, folder, rank, size)
+        run_script.write_trace_and_exit(recorder.trace, folder, rank, size)
 
-    recorder = ScriptRecorder(steps, epoch, values=rank == 0, end=finish)
-    install(recorder, folder.parent / "saved")
-    run_script.run(argv, recorder, limit_s)
+    recorder = ScriptRecorder(steps, epoch, keep_values=rank == 0, end=finish)
+    install_patches(recorder, folder.parent / "saved")
+    run_script.run_recorded(argv, recorder, limit_s)
 
 
 if __name__ == "__main__":

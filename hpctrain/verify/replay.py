@@ -14,13 +14,18 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hpctrain.data.nested_batch import joined, map_tensors, tensors_of
-from hpctrain.verify.fingerprint import RANDOM
-from hpctrain.verify.recorder import CannotFollow, ScriptRecorder, parameters_of, settings_of
-from hpctrain.verify.trace import Trace, script_line
+from hpctrain.data.nested_batch import concat_batches, iter_leaves, map_tensors
+from hpctrain.verify.fingerprint import GLOBAL_RNG_STATE
+from hpctrain.verify.recorder import (
+    ScriptRecorder,
+    UnsupportedScript,
+    group_hyperparameters,
+    optimizer_parameters,
+)
+from hpctrain.verify.trace import Trace, current_script_line
 
 
-class Repeater(ScriptRecorder):
+class Replayer(ScriptRecorder):
     """A recorder that substitutes the ranks' recorded batches, weights and gradients.
 
     Args:
@@ -39,30 +44,35 @@ class Repeater(ScriptRecorder):
         read: Callable[[], list[dict[str, list[tuple[int, Any]]]]],
         first: Trace,
         *,
-        shaken: bool = False,
+        perturb: bool = False,
         end: Callable[[], None],
     ) -> None:
-        super().__init__(0, 0, values=False, end=end)
-        self._parts, self._read, self._first_rank, self._shaken = parts, read, first, shaken
-        self._found: list[dict[str, list[tuple[int, Any]]]] | None = None
-        self._seeded: dict[str, int] = {}
-        self._clips = self._passes = 0
-        self._own: list[dict[str, Any]] = []
+        super().__init__(0, 0, keep_values=False, end=end)
+        self._rank_traces, self._load_batches, self._first_rank, self._perturb = (
+            parts,
+            read,
+            first,
+            perturb,
+        )
+        self._recorded_batches: list[dict[str, list[tuple[int, Any]]]] | None = None
+        self._seed_call_index: dict[str, int] = {}
+        self._n_clips = self._n_forwards = 0
+        self._script_hyperparameters: list[dict[str, Any]] = []
         """The script's own parameter group settings, while rank 0's replace them for an update."""
 
-    def length(self, get_length: Callable[[], int]) -> int:
+    def on_loader_len(self, get_length: Callable[[], int]) -> int:
         """Return the loader length that the recorded rank saw at this line."""
-        recorded, line = self._parts[0].lengths, script_line()
+        recorded, line = self._rank_traces[0].loader_lengths, current_script_line()
         return recorded[line].pop(0) if recorded.get(line) else get_length()
 
-    def _enough(self, iterator: Any, epoch: Any) -> bool:
-        recorded = self._parts[0].delivered.get(iterator.key) if epoch.trains else None
+    def _should_end_epoch(self, iterator: Any, epoch: Any) -> bool:
+        recorded = self._rank_traces[0].batch_rng_states.get(iterator.key) if epoch.trains else None
         return bool(iterator.taken >= (2 if recorded is None else len(recorded)))
 
-    def batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
+    def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Return the ranks' recorded batches, concatenated, in place of the loader's own."""
-        epoch = self._epoch(iterator)
-        recorded = self._parts[0].delivered.get(iterator.key)
+        epoch = self._epoch_of_iterator(iterator)
+        recorded = self._rank_traces[0].batch_rng_states.get(iterator.key)
         if not epoch.trains or recorded is None:
             return read()
         number = iterator.__dict__.setdefault("given", 0)
@@ -72,51 +82,55 @@ class Repeater(ScriptRecorder):
             if number >= len(recorded):
                 raise
         iterator.given += 1
-        if self._found is None:
-            self._found = self._read()
-        batch = _joined([part[iterator.key][number][1] for part in self._found])
-        RANDOM.load_state(recorded[number][1])
-        self._epoch_now = epoch
+        if self._recorded_batches is None:
+            self._recorded_batches = self._load_batches()
+        batch = _concatenate_batches(
+            [part[iterator.key][number][1] for part in self._recorded_batches]
+        )
+        GLOBAL_RNG_STATE.load_state(recorded[number][1])
+        self._current_epoch = epoch
         return batch
 
-    def seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return the seed that the recorded rank used at the same call."""
-        recorded = self._parts[0].seeds.get(function, [])
-        number = self._seeded[function] = self._seeded.get(function, -1) + 1
+        recorded = self._rank_traces[0].seeds.get(function, [])
+        number = self._seed_call_index[function] = self._seed_call_index.get(function, -1) + 1
         return tuple(recorded[number]) if number < len(recorded) else args
 
     @torch.no_grad()
-    def enter(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Substitute the recorded initial weights, model inputs and RNG state before a forward."""
         if not any(module is model for model in self._models):
-            starts = self._first_rank.starts[len(self._models) :]
+            starts = self._first_rank.initial_weights[len(self._models) :]
             tensors = dict(module.named_parameters()) | dict(module.named_buffers())
             for name, tensor in tensors.items():
                 if starts and name in starts[0]:
-                    self._fill(tensor, starts[0][name])
-        now, self._passes = len(self.trace.steps), self._passes + 1
-        by_rank = [[p for p in part.passes if p.step == now] for part in self._parts]
-        if self._passes <= min(map(len, by_rank)):
-            forwards = [p[self._passes - 1] for p in by_rank]
-            args, kwargs = self._inputs((args, kwargs), [p.inputs for p in forwards])
-            RANDOM.load_state(forwards[0].random)
-        return super().enter(module, args, kwargs)
+                    self._load_recorded_value(tensor, starts[0][name])
+        now, self._n_forwards = len(self.trace.steps), self._n_forwards + 1
+        by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
+        if self._n_forwards <= min(map(len, by_rank)):
+            forwards = [p[self._n_forwards - 1] for p in by_rank]
+            args, kwargs = self._substitute_inputs((args, kwargs), [p.inputs for p in forwards])
+            GLOBAL_RNG_STATE.load_state(forwards[0].rng_state)
+        return super().before_forward(module, args, kwargs)
 
-    def _inputs(
+    def _substitute_inputs(
         self, arguments: tuple[Any, Any], by_rank: Sequence[list[Tensor | None]]
     ) -> tuple[Any, Any]:
         """Return the model's arguments, with the ranks' tensors wherever this process's differ."""
-        tensors = [t for t in tensors_of(arguments) if isinstance(t, Tensor)]
+        tensors = [t for t in iter_leaves(arguments) if isinstance(t, Tensor)]
         if any(len(inputs) != len(tensors) for inputs in by_rank):
-            raise CannotFollow("its models get other inputs in one process than on several ranks")
+            raise UnsupportedScript(
+                "its models get other inputs in one process than on several ranks"
+            )
         replacements = dict[int, Tensor]()
         for tensor, *same in zip(tensors, *by_rank, strict=True):
-            if any(t is None for t in same) or _all_are(tensor, same):
+            if any(t is None for t in same) or _equals_all(tensor, same):
                 continue
-            if len(same) > 1 and _same_values(tensor, same):
+            if len(same) > 1 and _is_permutation_of(tensor, same):
                 continue
-            expected = _joined(same)
-            self.trace.replaced += 1
+            expected = _concatenate_batches(same)
+            self.trace.n_replaced_inputs += 1
             if tensor.shape == expected.shape:
                 tensor.data.copy_(expected)
             else:
@@ -127,75 +141,81 @@ class Repeater(ScriptRecorder):
         return substituted
 
     @torch.no_grad()
-    def clip(self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]) -> Any:
+    def on_clip_gradients(
+        self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]
+    ) -> Any:
         """Replace the gradients with rank 0's recorded ones, then run the script's clipping."""
-        number, self._clips = self._clips, self._clips + 1
+        number, self._n_clips = self._n_clips, self._n_clips + 1
 
         def repeat() -> Any:
-            if number < len(self._first_rank.clippings):
-                self._fill_gradients(parameters, self._first_rank.clippings[number])
+            if number < len(self._first_rank.gradients_before_clip):
+                self._load_recorded_gradients(
+                    parameters, self._first_rank.gradients_before_clip[number]
+                )
             return clip()
 
-        return super().clip(parameters, threshold, repeat)
+        return super().on_clip_gradients(parameters, threshold, repeat)
 
     @torch.no_grad()
-    def _begin_step(self, optimizer: Optimizer) -> None:
-        if self._stepping:
-            self._stepping.append(optimizer)
+    def _record_gradients(self, optimizer: Optimizer) -> None:
+        if self._optimizer_stack:
+            self._optimizer_stack.append(optimizer)
             return
-        super()._begin_step(optimizer)
+        super()._record_gradients(optimizer)
         update = self._first_rank.updates[len(self.trace.steps)]
-        groups, parameters = optimizer.param_groups, parameters_of(optimizer)
+        groups, parameters = optimizer.param_groups, optimizer_parameters(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
-            raise CannotFollow("its optimizers have other parameters in one process")
-        self._fill_gradients(parameters, update.gradients)
-        self._own = [settings_of(group) for group in groups]
+            raise UnsupportedScript("its optimizers have other parameters in one process")
+        self._load_recorded_gradients(parameters, update.gradients)
+        self._script_hyperparameters = [group_hyperparameters(group) for group in groups]
         for group, settings in zip(groups, update.settings, strict=True):
             group.update(settings)
 
     @torch.no_grad()
-    def end_step(self, optimizer: Optimizer) -> None:
-        super().end_step(optimizer)
-        if self._stepping:
+    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+        super().after_optimizer_step(optimizer)
+        if self._optimizer_stack:
             return
-        for group, settings in zip(optimizer.param_groups, self._own, strict=True):
+        for group, settings in zip(
+            optimizer.param_groups, self._script_hyperparameters, strict=True
+        ):
             group.update(settings)
-        update, self._passes = self._first_rank.updates[len(self.trace.steps) - 1], 0
-        for parameter, value in zip(parameters_of(optimizer), update.after, strict=True):
-            self._fill(parameter, value)
+        update, self._n_forwards = self._first_rank.updates[len(self.trace.steps) - 1], 0
+        for parameter, value in zip(optimizer_parameters(optimizer), update.after, strict=True):
+            self._load_recorded_value(parameter, value)
 
-    def _left(self) -> int:
+    def _remaining_updates(self) -> int:
         return len(self._first_rank.updates) - len(self.trace.steps)
 
-    def _fill(self, tensor: Tensor, value: Tensor) -> None:
+    def _load_recorded_value(self, tensor: Tensor, value: Tensor) -> None:
         """Overwrite a parameter or buffer with its recorded value, perturbed if requested."""
-        if self._shaken and tensor.is_floating_point():
+        if self._perturb and tensor.is_floating_point():
             indices = torch.arange(value.numel(), device=value.device).view(value.shape)
             value = value * (1 + torch.finfo(value.dtype).eps * (indices % 2 * 2 - 1))
-        _put(tensor, value)
+        _copy_bypassing_autograd(tensor, value)
 
     @staticmethod
-    def _fill_gradients(parameters: list[Tensor], gradients: list[Tensor | None]) -> None:
+    def _load_recorded_gradients(parameters: list[Tensor], gradients: list[Tensor | None]) -> None:
         for parameter, gradient in zip(parameters, gradients, strict=True):
             if gradient is None:
                 parameter.grad = None
                 continue
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-            _put(parameter.grad, gradient)
+            _copy_bypassing_autograd(parameter.grad, gradient)
 
 
-def _put(tensor: Tensor, value: Tensor) -> None:
+def _copy_bypassing_autograd(tensor: Tensor, value: Tensor) -> None:
     """Copy a value into a tensor without bumping its version, since a graph may hold it."""
     local: Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     local.data.copy_(value)
 
 
-def _all_are(tensor: Tensor, others: Sequence[Tensor]) -> bool:
+def _equals_all(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     return all(t.shape == tensor.shape and torch.equal(t.to(tensor.device), tensor) for t in others)
 
 
-def _same_values(tensor: Tensor, others: Sequence[Tensor]) -> bool:
+def _is_permutation_of(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     """Return True if a tensor has exactly the elements of the others, in any order."""
     if tensor.numel() != sum(other.numel() for other in others):
         return False
@@ -203,18 +223,20 @@ def _same_values(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     return torch.equal(tensor.detach().flatten().sort()[0], combined.sort()[0])
 
 
-def in_turn(ranks: Sequence[Trace]) -> Trace:
+def merge_as_micro_batches(ranks: Sequence[Trace]) -> Trace:
     """Merge the ranks' traces into one whose micro-batches are those of all ranks in turn.
 
     This is for a script that accumulates N times as many batches when it runs as one process.
     """
     trace = copy.copy(ranks[0])
     trace.passes = sorted((p for rank in ranks for p in rank.passes), key=lambda p: p.step)
-    trace.delivered = merged([rank.delivered for rank in ranks])
+    trace.batch_rng_states = merge_batches_by_update([rank.batch_rng_states for rank in ranks])
     return trace
 
 
-def merged(ranks: Sequence[dict[str, list[tuple[int, Any]]]]) -> dict[str, list[tuple[int, Any]]]:
+def merge_batches_by_update(
+    ranks: Sequence[dict[str, list[tuple[int, Any]]]],
+) -> dict[str, list[tuple[int, Any]]]:
     """Merge the ranks' recorded batches, ordered by update and then by rank."""
     return {
         key: sorted(
@@ -224,8 +246,8 @@ def merged(ranks: Sequence[dict[str, list[tuple[int, Any]]]]) -> dict[str, list[
     }
 
 
-def _joined(parts: Sequence[Any]) -> Any:
+def _concatenate_batches(parts: Sequence[Any]) -> Any:
     try:
-        return joined(parts)
+        return concat_batches(parts)
     except ValueError as error:
-        raise CannotFollow(str(error)) from None
+        raise UnsupportedScript(str(error)) from None

@@ -6,19 +6,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.custom_loop.env_vars import OUT
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.finding import Finding
 from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.verify import trace
-from hpctrain.verify.compare_resume import compare_jobs, not_rehearsed
-from hpctrain.verify.resume_job import Job, Plan, Update
+from hpctrain.verify.compare_resume import compare_resumed_run, report_resume_not_tested
+from hpctrain.verify.resume_job import JobPlan, JobTrace, UpdateRecord
 
-Launch = Callable[[Path, dict[str, str]], str]
+JobLauncher = Callable[[Path, dict[str, str]], str]
 """Runs the job in a directory with these environment variables, and returns its last output."""
 
 
-def rehearse(
-    launch: Launch, folder: Path, ranks: int, update_s: float, passes: int
+def run_resume_test(
+    launch: JobLauncher, folder: Path, ranks: int, update_s: float, passes: int
 ) -> list[Finding]:
     """Run the script with and without stops, and report the first difference. Local.
 
@@ -30,32 +30,32 @@ def rehearse(
         passes: The number of micro-batches per update.
     """
 
-    def run(name: str, chain: str, plan: Plan) -> list[Job]:
+    def run(name: str, chain: str, plan: JobPlan) -> list[JobTrace]:
         (folder / name).mkdir()
-        trace.write(plan, folder / name / "plan")
+        trace.save_atomic(plan, folder / name / "plan")
         # A later job gets other hashes, as it would on a cluster: sets have another order.
-        variables = {OUT: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
+        variables = {RUN_DIR_VAR: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
         output = launch(folder / name, variables)
         files = [folder / name / f"rank-{rank}" for rank in range(ranks)]
-        missing = Job(error="it ended early", raised=[(float("inf"), output)])
-        return [trace.read(file) if file.exists() else missing for file in files]
+        missing = JobTrace(error="it ended early", raised=[(float("inf"), output)])
+        return [trace.load_pickled(file) if file.exists() else missing for file in files]
 
     epoch = 32 if update_s < 0.15 else max(8 if update_s < 0.8 else 4, 2 * ranks)
-    plan = Plan(folder / "saved-straight", epoch, passes, seed=1000)
+    plan = JobPlan(folder / "saved-straight", epoch, passes, seed=1000)
     baseline = run("straight", "straight", plan)
     if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
-        plan = replace(plan, saved=folder / "saved-whole", epoch=0)
+        plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
         baseline = run("whole", "whole", plan)
-    total = min(len(job.made) for job in baseline)
+    total = min(len(job.update_records) for job in baseline)
     if any(job.error for job in baseline) or total < 2:
-        return [not_rehearsed(baseline)]
-    jobs: list[list[Job]] = []
-    for stop in [*stops(baseline[0].made[:total]), 0]:
-        done = sum(len(job[0].made) for job in jobs)
-        plan = replace(plan, saved=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
-        plan = replace(plan, stop=max(stop - done, 0), last=total - done)
+        return [report_resume_not_tested(baseline)]
+    jobs: list[list[JobTrace]] = []
+    for stop in [*choose_stop_points(baseline[0].update_records[:total]), 0]:
+        done = sum(len(job[0].update_records) for job in jobs)
+        plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
+        plan = replace(plan, stop_after=max(stop - done, 0), last_update=total - done)
         jobs.append(run(f"job-{len(jobs)}", "stopped", plan))
-        findings = compare_jobs(baseline, jobs)
+        findings = compare_resumed_run(baseline, jobs)
         if findings and findings[-1].level in ("warning", "fault"):
             break
         if jobs[-1][0].at_stop is None:
@@ -67,7 +67,7 @@ def rehearse(
     return [*warned, *findings]
 
 
-def stops(updates: Sequence[Update]) -> list[int]:
+def choose_stop_points(updates: Sequence[UpdateRecord]) -> list[int]:
     """Choose the updates after which the resume test stops its jobs. Local.
 
     The first lies inside the second epoch, or in the middle of a run without one. A run of four

@@ -14,11 +14,11 @@ from typing import Protocol
 
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.transport.thread_stacks import thread_stacks
-from hpctrain.verify.recorder import CannotFollow
-from hpctrain.verify.trace import Trace, script_line, write
+from hpctrain.verify.recorder import UnsupportedScript
+from hpctrain.verify.trace import Trace, current_script_line, save_atomic
 
-_OURS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
-_OTHERS_S = 30.0
+_HARNESS_PATHS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
+_PEER_TIMEOUT_S = 30.0
 """Seconds that a finished rank waits for the others' traces, since its exit would kill them.
 
 After an error it waits a tenth of this, since the others may be blocked on this rank.
@@ -28,7 +28,7 @@ After an error it waits a tenth of this, since the others may be blocked on this
 class Recorder(Protocol):
     """The interface of an object that records a script's training and exits its process."""
 
-    moved_s: float
+    last_progress_s: float
     """The monotonic time at which the script last made progress."""
     end: Callable[[], None]
 
@@ -41,7 +41,7 @@ class Recorder(Protocol):
         """True if the updates so far can be compared even if the script fails now."""
 
 
-def run(argv: Sequence[str], seen: Recorder, limit_s: float) -> None:
+def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> None:
     """Run `train.py --lr 0.1` or `-m package.train`, and record how it ended. Local.
 
     Args:
@@ -49,7 +49,7 @@ def run(argv: Sequence[str], seen: Recorder, limit_s: float) -> None:
         recorder: Records the script's steps.
         limit_s: Seconds without progress after which the script counts as hung.
     """
-    threading.Thread(target=_watch, args=(seen, limit_s), daemon=True).start()
+    threading.Thread(target=_exit_on_hang, args=(recorder, limit_s), daemon=True).start()
     try:
         if argv[0] == "-m":
             sys.argv = [*argv[1:]]
@@ -59,62 +59,64 @@ def run(argv: Sequence[str], seen: Recorder, limit_s: float) -> None:
             sys.argv = [*argv]
             sys.path[0] = str(Path(argv[0]).absolute().parent)
             runpy.run_path(argv[0], run_name="__main__")
-    except CannotFollow as reason:
-        seen.trace.error = str(reason)
+    except UnsupportedScript as reason:
+        recorder.trace.error = str(reason)
     except BaseException as error:
         if not (isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)):
-            _note(error, seen)
-    seen.end()
+            _record_script_error(error, recorder)
+    recorder.end()
 
 
-def _note(error: BaseException, recorder: Recorder) -> None:
+def _record_script_error(error: BaseException, recorder: Recorder) -> None:
     """Store the script's exception in the trace, with the line at which it was raised."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     summary = f"{type(error).__name__}: {error}".splitlines()[0]
-    text = f"it ends at {script_line(frames[-1])} with {summary}"
+    text = f"it ends at {current_script_line(frames[-1])} with {summary}"
     if recorder.almost_done:
         recorder.trace.unfinished = (
             f"the last updates were not compared: after a shortened epoch {text}"
         )
         return
     recorder.trace.error = text
-    if frames[-1].f_code.co_filename.startswith(_OURS[0]):
+    if frames[-1].f_code.co_filename.startswith(_HARNESS_PATHS[0]):
         traceback.print_exc()
     else:
-        recorder.trace.raised.append((time.monotonic(), _as_without_us(error)))
+        recorder.trace.raised.append((time.monotonic(), _format_user_traceback(error)))
 
 
-def end_rank(trace: Trace, folder: Path, rank: int, size: int) -> None:
+def write_trace_and_exit(trace: Trace, folder: Path, rank: int, size: int) -> None:
     """Write this rank's trace, wait for those of the others, and exit. Collective."""
-    write(trace, folder / f"rank-{rank}")
-    deadline_s = time.monotonic() + (_OTHERS_S / 10 if trace.error else _OTHERS_S)
+    save_atomic(trace, folder / f"rank-{rank}")
+    deadline_s = time.monotonic() + (_PEER_TIMEOUT_S / 10 if trace.error else _PEER_TIMEOUT_S)
     others = [folder / f"rank-{peer}" for peer in range(size)]
     while time.monotonic() < deadline_s and not all(path.exists() for path in others):
         time.sleep(0.02)
-    leave(bool(trace.error))
+    exit_immediately(bool(trace.error))
 
 
-def _as_without_us(error: BaseException) -> str:
+def _format_user_traceback(error: BaseException) -> str:
     """Format an exception's traceback without the frames of `verify` and `runpy`."""
     summary = traceback.TracebackException.from_exception(error)
     part: traceback.TracebackException | None = summary
     while part:
-        part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(_OURS)]
+        part.stack[:] = [
+            frame for frame in part.stack if not frame.filename.startswith(_HARNESS_PATHS)
+        ]
         part = part.__cause__ or part.__context__
     return "".join(summary.format())
 
 
-def leave(code: int = 0) -> None:
+def exit_immediately(code: int = 0) -> None:
     """Flush the output and exit the process without running the script's cleanup. Local."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-def _watch(recorder: Recorder, limit_s: float) -> None:
+def _exit_on_hang(recorder: Recorder, limit_s: float) -> None:
     """Wait until the script makes no progress for `limit_s`, then record where and exit."""
-    while time.monotonic() - recorder.moved_s < limit_s:
+    while time.monotonic() - recorder.last_progress_s < limit_s:
         time.sleep(0.5)
     frame = thread_stacks()[threading.main_thread().ident or 0][0]
-    recorder.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
+    recorder.trace.error = f"it has stood still for {limit_s:g} s at {current_script_line(frame)}"
     recorder.end()

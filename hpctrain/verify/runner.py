@@ -16,16 +16,16 @@ from subprocess import DEVNULL
 from typing import Any
 
 import hpctrain
-from hpctrain.custom_loop.env_vars import OUT, TRAINS_ALONE, WALLTIME
-from hpctrain.doctor.finding import Finding, worst
+from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VAR, WALLTIME_VAR
+from hpctrain.doctor.finding import Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
-from hpctrain.launch.local_launch import launcher
+from hpctrain.launch.local_launch import local_mpirun_command
 
-_LEAVES_S = 60.0
+_EXIT_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
-class Report:
+class VerifyReport:
     """The findings of `hpctrain verify` for one script, up to the first difference."""
 
     command: str
@@ -36,7 +36,7 @@ class Report:
     def exit_code(self) -> int:
         """The exit code: 0 if the runs agree, 65 if they differ, 69 if they cannot be compared."""
         codes = {"fault": EXIT_DATA, "warning": EXIT_BACKEND}
-        return codes.get(worst(self.findings), EXIT_COMPLETE)
+        return codes.get(max_severity(self.findings), EXIT_COMPLETE)
 
     def to_json(self) -> str:
         """Return the report as JSON with stable keys, for use in CI."""
@@ -44,9 +44,9 @@ class Report:
         return json.dumps(head | asdict(self), indent=1)
 
 
-def verify(
+def verify_script(
     argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
-) -> Report:
+) -> VerifyReport:
     """Compare a script on several ranks with a single process, and test its resume. Local.
 
     Args:
@@ -60,86 +60,94 @@ def verify(
         UsageError: The command is not a Python script.
         BackendError: MPI cannot start here.
     """
-    python, script = _divided(argv)
+    python, script = _split_python_command(argv)
     environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
-    for name in (WALLTIME, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
+    for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
         environment.pop(name, None)
     with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as name:
         folder = Path(name)
-        launch, launcher_env = launcher(ranks)
+        launch, launcher_env = local_mpirun_command(ranks)
 
         def run_on_ranks(module: str, where: Path, args: Sequence[object], **variables: str) -> str:
             command = [*launch, *python, "-m", f"hpctrain.verify.{module}", str(where)]
             command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
             overrides = (
-                environment | launcher_env | {OUT: variables[OUT]}
+                environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
             )  # the user's hash seed stays
-            return _run(command, variables | overrides, folder, traces)
+            return _run_and_capture_output(command, variables | overrides, folder, traces)
 
         def record(where: str, updates: int, epoch: int, *args: str) -> str:
             arguments = [updates, epoch, limit_s, *script, *args]
             return run_on_ranks(
-                "rank_main", folder / where, arguments, **{OUT: str(folder / "run")}
+                "rank_main", folder / where, arguments, **{RUN_DIR_VAR: str(folder / "run")}
             )
 
         output = record("once", steps, max(steps - 2, 1))
-        if _facts(folder).get("is_short"):  # it has a single epoch, which must give all updates
+        if _read_script_facts(folder).get(
+            "is_short"
+        ):  # it has a single epoch, which must give all updates
             for subfolder in ("once", "run", "saved"):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
             output = record("once", steps, steps)
-        facts = _facts(folder)
-        findings = [] if facts.get("is_tracked") else [_nothing_to_do(output)]
+        facts = _read_script_facts(folder)
+        findings = [] if facts.get("is_tracked") else [_report_untracked_script(output)]
         if ranks > 1:
             if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
                 record("again", 2, 2, *again)
             replay = [*python, "-m", "hpctrain.verify.single_process", name]
             replay += [str(ranks), str(limit_s), *script]
-            replay_output = _run(replay, environment, folder, [folder / "found.json"])
-            findings = _compared(folder, output, replay_output, again=bool(again))
-            if TRAINS_ALONE in findings[-1].values.get("said", ""):
+            replay_output = _run_and_capture_output(
+                replay, environment, folder, [folder / "found.json"]
+            )
+            findings = _read_replay_findings(folder, output, replay_output, again=bool(again))
+            if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
                 findings = [Finding("followed", "warning", text, fix)]
-                findings += verify(argv, 1, steps, limit_s).findings
+                findings += verify_script(argv, 1, steps, limit_s).findings
         if facts.get("is_tracked"):
-            from hpctrain.verify.resume_runner import rehearse
+            from hpctrain.verify.resume_runner import run_resume_test
 
             def launch_job(where: Path, variables: dict[str, str]) -> str:
                 return run_on_ranks("resume_job", where, [limit_s, *script], **variables)
 
-            findings += rehearse(launch_job, folder, ranks, facts["update_s"], facts["passes"])
-    return Report(" ".join(argv), ranks, tuple(findings))
+            findings += run_resume_test(
+                launch_job, folder, ranks, facts["update_s"], facts["passes"]
+            )
+    return VerifyReport(" ".join(argv), ranks, tuple(findings))
 
 
-def _compared(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
+def _read_replay_findings(
+    folder: Path, output: str, replay_output: str, *, again: bool
+) -> list[Finding]:
     """Read the findings that the single-process replay has written."""
     if not (folder / "found.json").exists():
         raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
     findings = [Finding(**fields) for fields in json.loads((folder / "found.json").read_text())]
     if findings[-1].check == "followed":
         findings[-1].values.setdefault("said", output)
-    elif again and worst(findings) != "fault" and findings[-1].check != "resume":
+    elif again and max_severity(findings) != "fault" and findings[-1].check != "resume":
         reason = "with --again the script loads no file that it has saved with torch.save"
         findings.append(Finding("resume", "note", f"not compared: {reason}"))
     return findings
 
 
-def _nothing_to_do(output: str) -> Finding:
+def _report_untracked_script(output: str) -> Finding:
     """Return the warning that a script without `track` cannot be verified on one rank."""
     text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
     return Finding("followed", "warning", text, values={"said": output})
 
 
-def _facts(folder: Path) -> dict[str, Any]:
+def _read_script_facts(folder: Path) -> dict[str, Any]:
     """Read what rank 0 has measured about the script; empty if it was killed."""
     file = folder / "once" / "facts.json"
     return dict(json.loads(file.read_text())) if file.exists() else {}
 
 
-def _divided(argv: Sequence[str]) -> tuple[list[str], list[str]]:
+def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split a command into the Python interpreter's part and the script with its arguments."""
     program, *rest = argv or [""]
     if program.endswith(".py"):
@@ -159,7 +167,7 @@ def _divided(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return python, rest
 
 
-def _run(
+def _run_and_capture_output(
     command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
 ) -> str:
     """Run a command and return its last 30 lines of output.
@@ -172,9 +180,9 @@ def _run(
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.2)
         try:
-            process.wait(_LEAVES_S)
+            process.wait(_EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:  # mpirun may hang after its ranks have exited
             process.kill()
-            process.wait(_LEAVES_S)
+            process.wait(_EXIT_TIMEOUT_S)
         log.seek(0)
         return "".join(log.readlines()[-30:])

@@ -16,20 +16,20 @@ import torch
 class FileListener(Protocol):
     """Receives a notification whenever a script writes or reads a redirected file."""
 
-    def saved(self, file: str, name: str) -> None:
+    def on_file_saved(self, file: str, name: str) -> None:
         """Handle the script's write of the file `name`, which was redirected to `file`."""
 
-    def loaded(self, file: str) -> None:
+    def on_file_loaded(self, file: str) -> None:
         """Handle the script's read of a redirected file."""
 
 
-def instead(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+def monkeypatch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Patch `owner.name` so that a call runs `wrapper(original, *args, **kwargs)`. Local."""
     original = getattr(owner, name)
     setattr(owner, name, wraps(original)(lambda *args, **kw: wrapper(original, *args, **kw)))
 
 
-def divert_files(listener: FileListener, folder: Path) -> None:
+def redirect_saved_files(listener: FileListener, folder: Path) -> None:
     """Patch `torch.save` to write into `folder`, and other file calls to look there. Local.
 
     This covers loading, renaming, copying and removing such files, and asking for their existence
@@ -44,7 +44,7 @@ def divert_files(listener: FileListener, folder: Path) -> None:
         return isinstance(file, str | os.PathLike) and os.access(redirect(file), os.R_OK)
 
     def target(file: Any) -> str:
-        listener.saved(redirect(file), os.path.basename(file))
+        listener.on_file_saved(redirect(file), os.path.basename(file))
         return redirect(file)
 
     def wrap_save(save: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
@@ -52,7 +52,7 @@ def divert_files(listener: FileListener, folder: Path) -> None:
 
     def wrap_load(load: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
         if was_saved(f):
-            listener.loaded(f := redirect(f))
+            listener.on_file_loaded(f := redirect(f))
         return load(f, *args, **kwargs)
 
     def wrap_move(move: Any, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
@@ -65,15 +65,15 @@ def divert_files(listener: FileListener, folder: Path) -> None:
     def wrap_path(use: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
         return use(redirect(path) if was_saved(path) else path, *args, **kwargs)
 
-    instead(torch, "save", wrap_save)
-    instead(torch, "load", wrap_load)
+    monkeypatch(torch, "save", wrap_save)
+    monkeypatch(torch, "load", wrap_load)
     for name in ("rename", "replace"):
-        instead(os, name, wrap_move)
+        monkeypatch(os, name, wrap_move)
     for name in ("move", "copy", "copy2", "copyfile"):
-        instead(shutil, name, wrap_move)
+        monkeypatch(shutil, name, wrap_move)
     for name in ("remove", "unlink"):
-        instead(os, name, wrap_path)
-    instead(os.path, "getsize", wrap_path)
+        monkeypatch(os, name, wrap_path)
+    monkeypatch(os.path, "getsize", wrap_path)
     queries: Any = ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file"))
     for owner, name in queries:
-        instead(owner, name, lambda f, file, **kw: was_saved(file) or f(file, **kw))
+        monkeypatch(owner, name, lambda f, file, **kw: was_saved(file) or f(file, **kw))

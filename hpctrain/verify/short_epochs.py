@@ -13,10 +13,10 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from hpctrain.verify.save_redirect import instead
+from hpctrain.verify.save_redirect import monkeypatch
 
-_MARK = "_hpctrain_batches"
-_DRAINED = 100_000
+_BATCH_LIMIT_ATTRIBUTE = "_hpctrain_batches"
+_MAX_DRAINED_BATCHES = 100_000
 """Batches of indices drawn after the cut, so that a sampler's end-of-epoch code still runs."""
 
 
@@ -47,25 +47,25 @@ def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) 
         if length > (batches := updates * passes + length % passes):
             if type(sampler) not in patched:
                 patched.add(type(sampler))
-                _obey_marks(type(sampler))
-            attributes[_MARK] = batches
+                _patch_sampler_class(type(sampler))
+            attributes[_BATCH_LIMIT_ATTRIBUTE] = batches
             on_shortened()
 
-    instead(DataLoader, "__init__", wrap_init)
+    monkeypatch(DataLoader, "__init__", wrap_init)
 
 
-def _obey_marks(cls: type) -> None:
+def _patch_sampler_class(cls: type) -> None:
     """Make a sampler class honor the batch limit that is set on its instances.
 
     The class itself is patched, since libraries recognize samplers by their exact type.
     """
 
     def limit(sampler: Any) -> int:
-        return int(vars(sampler).get(_MARK, 0)) if type(sampler) is cls else 0
+        return int(vars(sampler).get(_BATCH_LIMIT_ATTRIBUTE, 0)) if type(sampler) is cls else 0
 
     def cut(indices: Iterator[Any], batches: int) -> Iterator[Any]:
         yield from islice(indices, batches)
-        deque(islice(indices, _DRAINED), maxlen=0)
+        deque(islice(indices, _MAX_DRAINED_BATCHES), maxlen=0)
 
-    instead(cls, "__len__", lambda f, s: min(f(s), limit(s) or f(s)))
-    instead(cls, "__iter__", lambda f, s: cut(f(s), limit(s)) if limit(s) else f(s))
+    monkeypatch(cls, "__len__", lambda f, s: min(f(s), limit(s) or f(s)))
+    monkeypatch(cls, "__iter__", lambda f, s: cut(f(s), limit(s)) if limit(s) else f(s))

@@ -12,27 +12,27 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from hpctrain.custom_loop.env_vars import OUT
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.finding import Finding
 from hpctrain.launch import torch_env
-from hpctrain.transport.launcher_env import Launch
+from hpctrain.transport.launcher_env import LaunchInfo
 from hpctrain.verify import run_script, trace
-from hpctrain.verify.check_gradient import Runs
-from hpctrain.verify.compare_traces import compare
-from hpctrain.verify.patches import install
-from hpctrain.verify.replay import Repeater, in_turn, merged
+from hpctrain.verify.check_gradient import TraceSet
+from hpctrain.verify.compare_traces import compare_traces
+from hpctrain.verify.patches import install_patches
+from hpctrain.verify.replay import Replayer, merge_as_micro_batches, merge_batches_by_update
 from hpctrain.verify.trace import Trace
 
-Names = dict[str, list[int]]
+ReplayRanks = dict[str, list[int]]
 """Maps the name of each replay to the ranks whose data it uses."""
-_GONE = "it ended early"
+_ENDED_EARLY = "it ended early"
 
 
 def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     """Run the per-rank, full-batch and perturbed replays, and write the findings. Local."""
     all_ranks = [*range(ranks)]
-    recorded = [_read(folder / "once" / f"rank-{rank}") for rank in all_ranks]
-    resumed = [_read(folder / "again" / f"rank-{rank}") for rank in all_ranks]
+    recorded = [_read_trace(folder / "once" / f"rank-{rank}") for rank in all_ranks]
+    resumed = [_read_trace(folder / "again" / f"rank-{rank}") for rank in all_ranks]
     errors = [f"rank {rank}: {t.error}" for rank, t in enumerate(recorded) if t.error]
     if not errors and not all(t.steps for t in recorded):
         errors = ["no optimizer of torch's makes an update"]
@@ -40,58 +40,69 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     errors = [error for error in errors if not any(word in error for word in secondary)] or errors
     findings = [Finding("followed", "warning", "; ".join(errors[:4]))]
     raised = sorted(t for trace in recorded for t in trace.raised)
-    if raised and all(t.raised for t in recorded if t.error not in ("", _GONE)):
+    if raised and all(t.raised for t in recorded if t.error not in ("", _ENDED_EARLY)):
         text = f"the script itself fails on {ranks} ranks"
         findings = [Finding("followed", "warning", text, values={"said": raised[0][1]})]
     if not errors:
-        parts: Names = {f"part-{rank}": [rank] for rank in all_ranks}
+        parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
         names = parts | {"shaken": [0], "whole": all_ranks}
-        *per_rank, perturbed, full = _side_by_side(folder, names, limit_s, argv)
+        *per_rank, perturbed, full = _run_replays_in_parallel(folder, names, limit_s, argv)
         passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
         if passes[0] == ranks * passes[1]:
-            per_rank, [full] = [], _side_by_side(folder, {"in turn": all_ranks}, limit_s, argv)
-        findings = compare(Runs(recorded, per_rank, perturbed, full), resumed)
+            per_rank, [full] = (
+                [],
+                _run_replays_in_parallel(folder, {"in turn": all_ranks}, limit_s, argv),
+            )
+        findings = compare_traces(TraceSet(recorded, per_rank, perturbed, full), resumed)
     (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
 
 
-def _read(path: Path) -> Trace:
-    loaded: Trace = trace.read(path, map_location="cpu") if path.exists() else Trace(error=_GONE)
+def _read_trace(path: Path) -> Trace:
+    loaded: Trace = (
+        trace.load_pickled(path, map_location="cpu") if path.exists() else Trace(error=_ENDED_EARLY)
+    )
     return loaded
 
 
-def _side_by_side(folder: Path, names: Names, limit_s: float, argv: list[str]) -> list[Trace]:
+def _run_replays_in_parallel(
+    folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]
+) -> list[Trace]:
     """Fork one process per replay, wait for all of them, and return their traces."""
     children = []
     for name, ranks in names.items():
         if not (child := os.fork()):
-            _repeat(folder, name, ranks, limit_s, argv)
+            _run_replay(folder, name, ranks, limit_s, argv)
         children.append(child)
     for child in children:
         os.waitpid(child, 0)
-    return [_read(folder / name) for name in names]
+    return [_read_trace(folder / name) for name in names]
 
 
-def _repeat(folder: Path, name: str, rank_ids: list[int], limit_s: float, argv: list[str]) -> None:
+def _run_replay(
+    folder: Path, name: str, rank_ids: list[int], limit_s: float, argv: list[str]
+) -> None:
     """Replay the script on these ranks' data in a forked process; does not return."""
     scratch = folder / f"of {name}"
-    os.environ.update(torch_env.variables(Launch("none", 0, 1, 0, False), scratch))
-    os.environ[OUT] = str(scratch / "run")
+    os.environ.update(
+        torch_env.rendezvous_torchrun_env(LaunchInfo("none", 0, 1, 0, False), scratch)
+    )
+    os.environ[RUN_DIR_VAR] = str(scratch / "run")
 
     def end() -> None:
-        replayer.trace.passes, replayer.trace.delivered = [], {}
-        trace.write(replayer.trace, folder / name)
-        run_script.leave()
+        replayer.trace.passes, replayer.trace.batch_rng_states = [], {}
+        trace.save_atomic(replayer.trace, folder / name)
+        run_script.exit_immediately()
 
     def load_batches() -> list[dict[str, list[tuple[int, Any]]]]:
-        by_rank = [trace.read(folder / "once" / f"batches-{rank}") for rank in rank_ids]
-        return [merged(by_rank)] if name == "in turn" else by_rank
+        by_rank = [trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in rank_ids]
+        return [merge_batches_by_update(by_rank)] if name == "in turn" else by_rank
 
-    traces = {rank: _read(folder / "once" / f"rank-{rank}") for rank in {0, *rank_ids}}
+    traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *rank_ids}}
     parts = [traces[rank] for rank in rank_ids]
-    parts = [in_turn(parts)] if name == "in turn" else parts
-    replayer = Repeater(parts, load_batches, traces[0], shaken=name == "shaken", end=end)
-    install(replayer, scratch)
-    run_script.run(argv, replayer, limit_s)
+    parts = [merge_as_micro_batches(parts)] if name == "in turn" else parts
+    replayer = Replayer(parts, load_batches, traces[0], perturb=name == "shaken", end=end)
+    install_patches(replayer, scratch)
+    run_script.run_recorded(argv, replayer, limit_s)
 
 
 if __name__ == "__main__":

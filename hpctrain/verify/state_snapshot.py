@@ -24,32 +24,32 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpctrain import torch_compat
-from hpctrain.verify.trace import is_script
+from hpctrain.verify.trace import is_user_file
 
-Kind = Literal["object", "generator", "hook", "attribute", "variable", "data"]
+OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "data"]
 """The kind of holder of a value: an object's `state_dict()`, an RNG, the state of a DDP hook, an
 attribute outside the `state_dict()`, a plain variable, or a loader with its sampler and dataset.
 """
 
-_SAMPLED = 64
+_N_SAMPLED_ELEMENTS = 64
 """The number of elements of a tensor that a snapshot keeps."""
-_READ_WHOLE = 1 << 26
+_MAX_NORM_ELEMENTS = 1 << 26
 """The maximum number of elements over which a tensor's norm is computed."""
-_HASHED = 1 << 20
+_MAX_HASHED_ELEMENTS = 1 << 20
 """The maximum number of elements over which a tensor's checksum is computed."""
-_ITEMS = 2000
+_MAX_CONTAINER_ITEMS = 2000
 """Only the length and this many items of a container are recorded; 16 items inside a dataset."""
-_DEPTH = 8
-_OF_LIBRARIES = (
+_MAX_DEPTH = 8
+_LIBRARY_ATTRIBUTES = (
     "optimizer", "optimizers", "optim", "lr_scheduler", "scheduler", "scaler", "accelerator",
     "callbacks", "callback_handler", "model", "dataset", "sampler", "batch_sampler", "generator",
 )  # fmt: skip
 """The only attributes that are followed in a library's object, such as a trainer."""
-_OF_MODULES = frozenset(vars(nn.Module()))
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+_RNG_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
-class Value(NamedTuple):
+class ValueSummary(NamedTuple):
     """A summary of a number, tensor or RNG state, small enough to keep for every update."""
 
     text: str
@@ -60,23 +60,23 @@ class Value(NamedTuple):
     """The floating-point part as an array; for a tensor, a sample of its elements and its norm."""
 
 
-class Leaf(NamedTuple):
+class SnapshotEntry(NamedTuple):
     """One value in a state snapshot, with the variable or object that holds it."""
 
-    value: Value
+    value: ValueSummary
     owner: str
-    kind: Kind
-    given: bool
+    kind: OwnerKind
+    is_tracked: bool
     """True if the owner was given to `track`."""
     is_array: bool = False
     """True for a floating-point tensor or array with several elements."""
 
 
-Snapshot = dict[str, Leaf]
+StateSnapshot = dict[str, SnapshotEntry]
 """Maps the expression by which the script would reach a value to that value's entry."""
 
 
-def distance(first: Value, other: Value) -> float:
+def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
     """Return the relative difference of two values; infinity if it is not rounding. Local."""
     if first.exact != other.exact:
         return float("inf")
@@ -86,26 +86,30 @@ def distance(first: Value, other: Value) -> float:
     return float(np.linalg.norm(a - b) / max(np.linalg.norm(a), np.linalg.norm(b), 1e-300))
 
 
-def value_of(obj: Any) -> Value | None:
+def summarize_value(obj: Any) -> ValueSummary | None:
     """Summarize a number, string, tensor, array or RNG; return None for anything else. Local."""
     if isinstance(obj, np.generic):
         obj = obj.item()
     if isinstance(obj, float):
-        return Value(f"{obj:.7g}", "float", np.nan_to_num(np.array([obj])))
+        return ValueSummary(f"{obj:.7g}", "float", np.nan_to_num(np.array([obj])))
     if obj is None or isinstance(obj, int | str):
-        return Value(f"{obj!r:.60}", obj)
-    if isinstance(obj, _GENERATORS):
-        bits = zlib.crc32(_random_state(obj))
-        return Value(f"the random state {bits:08x}", bits)
+        return ValueSummary(f"{obj!r:.60}", obj)
+    if isinstance(obj, _RNG_TYPES):
+        bits = zlib.crc32(_rng_state_bytes(obj))
+        return ValueSummary(f"the random state {bits:08x}", bits)
     with suppress(TypeError, ValueError, RuntimeError):  # a type without numbers, or freed storage
         if isinstance(obj, np.ndarray):
-            return _tensor(torch.tensor(obj if obj.size <= _HASHED else obj.flat[:_HASHED]))
+            return _summarize_tensor(
+                torch.tensor(
+                    obj if obj.size <= _MAX_HASHED_ELEMENTS else obj.flat[:_MAX_HASHED_ELEMENTS]
+                )
+            )
         if isinstance(obj, Tensor):
-            return _tensor(obj)
+            return _summarize_tensor(obj)
     return None
 
 
-def _random_state(rng: Any) -> bytes:
+def _rng_state_bytes(rng: Any) -> bytes:
     if isinstance(rng, torch.Generator):
         return rng.get_state().numpy().tobytes()
     if isinstance(rng, np.random.RandomState):
@@ -116,7 +120,7 @@ def _random_state(rng: Any) -> bytes:
     return b"" if isinstance(rng, random.SystemRandom) else repr(rng.getstate()).encode()
 
 
-def _tensor(tensor: Tensor) -> Value:
+def _summarize_tensor(tensor: Tensor) -> ValueSummary:
     """Summarize a tensor's local shard: a checksum for integers, else its norm and a sample."""
     local = torch_compat.local_tensor(tensor).detach()
     local = local.coalesce().values() if local.is_sparse else local
@@ -124,49 +128,53 @@ def _tensor(tensor: Tensor) -> Value:
     if local.numel() and not local.untyped_storage().nbytes():
         raise ValueError("FSDP has freed it")
     flat = (torch.view_as_real(local) if local.is_complex() else local).reshape(-1)
-    sample = flat[:: max(len(flat) // _SAMPLED, 1) | 1].cpu()
+    sample = flat[:: max(len(flat) // _N_SAMPLED_ELEMENTS, 1) | 1].cpu()
     if not flat.is_floating_point():
-        bits = zlib.crc32((flat if len(flat) <= _HASHED else sample).cpu().numpy().tobytes())
+        bits = zlib.crc32(
+            (flat if len(flat) <= _MAX_HASHED_ELEMENTS else sample).cpu().numpy().tobytes()
+        )
         text = str(flat[:6].tolist())[1:-1] + ", ..." * (len(flat) > 6)
-        return Value(f"[{text}]" if shape else text, (shape, bits))
-    norm = float(torch.linalg.vector_norm(flat[:_READ_WHOLE].float()))
-    numbers = np.nan_to_num(np.append(sample.double().numpy(), norm * (len(flat) > _SAMPLED)))
+        return ValueSummary(f"[{text}]" if shape else text, (shape, bits))
+    norm = float(torch.linalg.vector_norm(flat[:_MAX_NORM_ELEMENTS].float()))
+    numbers = np.nan_to_num(
+        np.append(sample.double().numpy(), norm * (len(flat) > _N_SAMPLED_ELEMENTS))
+    )
     if len(flat) == 1:
-        return Value(f"{numbers[0]:.7g}", "float", numbers[:1])
-    return Value(f"a tensor of norm {norm:.7g}", shape, numbers)
+        return ValueSummary(f"{numbers[0]:.7g}", "float", numbers[:1])
+    return ValueSummary(f"a tensor of norm {norm:.7g}", shape, numbers)
 
 
-def script_variables() -> Iterator[tuple[str, Any]]:
+def iter_script_variables() -> Iterator[tuple[str, Any]]:
     """Yield the local variables of the script's running functions, and its globals. Local."""
     frames, frame = [], sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__") != "runpy":
         frame = frame.f_back
-        if is_script(frame.f_code.co_filename):
+        if is_user_file(frame.f_code.co_filename):
             frames.append(frame)
     for frame in reversed(frames):
         yield from [*frame.f_locals.items()]
-    for name, module in _own_modules(len(sys.modules)):
+    for name, module in _script_modules(len(sys.modules)):
         prefix = "" if name == "__main__" else f"{name}."
         yield from [(prefix + key, value) for key, value in vars(module).items()]
 
 
 @cache
-def _own_modules(imported: int) -> list[tuple[str, ModuleType]]:
+def _script_modules(imported: int) -> list[tuple[str, ModuleType]]:
     """Return the user's modules; `imported` invalidates the cache after further imports."""
     return [
         (name, module)
         for name, module in [*sys.modules.items()]
-        if type(module) is ModuleType and is_script(vars(module).get("__file__") or "<")
+        if type(module) is ModuleType and is_user_file(vars(module).get("__file__") or "<")
     ]
 
 
-def _is_own(cls: type) -> bool:
+def _is_script_class(cls: type) -> bool:
     """Return True if the class is defined in the user's script rather than in a library."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return cls is SimpleNamespace or is_script(file or "<")
+    return cls is SimpleNamespace or is_user_file(file or "<")
 
 
-class Walk:
+class SnapshotBuilder:
     """Builds one state snapshot by a breadth-first traversal of the script's objects. Local.
 
     Args:
@@ -178,59 +186,65 @@ class Walk:
         parameter_names: The names of the modules' parameters, by their `id`.
     """
 
-    def __init__(self, roots: Iterable[tuple[str, Any]], given: Mapping[str, Any]) -> None:
-        self.found: Snapshot = {}
-        self.names: dict[int, str] = {}
-        self._given = {id(obj) for obj in given.values()}
-        modules = [obj for obj in given.values() if isinstance(obj, nn.Module)]
-        self._given |= {id(part) for obj in modules for part in obj.modules()}
-        self._seen: dict[int, Any] = {}
-        self._queue: deque[tuple[str, Any, str, Kind, bool, int]] = deque()
+    def __init__(self, roots: Iterable[tuple[str, Any]], tracked: Mapping[str, Any]) -> None:
+        self.snapshot: StateSnapshot = {}
+        self.parameter_names: dict[int, str] = {}
+        self._tracked_ids = {id(obj) for obj in tracked.values()}
+        modules = [obj for obj in tracked.values() if isinstance(obj, nn.Module)]
+        self._tracked_ids |= {id(part) for obj in modules for part in obj.modules()}
+        self._visited: dict[int, Any] = {}
+        self._queue: deque[tuple[str, Any, str, OwnerKind, bool, int]] = deque()
         named: dict[str, Any] = {}
         for name, obj in roots:
             if not name.rpartition(".")[2].startswith("__"):
                 while name in named and named[name] is not obj:
                     name += "'"
                 named[name] = obj
-        for batch in (named, {name + "'" * (name in named): obj for name, obj in given.items()}):
+        for batch in (named, {name + "'" * (name in named): obj for name, obj in tracked.items()}):
             self._queue.extend((n, obj, n, "variable", False, 0) for n, obj in batch.items())
             while self._queue:  # breadth first, so that an object gets its shortest name
-                self._visit(*self._queue.popleft())
+                self._visit_object(*self._queue.popleft())
 
-    def _visit(
-        self, path: str, obj: Any, owner: str, kind: Kind, tracked: bool, depth: int
+    def _visit_object(
+        self, path: str, obj: Any, owner: str, kind: OwnerKind, tracked: bool, depth: int
     ) -> None:
         """Add a value to the snapshot, or queue the children of an object that was not seen yet."""
         if isinstance(obj, nn.Parameter) and kind != "object":
             return  # its module or its optimizer has it
-        is_generator = isinstance(obj, _GENERATORS)
-        if is_generator or (value := value_of(obj)) is None:
-            if id(obj) in self._seen or depth > _DEPTH:
+        is_generator = isinstance(obj, _RNG_TYPES)
+        if is_generator or (value := summarize_value(obj)) is None:
+            if id(obj) in self._visited or depth > _MAX_DEPTH:
                 return
-            self._seen[id(obj)] = obj
+            self._visited[id(obj)] = obj
             children = torch_compat.child_dict(obj) if isinstance(obj, nn.Module) else {}
             inner = children.get("module")  # the model inside a DDP wrapper
-            tracked |= id(obj) in self._given or (inner is not None and id(inner) in self._given)
+            tracked |= id(obj) in self._tracked_ids or (
+                inner is not None and id(inner) in self._tracked_ids
+            )
             if not is_generator:
-                for step, part, holder, role in self._parts(path, obj, owner, kind):
+                for step, part, holder, role in self._iter_children(path, obj, owner, kind):
                     self._queue.append((path + step, part, holder, role, tracked, depth + 1))
                 return
-            value = value_of(obj)
+            value = summarize_value(obj)
             if kind == "variable":
                 owner, kind = path, "generator"
         if value is not None and not (isinstance(obj, str) and kind != "variable"):
             is_array = value.numbers is not None and len(value.numbers) > 1
-            self.found[path] = Leaf(value, owner, kind, tracked, is_array)
+            self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
-    def _parts(self, path: str, obj: Any, owner: str, kind: Kind) -> Iterator[tuple[Any, ...]]:
+    def _iter_children(
+        self, path: str, obj: Any, owner: str, kind: OwnerKind
+    ) -> Iterator[tuple[Any, ...]]:
         """Yield (path suffix, value, owner, kind) for each value that an object holds."""
         if isinstance(obj, dict | list | tuple | deque | set):
-            yield from ((step, part, owner, kind) for step, part in _items(obj, kind))
+            yield from (
+                (step, part, owner, kind) for step, part in _iter_container_items(obj, kind)
+            )
             return
         if isinstance(obj, FunctionType | MethodType | partial):
-            yield from ((step, part, owner, kind) for step, part in _captured(obj))
+            yield from ((step, part, owner, kind) for step, part in _iter_closure_variables(obj))
             return
-        if isinstance(obj, type) and _is_own(obj):
+        if isinstance(obj, type) and _is_script_class(obj):
             yield from ((f".{n}", v, owner, kind) for n, v in vars(obj).items() if n[:2] != "__")
         is_ours = type(obj).__module__.startswith("hpctrain.")
         if isinstance(obj, type | ModuleType | logging.Logger) or is_ours:
@@ -239,10 +253,10 @@ class Walk:
         if isinstance(obj, DataLoader | Dataset | Sampler):
             kind = "data"
         elif isinstance(obj, nn.Module):
-            yield from self._module(path, obj)
+            yield from self._iter_module_children(path, obj)
             return
         elif isinstance(obj, torch.optim.Optimizer) and "param_groups" in attributes:
-            yield from ((step, part, path, "object") for step, part in _optimizer(obj))
+            yield from ((step, part, path, "object") for step, part in _iter_optimizer_state(obj))
             owner, kind = path, "attribute"
             attributes = {n: v for n, v in attributes.items() if n not in ("state", "param_groups")}
         elif hasattr(type(obj), "state_dict") and not isinstance(obj, torch.optim.Optimizer):
@@ -254,18 +268,18 @@ class Walk:
         if kind == "hook":
             attributes |= {name: getattr(obj, name, None) for name in getattr(obj, "__slots__", ())}
         for name, part in attributes.items():
-            if kind == "hook" or _is_own(type(obj)) or name in _OF_LIBRARIES:
+            if kind == "hook" or _is_script_class(type(obj)) or name in _LIBRARY_ATTRIBUTES:
                 yield f".{name}", part, owner, kind
 
-    def _module(self, path: str, module: nn.Module) -> Iterator[tuple[Any, ...]]:
+    def _iter_module_children(self, path: str, module: nn.Module) -> Iterator[tuple[Any, ...]]:
         """Yield a module's parameters, buffers, hook states and mutable attributes, recursively."""
         for prefix, part in module.named_modules():
-            if part is not module and id(part) in self._seen:
+            if part is not module and id(part) in self._visited:
                 continue
-            self._seen[id(part)] = part
+            self._visited[id(part)] = part
             at = f".{prefix}." if prefix else "."
             for name, parameter in torch_compat.parameter_dict(part).items():
-                self.names.setdefault(id(parameter), path + at + name)
+                self.parameter_names.setdefault(id(parameter), path + at + name)
                 yield at + name, parameter, path, "object"
             for name, buffer in torch_compat.buffer_dict(part).items():
                 is_saved = name not in torch_compat.non_persistent_buffers(part)
@@ -274,29 +288,33 @@ class Walk:
             for number, (_, state) in enumerate(torch_compat.ddp_comm_hooks(part)):
                 yield f"{at}hook_state[{number}]", state, path, "hook"
             for name, value in vars(part).items():
-                if name not in _OF_MODULES and (_is_own(type(part)) or _may_change(name, value)):
+                if name not in _MODULE_INTERNALS and (
+                    _is_script_class(type(part)) or _is_mutable_module_setting(name, value)
+                ):
                     yield at + name, value, path, "attribute"
 
 
-def _may_change(name: str, value: Any) -> bool:
+def _is_mutable_module_setting(name: str, value: Any) -> bool:
     """Return True for a library module's attribute that loops may set, like a dropout rate."""
     return isinstance(value, float) and not name.startswith("_")
 
 
-def _items(container: Any, kind: Kind) -> Iterator[tuple[str, Any]]:
+def _iter_container_items(container: Any, kind: OwnerKind) -> Iterator[tuple[str, Any]]:
     yield ".__len__()", len(container)
     if isinstance(container, set):
         return
     pairs = container.items() if isinstance(container, dict) else enumerate(container)
-    for number, (key, part) in zip(range(16 if kind == "data" else _ITEMS), pairs, strict=False):
+    for number, (key, part) in zip(
+        range(16 if kind == "data" else _MAX_CONTAINER_ITEMS), pairs, strict=False
+    ):
         yield f"[{key if isinstance(key, int | str) else number!r}]", part
 
 
-def _captured(function: Any) -> Iterator[tuple[str, Any]]:
+def _iter_closure_variables(function: Any) -> Iterator[tuple[str, Any]]:
     """Yield the values bound in a `partial`, or in a script function's closure and attributes."""
     if isinstance(function, partial):
         yield from ((".args", function.args), (".keywords", function.keywords))
-    elif isinstance(function, FunctionType) and is_script(function.__code__.co_filename):
+    elif isinstance(function, FunctionType) and is_user_file(function.__code__.co_filename):
         cells = function.__closure__ or ()
         for name, cell in zip(function.__code__.co_freevars, cells, strict=True):
             with suppress(ValueError):  # it has no value yet
@@ -304,7 +322,7 @@ def _captured(function: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f".{name}", part) for name, part in vars(function).items())
 
 
-def _optimizer(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Any]]:
+def _iter_optimizer_state(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Any]]:
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     for number, group in enumerate(optimizer.param_groups):
         settings = {name: value for name, value in group.items() if name != "params"}

@@ -17,7 +17,7 @@ from torch import save as torch_save
 from hpctrain.state import State
 
 _PATHS = sysconfig.get_paths()
-_LIBRARIES = (
+_LIBRARY_PATHS = (
     *{_PATHS[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")},
     *(str(Path(file).parents[1]) for file in (torch.__file__, __file__)),
     "<",
@@ -25,32 +25,32 @@ _LIBRARIES = (
 
 
 @dataclass
-class Epoch:
+class EpochRecord:
     """The sample indices that one pass over a `DataLoader` has yielded."""
 
     line: str
     trains: bool
-    step: int
+    first_step: int
     """The number of updates before this epoch."""
-    data: str = ""
+    dataset_fingerprint: str = ""
     """A fingerprint that tells datasets apart; "" if unknown."""
     batches: list[list[int]] | None = field(default_factory=list)
     """The dataset indices of each batch; None if the samples have no integer indices."""
-    rest: list[int] = field(default_factory=list)
+    remaining_indices: list[int] = field(default_factory=list)
     """The indices that would have followed if the epoch had not been shortened."""
     ended: bool = False
     """True if all of the epoch's indices are known."""
-    learnt: bool = False
+    had_backward: bool = False
     """True if a backward pass followed one of the epoch's batches."""
-    reseeded: bool = False
+    has_set_epoch: bool = False
     """True if the sampler has a `set_epoch` method."""
 
-    def samples(self) -> list[int]:
+    def sample_indices(self) -> list[int]:
         """Return the dataset indices of the entire epoch, in the sampler's order."""
-        return [index for batch in self.batches or () for index in batch] + self.rest
+        return [index for batch in self.batches or () for index in batch] + self.remaining_indices
 
 
-class Pass(NamedTuple):
+class ForwardPass(NamedTuple):
     """One call of a model: the update number, its input tensors and the RNG state.
 
     An input that is part of an autograd graph is stored as None.
@@ -58,10 +58,10 @@ class Pass(NamedTuple):
 
     step: int
     inputs: list[Tensor | None]
-    random: State
+    rng_state: State
 
 
-class Update(NamedTuple):
+class OptimizerUpdate(NamedTuple):
     """The hyperparameters, full gradients and resulting parameters of one optimizer step."""
 
     settings: list[dict[str, Any]]
@@ -70,7 +70,7 @@ class Update(NamedTuple):
 
 
 @dataclass
-class Step:
+class StepRecord:
     """The recorded data of one optimizer step, from the model's inputs to the new weights.
 
     Each list of tensors holds sketches, one per parameter.
@@ -83,45 +83,45 @@ class Step:
     """
     inputs: list[str] = field(default_factory=list)
     """A hash of the model's inputs for each forward pass."""
-    rows: int = 0
+    n_rows: int = 0
     """The number of input rows that the models got; each view of a sample counts."""
-    given: int = 0
+    n_loaded: int = 0
     """The number of samples that came from a `DataLoader`; 0 if unknown."""
-    counted: float = 0.0
+    n_targets: float = 0.0
     """The number of targets that the losses counted; 0 if no such loss was seen."""
     losses: list[float] = field(default_factory=list)
     divisors: list[float] = field(default_factory=list)
     """Numbers by which the script has divided its losses, such as the count of a mask."""
-    sums: bool = False
+    loss_is_sum: bool = False
     """True if a loss appears to be a sum over the batch rather than a mean."""
-    draws: list[list[tuple[str, str]]] = field(default_factory=list)
+    rng_hashes: list[list[tuple[str, str]]] = field(default_factory=list)
     """Hashes of each torch RNG's state: when a batch arrived, and after the model's forward pass.
     """
-    masked: bool = False
+    has_dropout: bool = False
     """True if dropout would have drawn random numbers."""
     buffers: dict[str, Tensor] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)
     before: list[Tensor] = field(default_factory=list)
     gradient: list[Tensor] = field(default_factory=list)
     """The gradients before clipping."""
-    between: list[Tensor] = field(default_factory=list)
+    early_clipped: list[Tensor] = field(default_factory=list)
     """The gradients, as they were before it, of a clipping that preceded the last backward pass."""
     clipped: list[bool] = field(default_factory=list)
-    used: list[Tensor] = field(default_factory=list)
+    applied: list[Tensor] = field(default_factory=list)
     """The gradients as the optimizer received them."""
     state: list[Tensor] = field(default_factory=list)
     """The optimizer's state tensors before the update."""
     after: list[Tensor] = field(default_factory=list)
     lr: list[float] = field(default_factory=list)
-    schedules: int = 0
+    n_scheduler_steps: int = 0
     """The number of learning rate scheduler steps since the previous update."""
-    watched: list[float] = field(default_factory=list)
+    plateau_metrics: list[float] = field(default_factory=list)
     """The values passed to `ReduceLROnPlateau.step` since the previous update."""
-    accelerated: bool = False
+    uses_accelerate: bool = False
     """True if the scheduler is Accelerate's, which steps once per rank to count all their batches.
     """
     threshold: float = 0.0
-    averages: bool = False
+    optimizer_averages: bool = False
     """True if the optimizer itself averages the gradients, as Horovod's does."""
 
 
@@ -129,19 +129,19 @@ class Step:
 class Trace:
     """Everything that one process recorded of a script, including the data for a replay."""
 
-    steps: list[Step] = field(default_factory=list)
-    epochs: list[Epoch] = field(default_factory=list)
+    steps: list[StepRecord] = field(default_factory=list)
+    epochs: list[EpochRecord] = field(default_factory=list)
     error: str = ""
     """The reason why the script ended early; "" if it did not."""
     unfinished: str = ""
     """The reason why the last updates are missing, if the earlier ones can still be compared."""
     raised: list[tuple[float, str]] = field(default_factory=list)
     """The time and the formatted traceback of each error that the script itself raised."""
-    replaced: int = 0
+    n_replaced_inputs: int = 0
     """The number of model inputs that a replay had to replace, since the script made others."""
-    normalises: bool = False
+    has_batch_norm: bool = False
     """True if a model has batch normalization in training mode."""
-    synced: bool = False
+    has_sync_batch_norm: bool = False
     """True if its batch normalization uses the samples of all ranks."""
     attached: bool = False
     """True if the script has called `hpctrain.attach` or `hpctrain.reconcile`."""
@@ -149,45 +149,45 @@ class Trace:
     """True if gradients are quantized, sparsified or delayed in the exchange."""
     eps: float = 0.0
     """The machine epsilon of the parameters' dtype."""
-    saved: dict[str, int] = field(default_factory=dict)
+    on_file_saved: dict[str, int] = field(default_factory=dict)
     """The number of updates that had been made when each file was saved."""
-    loaded: str = ""
+    on_file_loaded: str = ""
     """The first of the saved files that the script loaded."""
-    passes: list[Pass] = field(default_factory=list)
-    delivered: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
+    passes: list[ForwardPass] = field(default_factory=list)
+    batch_rng_states: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
     """For each epoch key and batch: the number of earlier updates, and the RNG state at its
     arrival.
     """
     seeds: dict[str, list[Any]] = field(default_factory=dict)
-    lengths: dict[str, list[int]] = field(default_factory=dict)
+    loader_lengths: dict[str, list[int]] = field(default_factory=dict)
     """The results of `len(loader)`, by the source line that called it."""
-    starts: list[dict[str, Tensor]] = field(default_factory=list)
+    initial_weights: list[dict[str, Tensor]] = field(default_factory=list)
     """Each model's tensors at its first call. Only rank 0 keeps this and the following fields."""
-    clippings: list[list[Tensor | None]] = field(default_factory=list)
+    gradients_before_clip: list[list[Tensor | None]] = field(default_factory=list)
     """The full gradients before each clipping call."""
-    updates: list[Update] = field(default_factory=list)
+    updates: list[OptimizerUpdate] = field(default_factory=list)
 
 
-def write(obj: Any, path: Path) -> None:
+def save_atomic(obj: Any, path: Path) -> None:
     """Pickle an object to a file atomically, through a temporary file. Local."""
     torch_save(obj, path.with_suffix(".part"))
     path.with_suffix(".part").rename(path)
 
 
-def read(path: Path, **options: Any) -> Any:
+def load_pickled(path: Path, **options: Any) -> Any:
     """Load a pickled trace or other object; keyword arguments go to `torch.load`. Local."""
     return torch_load(path, weights_only=False, **options)
 
 
-def is_script(file: str) -> bool:
+def is_user_file(file: str) -> bool:
     """Return True if a source file is the user's own rather than a library's. Local."""
-    return not file.startswith(_LIBRARIES)
+    return not file.startswith(_LIBRARY_PATHS)
 
 
-def script_line(frame: FrameType | None = None) -> str:
+def current_script_line(frame: FrameType | None = None) -> str:
     """Return the innermost stack frame in the user's code, formatted as "train.py:31"."""
     frame = frame or sys._getframe(1)
-    while frame is not None and not is_script(frame.f_code.co_filename):
+    while frame is not None and not is_user_file(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None:
         return "the script"

@@ -62,13 +62,13 @@ def parse(argv: list[str]) -> argparse.Namespace:
 def main() -> int:
     args = parse(sys.argv[1:])
     try:
-        return _do(args)
+        return _run_subcommand(args)
     except (ClusterError, ValueError) as error:
         print(f"tests.cluster: {error}", file=sys.stderr)
         return 1
 
 
-def _do(args: argparse.Namespace) -> int:
+def _run_subcommand(args: argparse.Namespace) -> int:
     folder = Path("/tmp", f"cluster-{args.name}")
     cluster = Cluster.find(folder)
     if args.command == "up":

@@ -121,7 +121,7 @@ class Cluster:
         process.stdout.close()
         cluster = Cluster(plan, _children(process.pid)[0], process)
         plan.path("cluster.json").write_text(
-            json.dumps({"pid": cluster.pid, "started": _started(cluster.pid)})
+            json.dumps({"pid": cluster.pid, "started": _process_start_ticks(cluster.pid)})
         )
         try:
             if measure:
@@ -138,7 +138,7 @@ class Cluster:
             noted = json.loads((folder / "cluster.json").read_text())
         except FileNotFoundError:
             return None
-        if _started(noted["pid"]) != noted["started"]:
+        if _process_start_ticks(noted["pid"]) != noted["started"]:
             return None
         return Cluster(Plan.load(str(folder)), noted["pid"])
 
@@ -161,7 +161,7 @@ class Cluster:
         if self._process:
             self._process.wait()
         deadline = time.monotonic() + 20
-        while _started(self.pid) is not None and time.monotonic() < deadline:
+        while _process_start_ticks(self.pid) is not None and time.monotonic() < deadline:
             time.sleep(0.02)
         shutil.rmtree(self.plan.folder, ignore_errors=True)
 
@@ -218,7 +218,7 @@ class Cluster:
 
     def mpirun(self, command: Sequence[str], ranks: int, per_node: int | None = None) -> list[str]:
         """Return the mpirun command line for this cluster, to pass to `start` on the head node."""
-        return [*launchers.words(self.plan, ranks, per_node), *command]
+        return [*launchers.mpirun_argv(self.plan, ranks, per_node), *command]
 
     @staticmethod
     def signal(process: subprocess.Popen[str], number: int) -> None:
@@ -282,7 +282,7 @@ def _children(pid: int) -> list[int]:
     return [int(p) for p in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def _started(pid: int) -> str | None:
+def _process_start_ticks(pid: int) -> str | None:
     """Return a process's start time in ticks, or None if it is gone; detects reused PIDs."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()

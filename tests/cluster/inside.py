@@ -38,7 +38,7 @@ def main() -> None:
 
 def run_head(plan: Plan) -> None:
     """Process 1 of the cluster: switches, nodes, and a server that starts commands on them."""
-    _furnish(plan, HEAD)
+    _set_up_node_mounts(plan, HEAD)
     _ip("link", "set", "lo", "up")
     for switch in dict.fromkeys([CORE, *map(plan.switch, plan.names)]):
         _ip("link", "add", switch, "type", "bridge")
@@ -66,7 +66,7 @@ def _connect(plan: Plan, switch: str) -> None:
     _ip("link", "add", up, "type", "veth", "peer", "name", down)
     for device, bridge in ends.items():
         _ip("link", "set", device, "master", bridge, "up")
-        _shape(plan, device, plan.uplink, [])
+        _limit_link_rate(plan, device, plan.uplink, [])
 
 
 def start_node(plan: Plan, name: str) -> None:
@@ -100,8 +100,8 @@ def start_node(plan: Plan, name: str) -> None:
     _ip("addr", "add", f"{plan.address(name)}/24", "dev", "eth0", prefix=inside)
     _ip("link", "set", "eth0", "up", prefix=inside)
     _route(plan, name, "eth0", inside)
-    _shape(plan, f"up{number}", plan.rate, [])
-    _shape(plan, "eth0", plan.rate, inside)
+    _limit_link_rate(plan, f"up{number}", plan.rate, [])
+    _limit_link_rate(plan, "eth0", plan.rate, inside)
     if plan.data_rate:
         _add_data_link(plan, name, pid)
     plan.path("pids", name).write_text(pid)
@@ -121,13 +121,13 @@ def _add_data_link(plan: Plan, name: str, pid: str) -> None:
     _ip("link", "add", "docker0", "type", "bridge", prefix=inside)
     _ip("addr", "add", BRIDGE, "dev", "docker0", prefix=inside)
     _ip("link", "set", "docker0", "up", prefix=inside)
-    _shape(plan, f"data{number}", plan.data_rate, [])
-    _shape(plan, "eth1", plan.data_rate, inside)
+    _limit_link_rate(plan, f"data{number}", plan.data_rate, [])
+    _limit_link_rate(plan, "eth1", plan.data_rate, inside)
 
 
 def run_node(plan: Plan, name: str) -> None:
     """Run PID 1 of a node: mount its private folders, then only reap orphaned processes."""
-    _furnish(plan, name)
+    _set_up_node_mounts(plan, name)
     print("READY", flush=True)
     os.close(1)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
@@ -138,7 +138,7 @@ def run_node(plan: Plan, name: str) -> None:
             time.sleep(0.2)
 
 
-def _shape(plan: Plan, device: str, rate: str, prefix: list[str]) -> None:
+def _limit_link_rate(plan: Plan, device: str, rate: str, prefix: list[str]) -> None:
     """Limit what leaves through a device.
 
     The burst is small, or small messages would not feel the link at all; a segment must fit into
@@ -163,12 +163,12 @@ def _burst(bits: float) -> int:
     return int(min(max(bits / 8 * _BURST_S, least), largest))
 
 
-def _furnish(plan: Plan, name: str) -> None:
+def _set_up_node_mounts(plan: Plan, name: str) -> None:
     """Host name, hosts file, /dev/shm and /tmp of this node's own; shared folders come back."""
     _run(["hostname", name])
     _run(["mount", "--bind", str(plan.path("hosts")), "/etc/hosts"])
     _run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/dev/shm"])
-    _show_own_interfaces()
+    _mount_node_sysfs()
     shared = {Path(path).resolve() for path in (plan.folder, *plan.shared)}
     hidden = [path for path in shared if path.is_relative_to("/tmp")]
     # One inside another comes back with it.
@@ -187,7 +187,7 @@ def _furnish(plan: Plan, name: str) -> None:
         os.close(handle)
 
 
-def _show_own_interfaces() -> None:
+def _mount_node_sysfs() -> None:
     """A /sys with the network interfaces of this node, and the machine's control groups."""
     groups = os.open("/sys/fs/cgroup", os.O_PATH)
     _run(["mount", "-t", "sysfs", "sysfs", "/sys"])

@@ -49,7 +49,7 @@ def environment(plan: Plan) -> dict[str, str]:
     }
 
 
-def words(plan: Plan, ranks: int, per_node: int | None = None) -> list[str]:
+def mpirun_argv(plan: Plan, ranks: int, per_node: int | None = None) -> list[str]:
     """Return the mpirun command line for `ranks` ranks, `per_node` on each of the first nodes."""
     per_host = per_node or -(-ranks // plan.nodes)
     used = -(-ranks // per_host)

@@ -117,9 +117,9 @@ def test_the_readme_script_resumes_after_a_killed_rank(site: Site, slurm: Slurm)
         return ReadmeTrial(slurm, Site(folder, slurm), random.Random(0), ranks=2, observed=folder)
 
     undisturbed, killed = new_trial("undisturbed"), new_trial("killed")
-    ddp_faults.run(undisturbed, ddp_faults.UNDISTURBED)
-    result = ddp_faults.run(killed, ddp_faults.FAULTS["rank 1 killed"])
-    assert (result["state"], result["resubmissions"]) == ("COMPLETED", 0), killed.said()
+    ddp_faults.run_trial(undisturbed, ddp_faults.UNDISTURBED)
+    result = ddp_faults.run_trial(killed, ddp_faults.FAULTS["rank 1 killed"])
+    assert (result["state"], result["resubmissions"]) == ("COMPLETED", 0), killed.read_logs()
     first, second = result["exit_codes"]
     assert first not in (0, EXIT_INTERNAL)
     assert second == 0

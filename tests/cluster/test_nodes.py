@@ -109,7 +109,7 @@ bucket = torch.ones(1)
 reducer.start(0, bucket)
 reducer.finish()
 reducer.close()
-print("sum", bucket.item(), "lost nodes:", mpi.facts()["lost_node"])
+print("sum", bucket.item(), "lost nodes:", mpi.get_mpi_info()["lost_node"])
 """
 
 

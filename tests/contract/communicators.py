@@ -20,12 +20,12 @@ DTYPES = ("float32", "float64", "int32", "int64", "uint8")
 LENGTHS = (0, 1, 3, 1000, 300_001)
 
 
-def agrees(comm: Communicator, data: bytes) -> bool:
+def all_ranks_equal(comm: Communicator, data: bytes) -> bool:
     """Return True if all ranks hold the same bytes."""
     return len(set(comm.allgather_bytes(data))) == 1
 
 
-def sent(comm: Communicator) -> tuple[int, int]:
+def bytes_sent(comm: Communicator) -> tuple[int, int]:
     return comm.ledger.bytes_sent_intra, comm.ledger.bytes_sent_inter
 
 
@@ -49,10 +49,10 @@ def sums_have_the_same_bits_on_all_ranks(comm: Communicator) -> None:
     for length in (5, 70_001, 600_001):
         buffer = np.random.default_rng(comm.rank).standard_normal(length).astype(np.float32)
         comm.allreduce(buffer)
-        assert agrees(comm, buffer.tobytes())
+        assert all_ranks_equal(comm, buffer.tobytes())
         later = np.random.default_rng(comm.rank).standard_normal(length).astype(np.float32)
         comm.iallreduce(later).wait()
-        assert agrees(comm, later.tobytes())
+        assert all_ranks_equal(comm, later.tobytes())
 
 
 def half_precision_and_strided_buffers_are_refused(comm: Communicator) -> None:
@@ -106,7 +106,7 @@ def empty_payloads_are_legal(comm: Communicator) -> None:
         handle.wait()
 
 
-def parts_of_sums_go_to_their_ranks_and_back(comm: Communicator) -> None:
+def reduce_scatter_and_allgather_round_trip(comm: Communicator) -> None:
     for n in (0, 1, 5, 1000, 4097):
         local = np.arange(n, dtype=np.float64) * (comm.rank + 1)
         comm.reduce_scatter(local)
@@ -124,7 +124,7 @@ def gathered_bytes_may_differ_in_length(comm: Communicator) -> None:
     assert comm.allgather_bytes(payload) == expected
 
 
-def values_arrive_as_json_brings_them(comm: Communicator) -> None:
+def json_collectives_round_trip_values(comm: Communicator) -> None:
     local_value = {"rank": comm.rank, "pair": (1.5, None), "text": "é" * 100 * comm.rank}
     gathered = comm.allgather_json(local_value)
     assert [item["rank"] for item in gathered] == list(range(comm.size))
@@ -153,9 +153,11 @@ def broadcasts_reach_all_from_every_root(comm: Communicator) -> None:
 def a_broadcast_crosses_each_link_once(comm: Communicator) -> None:
     topology = comm.topology
     for root in range(comm.size):
-        before = sent(comm)
+        before = bytes_sent(comm)
         comm.broadcast(np.zeros(10_000, np.uint8), root, 1000)
-        intra, inter = (after - start for after, start in zip(sent(comm), before, strict=True))
+        intra, inter = (
+            after - start for after, start in zip(bytes_sent(comm), before, strict=True)
+        )
         total = np.array([intra, inter], np.int64)
         leaving = np.zeros(topology.n_nodes, np.int64)
         leaving[topology.node_of[comm.rank]] = inter
@@ -226,7 +228,7 @@ def splits_order_by_key_and_share_the_ledger(comm: Communicator) -> None:
         alone.barrier()
 
 
-def groups_follow_the_order_that_all_know(comm: Communicator) -> None:
+def groups_follow_the_shared_labels(comm: Communicator) -> None:
     groups = [rank % 2 for rank in range(comm.size)]
     group = comm.split_by(groups, order=[-rank for rank in range(comm.size)])
     members = [rank for rank in reversed(range(comm.size)) if rank % 2 == comm.rank % 2]
@@ -234,7 +236,7 @@ def groups_follow_the_order_that_all_know(comm: Communicator) -> None:
     assert comm.split_by(groups).rank == comm.rank // 2
 
 
-def a_duplicate_has_messages_of_its_own(comm: Communicator) -> None:
+def a_duplicate_has_separate_messages(comm: Communicator) -> None:
     twin = comm.duplicate()
     assert (twin.rank, twin.size, twin.topology) == (comm.rank, comm.size, comm.topology)
     received = np.empty((2, 1))
@@ -310,7 +312,7 @@ def mailboxes_deliver_in_order_without_waiting(comm: Communicator) -> None:
     assert numbers == {rank: list(range(rounds)) for rank in range(comm.size)}
 
 
-def drain_brings_what_was_posted_before(comm: Communicator) -> None:
+def drain_returns_earlier_posts(comm: Communicator) -> None:
     box = comm.mailbox()
     for dest in range(comm.size):
         for length in (0, 10, 300_000)[: 1 + (comm.rank + dest) % 3]:
@@ -325,13 +327,13 @@ def drain_brings_what_was_posted_before(comm: Communicator) -> None:
     assert box.drain() == []
 
 
-def the_ledger_holds_the_stated_formulas(comm: Communicator) -> None:
+def byte_counts_match_the_formulas(comm: Communicator) -> None:
     rank, size, topology = comm.rank, comm.size, comm.topology
 
     def spent(action: Callable[[], object]) -> tuple[int, int]:
-        before = sent(comm)
+        before = bytes_sent(comm)
         action()
-        after = sent(comm)
+        after = bytes_sent(comm)
         return after[0] - before[0], after[1] - before[1]
 
     right = (rank + 1) % size
@@ -381,21 +383,21 @@ CHECKS: list[Callable[[Communicator], None]] = [
     half_precision_and_strided_buffers_are_refused,
     non_blocking_collectives_complete_in_any_order,
     empty_payloads_are_legal,
-    parts_of_sums_go_to_their_ranks_and_back,
+    reduce_scatter_and_allgather_round_trip,
     gathered_bytes_may_differ_in_length,
-    values_arrive_as_json_brings_them,
+    json_collectives_round_trip_values,
     broadcasts_reach_all_from_every_root,
     a_broadcast_crosses_each_link_once,
     messages_keep_their_order_and_their_tag,
     a_message_must_fill_its_buffer,
     large_messages_cross_without_deadlock,
     splits_order_by_key_and_share_the_ledger,
-    groups_follow_the_order_that_all_know,
-    a_duplicate_has_messages_of_its_own,
+    groups_follow_the_shared_labels,
+    a_duplicate_has_separate_messages,
     node_and_cross_follow_the_topology,
     a_window_is_seen_by_the_whole_node,
     mailboxes_deliver_in_order_without_waiting,
-    drain_brings_what_was_posted_before,
-    the_ledger_holds_the_stated_formulas,
+    drain_returns_earlier_posts,
+    byte_counts_match_the_formulas,
     seconds_are_counted_once,
 ]

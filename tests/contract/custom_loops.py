@@ -52,7 +52,7 @@ def clipping(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model]
 
 
-def by_hand(rows: slice, distribute: Attach) -> list[nn.Module]:
+def manual_update(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     distribute(model)
     for step in range(5):
@@ -64,7 +64,7 @@ def by_hand(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model]
 
 
-def several_passes(rows: slice, distribute: Attach) -> list[nn.Module]:
+def several_backward_passes(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net(last=2).double()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     distribute(model, optimizer)
@@ -105,7 +105,7 @@ def fused_scaler(rows: slice, distribute: Attach) -> list[nn.Module]:
     return scaler(rows, distribute, fused=True)
 
 
-def two_players(rows: slice, distribute: Attach) -> list[nn.Module]:
+def gan_training(rows: slice, distribute: Attach) -> list[nn.Module]:
     """DCGAN's loop, which discards the discriminator's gradient from the generator's pass."""
     make, judge = net(1, last=4).double(), net(2).double()
     of_make = torch.optim.Adam(make.parameters(), lr=0.01)
@@ -167,7 +167,7 @@ def unfreezing(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model]
 
 
-def heads_in_turn(rows: slice, distribute: Attach) -> list[nn.Module]:
+def alternating_heads(rows: slice, distribute: Attach) -> list[nn.Module]:
     """AdamW must skip a parameter that has no gradient."""
     model = nn.ModuleDict({"body": net(last=3), "a": nn.Linear(3, 1), "b": nn.Linear(3, 1)})
     model = model.double()
@@ -182,7 +182,7 @@ def heads_in_turn(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model]
 
 
-def experts(rows: slice, distribute: Attach) -> list[nn.Module]:
+def mixture_of_experts(rows: slice, distribute: Attach) -> list[nn.Module]:
     """Each sample is routed to one of three layers; some get none on a rank, or on all ranks."""
     model = nn.ModuleList(nn.Linear(4, 1) for _ in range(3)).double()
     for number, parameter in enumerate(model.parameters()):
@@ -203,7 +203,7 @@ def experts(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model]
 
 
-def penalty(rows: slice, distribute: Attach) -> list[nn.Module]:
+def gradient_penalty(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     distribute(model, optimizer)
@@ -312,7 +312,7 @@ def adapters(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [model, mean]
 
 
-def normalising(rows: slice, distribute: Attach) -> list[nn.Module]:
+def batch_norm(rows: slice, distribute: Attach) -> list[nn.Module]:
     """Batch normalization over the samples of all ranks, in two shapes."""
     torch.manual_seed(0)
     model = nn.Sequential(
@@ -368,7 +368,7 @@ def complex_weights(rows: slice, distribute: Attach) -> list[nn.Module]:
     return [nn.ParameterList([model["real"], torch.view_as_real(model["spectral"].detach())])]
 
 
-def summed(rows: slice, distribute: Attach) -> list[nn.Module]:
+def sum_reduced_loss(rows: slice, distribute: Attach) -> list[nn.Module]:
     """The loss is a sum over the batch, of which the last rank gives two samples to the first."""
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.003)
@@ -450,16 +450,16 @@ def sharpness_aware(rows: slice, distribute: Attach) -> list[nn.Module]:
 
 LOOPS = [
     clipping,
-    by_hand,
-    several_passes,
+    manual_update,
+    several_backward_passes,
     scaler,
     fused_scaler,
-    two_players,
+    gan_training,
     two_optimizers,
     unfreezing,
-    heads_in_turn,
-    experts,
-    penalty,
+    alternating_heads,
+    mixture_of_experts,
+    gradient_penalty,
     checkpoints,
     reentrant_checkpoints,
     line_search,
@@ -467,12 +467,12 @@ LOOPS = [
     sparse_rows,
     adapters,
     accumulating,
-    normalising,
+    batch_norm,
     complex_weights,
     sharpness_aware,
     contrastive,
     second_order,
-    summed,
+    sum_reduced_loss,
     summed_line_search,
 ]
 
@@ -482,7 +482,7 @@ def values(models: list[nn.Module]) -> np.ndarray:
     return torch.cat(parts).numpy().copy()
 
 
-def ends_where_one_process_ends(comm: Communicator, loop: Loop, **options: object) -> None:
+def assert_matches_single_process(comm: Communicator, loop: Loop, **options: object) -> None:
     rows = slice(comm.rank * N // comm.size, (comm.rank + 1) * N // comm.size)
     attached = []
 

@@ -21,13 +21,13 @@ from contract import topk
 from contract.rig import (
     LRS,
     SHAPES,
-    Rig,
-    Row,
+    ExchangeCase,
+    ExchangeRig,
     Shapes,
     assert_conserved,
     assert_same_bits,
     gradient,
-    summed,
+    summed_gradient,
 )
 from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError
@@ -45,43 +45,43 @@ from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
 ROWS = [
-    Row("dense", Dense(dense_backend="mpi", bucket_mib=2e-4)),
-    Row("dense-int4", Dense(wire_dtype="int4", bucket_mib=1e-3)),
+    ExchangeCase("dense", Dense(dense_backend="mpi", bucket_mib=2e-4)),
+    ExchangeCase("dense-int4", Dense(wire_dtype="int4", bucket_mib=1e-3)),
     *topk.ROWS,
     topk.ADAMW[-2],
-    Row("auto", Auto(**topk.TINY)),
-    Row("powersgd", PowerSgd(start_step=2, min_compression_rate=1.0)),
-    Row("quantise-sign", Quantise(chunk=32)),
-    Row("quantise-qsgd4", Quantise(scheme="qsgd", bits=4, chunk=32)),
-    Row("delayed", Delayed()),
-    Row("none", NoExchange()),
+    ExchangeCase("auto", Auto(**topk.TINY)),
+    ExchangeCase("powersgd", PowerSgd(start_step=2, min_compression_rate=1.0)),
+    ExchangeCase("quantise-sign", Quantise(chunk=32)),
+    ExchangeCase("quantise-qsgd4", Quantise(scheme="qsgd", bits=4, chunk=32)),
+    ExchangeCase("delayed", Delayed()),
+    ExchangeCase("none", NoExchange()),
 ]
 VARIANTS = [
     *topk.ADAMW[:3],
-    Row("powersgd-1", PowerSgd(start_step=0, matrix_rank=1)),
-    Row("powersgd-5", PowerSgd(start_step=0, matrix_rank=5, min_compression_rate=0.5)),
-    Row("quantise-qsgd2", Quantise(scheme="qsgd", bits=2, chunk=32)),
-    Row("quantise-qsgd8", Quantise(scheme="qsgd", bits=8, chunk=64)),
-    Row("quantise-no-feedback", Quantise(chunk=32, feedback=False), conserves=False),
-    Row("dense-auto", Dense(wire_dtype="auto", bucket_mib=4e-4)),
-    Row("delayed-3", Delayed(delay=3)),
+    ExchangeCase("powersgd-1", PowerSgd(start_step=0, matrix_rank=1)),
+    ExchangeCase("powersgd-5", PowerSgd(start_step=0, matrix_rank=5, min_compression_rate=0.5)),
+    ExchangeCase("quantise-qsgd2", Quantise(scheme="qsgd", bits=2, chunk=32)),
+    ExchangeCase("quantise-qsgd8", Quantise(scheme="qsgd", bits=8, chunk=64)),
+    ExchangeCase("quantise-no-feedback", Quantise(chunk=32, feedback=False), conserves=False),
+    ExchangeCase("dense-auto", Dense(wire_dtype="auto", bucket_mib=4e-4)),
+    ExchangeCase("delayed-3", Delayed(delay=3)),
 ]
-"""Cases that issue the same collectives as those in `ROWS`; they run on threads only."""
+"""Cases that issue the same collectives as those in `_SUMMARY_LABELS`; they run on threads only."""
 
 
-def replica(comm: Communicator, row: Row) -> Communicator:
+def replica_comm(comm: Communicator, row: ExchangeCase) -> Communicator:
     """Return the ranks that the case's exchange sums over: all, or this one. Collective."""
     alone = comm.split(comm.rank) if row.config.scope == "rank" else comm
     assert alone is not None
     return alone
 
 
-def what_is_sent_and_what_waits_is_what_came_in(comm: Communicator, row: Row) -> None:
-    rig = Rig(comm, row)
+def output_plus_residual_equals_input(comm: Communicator, row: ExchangeCase) -> None:
+    rig = ExchangeRig(comm, row)
     expected_P = np.zeros(rig.n)
     for step, lr in enumerate(LRS + LRS[:2]):
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
-        expected_P += rig.weight(lr) * summed(comm, step, rig.n)
+        expected_P += rig.gradient_scale(lr) * summed_gradient(comm, step, rig.n)
         if step in (0, 2, 5, 9):
             assert_conserved(rig, expected_P)
     metrics = rig.exchange.tally()
@@ -89,8 +89,8 @@ def what_is_sent_and_what_waits_is_what_came_in(comm: Communicator, row: Row) ->
     rig.exchange.close()
 
 
-def the_residual_norm_is_that_of_the_residuals(comm: Communicator, row: Row) -> None:
-    rig = Rig(comm, row)
+def the_residual_norm_is_that_of_the_residuals(comm: Communicator, row: ExchangeCase) -> None:
+    rig = ExchangeRig(comm, row)
     for step in range(4):
         placed = rig.exchange.state().tensors.get("residual")
         squares = np.zeros(1)
@@ -109,8 +109,10 @@ def the_residual_norm_is_that_of_the_residuals(comm: Communicator, row: Row) -> 
     rig.exchange.close()
 
 
-def micro_batches_unused_parameters_and_ranks_without_samples(comm: Communicator, row: Row) -> None:
-    rig = Rig(comm, row)
+def micro_batches_unused_parameters_and_ranks_without_samples(
+    comm: Communicator, row: ExchangeCase
+) -> None:
+    rig = ExchangeRig(comm, row)
     expected_P = np.zeros(rig.n)
     for step, lr in enumerate(LRS):
         total_P = np.zeros(rig.n)
@@ -127,7 +129,7 @@ def micro_batches_unused_parameters_and_ranks_without_samples(comm: Communicator
                     part_P[rig.flat.slices[position]] = 0.0
                 total_P += part_P
         assert rig.step(local[0], lr, local[1])
-        expected_P += rig.weight(lr) * total_P
+        expected_P += rig.gradient_scale(lr) * total_P
         if step in (1, 4, 7):
             assert_conserved(rig, expected_P)
     rig.exchange.close()
@@ -156,15 +158,15 @@ def odd_gradient(kind: int, rank: int, step: int, n: int) -> np.ndarray:
     return gradient(rank, step, n) * np.float32(1e-20 if kind == 4 else 1.0)
 
 
-def odd_models_and_gradients(comm: Communicator, row: Row) -> None:
+def odd_models_and_gradients(comm: Communicator, row: ExchangeCase) -> None:
     for below, shapes in ODD:
         keys = {"dense_below": below} if isinstance(row.config, Topk | Auto) else {}
-        rig = Rig(comm, replace(row, config=row.config.model_copy(update=keys)), shapes)
+        rig = ExchangeRig(comm, replace(row, config=row.config.model_copy(update=keys)), shapes)
         expected_P = np.zeros(rig.n)
         for step, kind in enumerate((1, 2, 0, 1, 2, 3, 4, 0)):
             assert rig.step([odd_gradient(kind, comm.rank, step, rig.n)], 0.5)
-            assert step or not rig.applied().any(), "a zero gradient must give zero"
-            expected_P += rig.weight(0.5) * np.sum(
+            assert step or not rig.total_applied().any(), "a zero gradient must give zero"
+            expected_P += rig.gradient_scale(0.5) * np.sum(
                 [odd_gradient(kind, rank, step, rig.n) for rank in range(comm.size)],
                 axis=0,
                 dtype=np.float64,
@@ -174,63 +176,63 @@ def odd_models_and_gradients(comm: Communicator, row: Row) -> None:
         rig.exchange.close()
 
 
-def what_a_state_left_waiting_is_sent(comm: Communicator, row: Row) -> None:
+def loaded_residual_is_sent(comm: Communicator, row: ExchangeCase) -> None:
     """A loaded residual is sent; a single rank applies it at once, without any message."""
-    rig = Rig(comm, row)
+    rig = ExchangeRig(comm, row)
     state = rig.exchange.state()
     has_residual = row.conserves and "residual" in state.tensors
     if has_residual:
         state.tensors["residual"].tensor.fill_(2.0)
     rig.exchange.load_state(state)
-    expected_P = rig.waiting()
+    expected_P = rig.total_residual()
     assert expected_P.any() == has_residual
     sent = comm.ledger.bytes_sent_intra, comm.ledger.bytes_sent_inter
     for step in range(3):
         assert rig.step([gradient(comm.rank, step, rig.n)], 0.5)
-        expected_P += rig.weight(0.5) * summed(comm, step, rig.n)
+        expected_P += rig.gradient_scale(0.5) * summed_gradient(comm, step, rig.n)
         assert_conserved(rig, expected_P)
         if comm.size == 1 and not isinstance(row.config, Delayed):
-            assert not rig.waiting().any()
+            assert not rig.total_residual().any()
     if comm.size == 1:
         assert sent == (comm.ledger.bytes_sent_intra, comm.ledger.bytes_sent_inter)
     rig.exchange.close()
 
 
-def state_continues_bitwise(comm: Communicator, row: Row) -> None:
+def state_continues_bitwise(comm: Communicator, row: ExchangeCase) -> None:
     """A second exchange that loads the state continues bitwise like the first."""
-    if by_time(row.config):
+    if depends_on_timing(row.config):
         return
-    row = row.clipped()
-    rig, other = Rig(comm, row), Rig(comm, row)
+    row = row.with_momentum_and_clipping()
+    rig, other = ExchangeRig(comm, row), ExchangeRig(comm, row)
     for step in range(3):
         assert rig.step([gradient(comm.rank, step, rig.n)], 0.3)
-    other.take_over(rig)
+    other.resume_from(rig)
     for step in range(3, 6):
         for both in (rig, other):
             assert both.step([gradient(comm.rank, step, rig.n)], 0.3)
-        assert rig.memory() == other.memory()
+        assert rig.state_bytes() == other.state_bytes()
         assert rig.exchange.state().counters == other.exchange.state().counters
     rig.exchange.close()
     other.exchange.close()
 
 
-def gradients_set_to_none_are_adopted(comm: Communicator, row: Row) -> None:
+def gradients_set_to_none_are_adopted(comm: Communicator, row: ExchangeCase) -> None:
     """`optimizer.zero_grad()` sets gradients to None in loops that use `attach`."""
     if row.config.scope == "rank":
         return  # `attach` refuses it
-    rig = Rig(comm, row)
+    rig = ExchangeRig(comm, row)
     expected_P = np.zeros(rig.n)
     for step in range(4):
         assert rig.step([gradient(comm.rank, step, rig.n)], 0.3, set_to_none=True)
-        expected_P += rig.weight(0.3) * summed(comm, step, rig.n)
+        expected_P += rig.gradient_scale(0.3) * summed_gradient(comm, step, rig.n)
         assert all(rig.flat.owns_gradient(parameter) for parameter in rig.flat.parameters)
     assert_conserved(rig, expected_P)
     rig.exchange.close()
 
 
-def one_value_that_is_not_finite_changes_nothing(comm: Communicator, row: Row) -> None:
-    row = row.clipped()
-    rig, twin = Rig(comm, row), Rig(comm, row)
+def non_finite_step_changes_nothing(comm: Communicator, row: ExchangeCase) -> None:
+    row = row.with_momentum_and_clipping()
+    rig, twin = ExchangeRig(comm, row), ExchangeRig(comm, row)
     refusals = (
         (np.nan, 0, 0),
         (np.inf, comm.size - 1, -1),
@@ -240,63 +242,63 @@ def one_value_that_is_not_finite_changes_nothing(comm: Communicator, row: Row) -
     for step, (value, rank, at) in enumerate(refusals):
         for both in (rig, twin):
             assert both.step([gradient(comm.rank, step, rig.n)], 0.2)
-        before = rig.memory()
+        before = rig.state_bytes()
         grad_P = gradient(comm.rank, 10 + step, rig.n)
         if comm.rank == rank:
             grad_P[at] = value
         assert not rig.step([grad_P], 0.2 * (step % 2))
-        assert rig.memory() == before
+        assert rig.state_bytes() == before
         # A finite step can be refused as well.
         assert rig.step([gradient(comm.rank, 20 + step, rig.n)], 0.2, keep=False)
-        assert rig.memory() == before
-        if skips_steps(row.config):
-            assert before == twin.memory()
+        assert rig.state_bytes() == before
+        if skipped_step_has_no_effect(row.config):
+            assert before == twin.state_bytes()
     assert_same_bits(comm, rig.params().tobytes())
     rig.exchange.close()
     twin.exchange.close()
 
 
-def sums_that_overflow_are_refused(comm: Communicator, row: Row) -> None:
+def sums_that_overflow_are_refused(comm: Communicator, row: ExchangeCase) -> None:
     """All ranks skip a step whose sum overflows, although each gradient is finite."""
     if comm.size == 1 or not row.sums:
         return
-    rig = Rig(comm, row)
+    rig = ExchangeRig(comm, row)
     for step in range(3):
         assert rig.step([gradient(comm.rank, step, rig.n)], 0.5)
-    before = rig.memory()
+    before = rig.state_bytes()
     with np.errstate(over="ignore", invalid="ignore"):
         assert not rig.step([np.full(rig.n, 3e38, np.float32)])
-    assert rig.memory() == before
+    assert rig.state_bytes() == before
     rig.exchange.close()
 
 
-def what_does_not_fit_is_refused(comm: Communicator, row: Row) -> None:
+def wrong_dtype_and_foreign_state_are_refused(comm: Communicator, row: ExchangeCase) -> None:
     """A model of another dtype and the state of another exchange raise ConfigError."""
     if not isinstance(row.config, Dense | Delayed | NoExchange) and ":" not in row.config.kind:
         with pytest.raises(ConfigError, match="sends float32"):
-            Rig(comm, row, dtype=torch.float64)
+            ExchangeRig(comm, row, dtype=torch.float64)
     if not isinstance(row.config, NoExchange):
-        rig = Rig(comm, row)
-        before = rig.memory()
+        rig = ExchangeRig(comm, row)
+        before = rig.state_bytes()
         with pytest.raises(ConfigError, match="Resume with"):
             rig.exchange.load_state(State({"foreign": Placed(torch.ones(3))}))
-        assert rig.memory() == before
+        assert rig.state_bytes() == before
         rig.exchange.close()
 
 
-def skips_steps(config: ExchangeConfig) -> bool:
+def skipped_step_has_no_effect(config: ExchangeConfig) -> bool:
     """Return True if a skipped step does not affect later ones: no rotation, no warm-up."""
     if isinstance(config, Topk):
         return config.algorithm != "exclusive" and not config.warmup_steps
-    return not by_time(config)
+    return not depends_on_timing(config)
 
 
-def by_time(config: ExchangeConfig) -> bool:
+def depends_on_timing(config: ExchangeConfig) -> bool:
     """Return True if the exchange chooses what to send from measured times."""
     return isinstance(config, Auto) or getattr(config, "wire_dtype", "") == "auto"
 
 
-def an_optimiser_of_torch_takes_the_gradient(comm: Communicator, row: Row) -> None:
+def works_with_torch_optimizers(comm: Communicator, row: ExchangeCase) -> None:
     """At full density `attach` equals one process on all data; below it, it still learns."""
     for make, density in (
         (lambda p: torch.optim.SGD(p, lr=0.3, momentum=0.9), 1.0),
@@ -304,15 +306,15 @@ def an_optimiser_of_torch_takes_the_gradient(comm: Communicator, row: Row) -> No
         (lambda p: torch.optim.AdamW(p, lr=0.02), 0.2),
     ):
         keys = {"density": density, "gives": "gradient", "warmup_steps": 0, "xi_every": 0}
-        params, first, last = trained(comm, make, row.config.model_copy(update=keys))
+        params, first, last = train_small_model(comm, make, row.config.model_copy(update=keys))
         assert_same_bits(comm, params.tobytes())
         if density == 1.0:
-            alone, _, _ = trained(None, make)
+            alone, _, _ = train_small_model(None, make)
             np.testing.assert_allclose(params, alone, rtol=1e-4, atol=1e-5)
         assert last < 0.85 * first
 
 
-def trained(
+def train_small_model(
     comm: Communicator | None,
     make: Callable[..., torch.optim.Optimizer],
     config: ExchangeConfig | None = None,
@@ -350,20 +352,20 @@ def trained(
     return vector.numpy().copy(), losses[0], losses[-1]
 
 
-def wait_a_little(late: random.Random, parameter: torch.Tensor) -> None:
+def sleep_randomly(late: random.Random, parameter: torch.Tensor) -> None:
     time.sleep(late.random() * 0.004)
 
 
-def delays_change_nothing(comm: Communicator, row: Row) -> None:
+def delays_change_nothing(comm: Communicator, row: ExchangeCase) -> None:
     """Random per-rank delays in backward change neither the collectives nor the result."""
     shapes = [(30, 20)] * 6 + [(9,)]
     results = []
     for delayed in (False, True):
-        rig = Rig(comm, row, shapes)
+        rig = ExchangeRig(comm, row, shapes)
         late = random.Random(comm.rank)
         if delayed:
             for parameter in rig.flat.parameters:
-                parameter.register_post_accumulate_grad_hook(partial(wait_a_little, late))
+                parameter.register_post_accumulate_grad_hook(partial(sleep_randomly, late))
         for step in range(10):
             assert rig.step([gradient(comm.rank, step, rig.n)], 0.3)
         results.append(rig.params().tobytes())
@@ -371,15 +373,15 @@ def delays_change_nothing(comm: Communicator, row: Row) -> None:
     assert results[0] == results[1]
 
 
-CHECKS: list[Callable[[Communicator, Row], None]] = [
-    what_is_sent_and_what_waits_is_what_came_in,
+CHECKS: list[Callable[[Communicator, ExchangeCase], None]] = [
+    output_plus_residual_equals_input,
     micro_batches_unused_parameters_and_ranks_without_samples,
-    one_value_that_is_not_finite_changes_nothing,
+    non_finite_step_changes_nothing,
     state_continues_bitwise,
-    what_a_state_left_waiting_is_sent,
+    loaded_residual_is_sent,
     gradients_set_to_none_are_adopted,
     sums_that_overflow_are_refused,
-    what_does_not_fit_is_refused,
+    wrong_dtype_and_foreign_state_are_refused,
     odd_models_and_gradients,
     the_residual_norm_is_that_of_the_residuals,
 ]

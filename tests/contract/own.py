@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from contract import exchanges, policies, regularisers, rules
-from contract.rig import Rig, Row
+from contract.rig import ExchangeCase, ExchangeRig
 from hpctrain.batch import AdaptiveTable, BatchTable
-from hpctrain.config.loader import from_mapping, load
+from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.exchange import ExchangeTable
 from hpctrain.regularise import RegulariserTable
 from hpctrain.sync import RuleTable
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.trained import trained
@@ -31,7 +31,7 @@ else:
     import tomli as tomllib
 
 Check = Callable[[], object]
-TABLES = {
+SECTIONS = {
     ExchangeTable: "exchange",
     RuleTable: "sync",
     BatchTable: "batch",
@@ -49,7 +49,7 @@ RUN: dict[str, Any] = {
 }
 
 
-def checks_of(kind: str, keys: str) -> dict[str, Check]:
+def collect_checks(kind: str, keys: str) -> dict[str, Check]:
     """Return all contract checks that apply to a user-defined method, by name.
 
     Args:
@@ -65,29 +65,29 @@ def checks_of(kind: str, keys: str) -> dict[str, Check]:
     cls = None
     with suppress(ModuleNotFoundError):  # loading the configuration gives a better error
         cls = getattr(importlib.import_module(module), name, None)
-    bases = [base for base in TABLES if inspect.isclass(cls) and issubclass(cls, base)]
-    section = TABLES[bases[0]] if bases else "exchange"  # its error explains the problem
+    bases = [base for base in SECTIONS if inspect.isclass(cls) and issubclass(cls, base)]
+    section = SECTIONS[bases[0]] if bases else "exchange"  # its error explains the problem
     if bases and issubclass(cls, AdaptiveTable):
         table = {"batch_global": 32, "batch_max": 256} | table
     is_list = section in ("sync", "regulariser")
     tree = RUN | {section: [table] if is_list else table}
     if section == "sync":
         tree |= {"exchange": {"kind": "none"}}
-    run = from_mapping(tree).run
+    run = load_config_from_dict(tree).run
     config = getattr(run, section)[0] if is_list else getattr(run, section)
-    checks = {"resumed": partial(a_run_goes_on_where_it_was_stopped, tree)}
+    checks = {"resumed": partial(resumed_run_matches_uninterrupted, tree)}
     if section == "exchange":
-        row = row_of(config)
+        row = make_exchange_case(config)
         for number, check in enumerate(exchanges.CHECKS):
             node_of = [[0, 1], [0, 1, 1]][number % 2]
-            checks[check.__name__] = partial(on_threads, partial(check, row=row), node_of)
+            checks[check.__name__] = partial(run_check_on_threads, partial(check, row=row), node_of)
     elif section == "sync":
         checks["state_continues_bitwise"] = partial(
-            on_threads, partial(rules.state_continues_bitwise, config=config), [0, 1, 1]
+            run_check_on_threads, partial(rules.state_continues_bitwise, config=config), [0, 1, 1]
         )
         if not config.counts_from_start:
             checks["one_rank_is_a_no_op"] = partial(
-                on_threads, partial(rules.one_rank_is_a_no_op, config=config), [0, 1]
+                run_check_on_threads, partial(rules.one_rank_is_a_no_op, config=config), [0, 1]
             )
     else:
         for check in (policies if section == "batch" else regularisers).CHECKS:
@@ -95,7 +95,7 @@ def checks_of(kind: str, keys: str) -> dict[str, Check]:
     return checks
 
 
-def on_threads(check: Callable[[Communicator], object], node_of: list[int]) -> None:
+def run_check_on_threads(check: Callable[[Communicator], object], node_of: list[int]) -> None:
     """Run a check with one thread per rank; `node_of` gives each rank's node."""
     try:
         run_threads(len(node_of), check, node_of=node_of)
@@ -103,25 +103,28 @@ def on_threads(check: Callable[[Communicator], object], node_of: list[int]) -> N
         raise (error.__cause__ or error) from None  # hide the thread harness
 
 
-def row_of(config: ExchangeTable) -> Row:
+def make_exchange_case(config: ExchangeTable) -> ExchangeCase:
     """Wrap an exchange configuration, and detect whether it must conserve the gradient sum."""
 
     def has_residual(comm: Communicator) -> bool:
-        rig = Rig(comm, Row("own", config))
+        rig = ExchangeRig(comm, ExchangeCase("own", config))
         result = "residual" in rig.exchange.state().tensors
         rig.exchange.close()
         return result
 
-    return Row("own", config, sums=config.exact or run_threads(2, has_residual)[0])
+    return ExchangeCase("own", config, sums=config.exact or run_threads(2, has_residual)[0])
 
 
-def a_run_goes_on_where_it_was_stopped(tree: dict[str, Any]) -> None:
+def resumed_run_matches_uninterrupted(tree: dict[str, Any]) -> None:
     """Two ranks that resume from step 7 of 12 reach the same results as without a stop."""
     uninterrupted = trained(tree, [0, 0])
     with tempfile.TemporaryDirectory() as work_dir:
         run_dir = uninterrupted.left_at(7, Path(work_dir) / "run")
-        loaded = load(run_dir / "config.toml")
+        loaded = load_config(run_dir / "config.toml")
         resumed = run_threads(
-            2, lambda comm: run_on(World(comm), loaded, Options(out=run_dir, resume="auto"))
+            2,
+            lambda comm: run_training(
+                ProcessGroupInfo(comm), loaded, StartOptions(out=run_dir, resume="auto")
+            ),
         )
     assert resumed[0].results == uninterrupted.outcomes[0].results

@@ -9,32 +9,34 @@ from collections.abc import Iterator
 
 from hpctrain.batch import BatchTable, Decision, Seen
 from hpctrain.noise.estimate import GroupSums
-from tests.batch_inputs import noise, one_size, restored, seen, times
+from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
 
-LOOKS = 200
+N_DECISIONS = 200
 
 
-def inputs() -> Iterator[Seen]:
+def random_observations() -> Iterator[Seen]:
     """Yield random policy inputs: missing values, small and large noise, times, inf and NaN."""
     rng = random.Random(4)
     step = samples = 0
-    for _ in range(LOOKS):
+    for _ in range(N_DECISIONS):
         step, samples = step + rng.randint(1, 40), samples + rng.randint(64, 4096)
         b_s = 10.0 ** rng.uniform(0.1, 6)
         known = {
-            "noise": rng.choice([None, noise(None, low=b_s), noise(b_s, b_s / 2, b_s * 3)]),
-            "times": rng.choice([None, times(b_s), one_size(b_s)]),
+            "noise": rng.choice(
+                [None, make_noise(None, low=b_s), make_noise(b_s, b_s / 2, b_s * 3)]
+            ),
+            "times": rng.choice([None, make_times(b_s), one_size_times(b_s)]),
             "latest": rng.choice([None, GroupSums(4, 256.0, 300.0 * b_s, b_s)]),
             "epoch_diversity": rng.choice([None, b_s, math.inf, math.nan]),
             "losses": [(at, rng.random()) for at in range(max(step - 50, 0), step, 5)],
         }
-        yield seen(step, samples=samples, **known)
+        yield make_inputs(step, samples=samples, **known)
 
 
-def decisions_are_possible_and_follow_from_what_is_seen(config: BatchTable) -> None:
+def decisions_are_valid_and_deterministic(config: BatchTable) -> None:
     """Every rank decides separately from the same inputs, so the decisions must be equal."""
     policies = config.build(), config.build()
-    for known in inputs():
+    for known in random_observations():
         decision, other = (policy.decide(known) for policy in policies)
         assert decision == other, "two ranks would take different batches"
         assert isinstance(decision, Decision)
@@ -45,17 +47,17 @@ def decisions_are_possible_and_follow_from_what_is_seen(config: BatchTable) -> N
         json.dumps(decision.facts, allow_nan=False)
 
 
-def a_policy_with_its_state_decides_as_if_never_stopped(config: BatchTable) -> None:
+def restored_policy_makes_the_same_decisions(config: BatchTable) -> None:
     uninterrupted, policy = config.build(), config.build()
-    for number, known in enumerate(inputs()):
+    for number, known in enumerate(random_observations()):
         if number % 10 == 5:
-            policy = restored(config, policy)
+            policy = restore_policy(config, policy)
         assert policy.decide(known) == uninterrupted.decide(known), (
             f"after a checkpoint, at decision {number}"
         )
 
 
 CHECKS = [
-    decisions_are_possible_and_follow_from_what_is_seen,
-    a_policy_with_its_state_decides_as_if_never_stopped,
+    decisions_are_valid_and_deterministic,
+    restored_policy_makes_the_same_decisions,
 ]

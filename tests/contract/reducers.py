@@ -58,7 +58,7 @@ def sums_are_those_of_all_ranks(comm: Communicator, make: Make) -> None:
         reducer.close()
 
 
-def a_rank_may_get_its_part_alone(comm: Communicator, make: Make) -> None:
+def reduce_scatter_leaves_each_rank_its_shard(comm: Communicator, make: Make) -> None:
     reducer = make(comm, names=NAMES, wire_dtype="native", scatter=True)
     for step in range(2):
         buckets = gradients(comm.rank, step, torch.float64)
@@ -106,7 +106,7 @@ def bytes_in_half_precision_are_counted(comm: Communicator, make: Make, wire_dty
     slice_bytes = 2 * n // size
     expected = np.array(topology.alltoall_bytes(rank, slice_bytes))
     if size > 1:
-        expected += topology.to_peer_bytes(rank, (rank + 1) % size, (size - 1) * slice_bytes)
+        expected += topology.p2p_bytes(rank, (rank + 1) % size, (size - 1) * slice_bytes)
     np.testing.assert_array_equal(after - before, expected)
 
 
@@ -115,7 +115,7 @@ def native_bytes_follow_the_ring(comm: Communicator, make: Make) -> None:
     before = comm.ledger.bytes_sent_intra, comm.ledger.bytes_sent_inter
     reduce_step(reducer, [torch.ones(1000), torch.ones(24)])
     reducer.close()
-    big, small = (comm.topology.ring_bytes(comm.rank, nbytes) for nbytes in (4000, 96))
+    big, small = (comm.topology.ring_allreduce_bytes(comm.rank, nbytes) for nbytes in (4000, 96))
     assert comm.ledger.bytes_sent_intra - before[0] == big[0] + small[0]
     assert comm.ledger.bytes_sent_inter - before[1] == big[1] + small[1]
     assert comm.ledger.source == "formula"
@@ -135,7 +135,7 @@ def buckets_out_of_order_or_of_odd_shape_are_refused(comm: Communicator, make: M
     comm.barrier()
 
 
-def closing_with_buckets_under_way_does_not_hang(comm: Communicator, make: Make) -> None:
+def closing_with_buckets_in_flight_does_not_hang(comm: Communicator, make: Make) -> None:
     """This happens when an exception unwinds, and the all-reduces may never complete."""
     reducer = make(comm, names=["a"], wire_dtype="native")
     reducer.start(0, torch.ones(3))

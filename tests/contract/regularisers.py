@@ -31,19 +31,19 @@ def make_flat() -> FlatModel:
         )
 
 
-def gradient(flat: FlatModel, step: int) -> None:
+def add_gradient(flat: FlatModel, step: int) -> None:
     """Add the noisy gradient of a quadratic at the current parameters."""
     noise = torch.Generator().manual_seed(step)
     noise_P = torch.randn(flat.n_params, generator=noise, dtype=torch.float64)
     flat.grads_P.add_(flat.params_P + 0.1 * noise_P)
 
 
-def step(regulariser: Regulariser, flat: FlatModel, number: int) -> bytes:
+def run_step(regulariser: Regulariser, flat: FlatModel, number: int) -> bytes:
     """Run one step as the training loop does, and return the parameters' bytes."""
     flat.zero_grad()
     before_P = flat.params_P.clone()
-    regulariser.perturb(number, partial(gradient, flat, number))
-    gradient(flat, number)
+    regulariser.perturb(number, partial(add_gradient, flat, number))
+    add_gradient(flat, number)
     regulariser.restore()
     assert torch.equal(flat.params_P, before_P), "restore did not undo perturb"
     regulariser.adjust_gradient(number, 32)
@@ -56,21 +56,23 @@ def ranks_of_a_replica_do_the_same(config: RegulariserTable) -> None:
     flats = make_flat(), make_flat()
     ranks = [(config.build(flat, 7), flat) for flat in flats]
     for number in range(STEPS):
-        first, second = (step(regulariser, flat, number) for regulariser, flat in ranks)
+        first, second = (run_step(regulariser, flat, number) for regulariser, flat in ranks)
         assert first == second, "ranks with equal parameters, seed and step must add the same"
 
 
-def another_with_its_state_goes_on_as_it_would(config: RegulariserTable) -> None:
+def restored_state_continues_bitwise(config: RegulariserTable) -> None:
     flat, later = make_flat(), make_flat()
     regulariser, other = config.build(flat, 7), config.build(later, 7)
     for number in range(STEPS):
-        step(regulariser, flat, number)
+        run_step(regulariser, flat, number)
     later.params_P.copy_(flat.params_P)
     state = regulariser.state()
     copies = {n: replace(p, tensor=p.tensor.clone()) for n, p in state.tensors.items()}
     other.load_state(State(copies, dict(state.counters)))
     for number in range(STEPS, 2 * STEPS):
-        assert step(regulariser, flat, number) == step(other, later, number), f"at step {number}"
+        assert run_step(regulariser, flat, number) == run_step(other, later, number), (
+            f"at step {number}"
+        )
 
 
-CHECKS = [ranks_of_a_replica_do_the_same, another_with_its_state_goes_on_as_it_would]
+CHECKS = [ranks_of_a_replica_do_the_same, restored_state_continues_bitwise]

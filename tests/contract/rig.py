@@ -18,7 +18,7 @@ from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import OptimiserConfig, Sgd
-from hpctrain.state import Span, State
+from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_reducer
 
@@ -28,7 +28,7 @@ LRS = (0.5, 0.1, 0.0, 0.3, 1.0, 0.02, 0.2, 0.4)
 
 
 @dataclass(frozen=True)
-class Row:
+class ExchangeCase:
     """A named exchange configuration under test, with the guarantees that it gives."""
 
     name: str
@@ -42,13 +42,13 @@ class Row:
     def __str__(self) -> str:
         return self.name
 
-    def clipped(self) -> Row:
+    def with_momentum_and_clipping(self) -> ExchangeCase:
         """Return this case with an optimizer of the same kind that has state and clips."""
         rule = {"momentum": 0.9, "nesterov": True} if isinstance(self.optimiser, Sgd) else {}
         return replace(self, optimiser=self.optimiser.model_copy(update=rule | {"clip_norm": 30.0}))
 
 
-class Given(nn.Module):
+class ShapedParameters(nn.Module):
     """A module with random parameters of the given shapes, identical on all ranks."""
 
     def __init__(self, shapes: Shapes) -> None:
@@ -59,23 +59,23 @@ class Given(nn.Module):
         )
 
 
-class Rig:
+class ExchangeRig:
     """One rank's model and gradient exchange under test. Construction is collective."""
 
     def __init__(
         self,
         comm: Communicator,
-        row: Row,
+        row: ExchangeCase,
         shapes: Shapes = SHAPES,
         dtype: torch.dtype = torch.float32,
     ) -> None:
         self.comm, self.row = comm, row
-        self.flat = FlatModel(Given(shapes).to(dtype), row.config.comes_last)
+        self.flat = FlatModel(ShapedParameters(shapes).to(dtype), row.config.comes_last)
         reducers = partial(make_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0)
         self.exchange = row.config.build(ExchangeContext(self.flat, comm, reducers, row.optimiser))
         self.n = self.flat.n_params
-        self.begun_P = self.params()
-        self.given_P = np.zeros(self.n)
+        self.initial_P = self.params()
+        self.output_P = np.zeros(self.n)
         self.arrived = False
         """True if the last step produced a gradient."""
 
@@ -118,20 +118,20 @@ class Rig:
         self.arrived = len(unknown) < len(self.flat.parameters)
         has_gradient = self.exchange.gives == "gradient" and self.arrived
         if has_gradient and finite and keep is not False:
-            self.given_P += self.flat.grads_P.numpy()
+            self.output_P += self.flat.grads_P.numpy()
         return finite
 
-    def applied(self) -> np.ndarray:
+    def total_applied(self) -> np.ndarray:
         """Return the sum of all the exchange's outputs so far, as gradients or as updates."""
         if self.exchange.gives == "gradient":
-            return self.given_P.copy()
-        return self.begun_P.astype(np.float64) - self.params()
+            return self.output_P.copy()
+        return self.initial_P.astype(np.float64) - self.params()
 
-    def weight(self, lr: float) -> float:
+    def gradient_scale(self, lr: float) -> float:
         """Return the factor by which the exchange scales a gradient at this learning rate."""
         return lr if self.exchange.gives == "update" else 1.0
 
-    def waiting(self) -> np.ndarray:
+    def total_residual(self) -> np.ndarray:
         """Return the sum over ranks of all residuals and in-flight gradients. Collective."""
         total_P = np.zeros(self.n)
         tensors = self.exchange.state().tensors
@@ -140,7 +140,7 @@ class Rig:
                 total_P += placed.tensor.numpy() if name.startswith("sum.") else 0.0
         if placed := tensors.get("residual"):
             values = placed.tensor.numpy().astype(np.float64).ravel()
-            spans = placed.pieces.spans if placed.pieces else [Span.whole(0, self.n)]
+            spans = placed.pieces.spans if placed.pieces else [StridedRange.contiguous(0, self.n)]
             where = [span.indices().numpy() for span in spans]
             indices = np.concatenate([np.empty(0, np.int64), *where])
             assert len(indices) == len(values)
@@ -148,19 +148,19 @@ class Rig:
         self.comm.allreduce(total_P)
         return total_P
 
-    def memory(self) -> list[bytes]:
+    def state_bytes(self) -> list[bytes]:
         """Return the bytes of the parameters, the outputs and the exchange's state."""
         tensors = self.exchange.state().tensors
         return [
             self.params().tobytes(),
-            self.given_P.tobytes(),
+            self.output_P.tobytes(),
             *(tensors[name].tensor.numpy().tobytes() for name in sorted(tensors)),
         ]
 
-    def take_over(self, other: Rig) -> None:
+    def resume_from(self, other: ExchangeRig) -> None:
         """Copy the parameters and the exchange's state from another rig on the same rank."""
         self.flat.params_P.copy_(other.flat.params_P)
-        self.begun_P, self.given_P = other.begun_P, other.given_P.copy()
+        self.initial_P, self.output_P = other.initial_P, other.output_P.copy()
         state = other.exchange.state()
         copies = {
             name: replace(placed, tensor=placed.tensor.clone())
@@ -170,10 +170,10 @@ class Rig:
 
 
 def train(
-    comm: Communicator, row: Row, steps: int, shapes: Shapes = SHAPES
+    comm: Communicator, row: ExchangeCase, steps: int, shapes: Shapes = SHAPES
 ) -> list[tuple[np.ndarray, np.ndarray]]:
     """Train, and return each step's exchanged gradient and this rank's residual. Collective."""
-    rig = Rig(comm, row, shapes)
+    rig = ExchangeRig(comm, row, shapes)
     history = []
     for step in range(steps):
         assert rig.step([gradient(comm.rank, step, rig.n)])
@@ -189,7 +189,7 @@ def gradient(rank: int, step: int, n: int) -> np.ndarray:
     return (rng.standard_normal(n) * np.exp(rng.standard_normal(n))).astype(np.float32)
 
 
-def summed(comm: Communicator, step: int, n: int) -> np.ndarray:
+def summed_gradient(comm: Communicator, step: int, n: int) -> np.ndarray:
     return np.sum([gradient(rank, step, n) for rank in range(comm.size)], axis=0, dtype=np.float64)
 
 
@@ -203,14 +203,14 @@ def assert_close(actual: np.ndarray, expected: np.ndarray, tolerance: float = 2e
     np.testing.assert_allclose(actual, expected, rtol=0, atol=tolerance * scale * 4)
 
 
-def assert_conserved(rig: Rig, expected_P: np.ndarray) -> None:
+def assert_conserved(rig: ExchangeRig, expected_P: np.ndarray) -> None:
     """Assert that output plus residuals equals the input, bitwise on all ranks. Collective."""
     assert_same_bits(rig.comm, rig.params().tobytes())
-    assert_same_bits(rig.comm, rig.applied().tobytes())
+    assert_same_bits(rig.comm, rig.total_applied().tobytes())
     if not rig.row.sums:
         return
-    waiting_P = rig.waiting()
+    waiting_P = rig.total_residual()
     if rig.row.conserves or rig.comm.size == 1:
-        assert_close(rig.applied() + waiting_P, expected_P)
+        assert_close(rig.total_applied() + waiting_P, expected_P)
     else:
         assert not waiting_P.any()

@@ -9,19 +9,19 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.compress.int4 import FourBits
+from hpctrain.compress.int4 import Int4Codec
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.fedaware import min_norm_weights
-from hpctrain.sync.gossip_mixing import mixing_matrix
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.gossip_mixing import build_mixing_matrix
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.rule_chain import NamedRule, Rules
-from hpctrain.sync.sync_schedule import Elapsed
+from hpctrain.sync.rule_chain import NamedRule, RuleChain
+from hpctrain.sync.sync_schedule import ElapsedProgress
 from hpctrain.transport.communicator import Communicator
 
 N, STEPS, LR = 7, 12, 0.1
@@ -62,23 +62,23 @@ class Replica:
         running = []
         for number, (config, group_of) in enumerate(zip(rules, groups, strict=True)):
             alone = comm.split(comm.rank, 0)
-            payload = TravellingVector(self.flat, {}, alone, config.buffers)
+            payload = SyncPayload(self.flat, {}, alone, config.buffers)
             members = ReplicaGroup(comm, range(comm.size), group_of, payload.size)
             context = RuleContext(members, payload, gradient_norm=self.flat.grad_norm)
             running.append(NamedRule(f"{number}", config.build(context), payload))
-        self.rules = Rules(running)
+        self.rules = RuleChain(running)
 
     def step(self, step: int, rank: int) -> np.ndarray:
         """Run a step with the gradient of `rank`; return the live parameters. Collective."""
         x_N = self.flat.params_P.numpy()
         self.flat.grads_P.copy_(torch.from_numpy(gradient(rank, step, x_N)))
-        at = StepInfo(Elapsed(step, step / STEPS), LR, loss(rank, step), 1)
+        at = StepInfo(ElapsedProgress(step, step / STEPS), LR, loss(rank, step), 1)
         self.rules.before_update(at)
         self._sgd.step(LR)
         self.rules.after_update(at)
         return x_N
 
-    def take_over(self, other: Replica) -> None:
+    def resume_from(self, other: Replica) -> None:
         """Copy the parameters and the methods' state from another replica on the same rank."""
         other.rules.finish_pending()
         self.flat.params_P.copy_(other.flat.params_P)
@@ -112,7 +112,7 @@ class Case:
     dtype: torch.dtype = torch.float64
 
 
-def textbook(case: Case, size: int) -> np.ndarray:
+def run_textbook(case: Case, size: int) -> np.ndarray:
     """Run the reference recursion; return all replicas' parameters, (STEPS, size, N)."""
     x_MN = np.tile(start_N(), (size, 1))
     memory: dict[str, np.ndarray] = {}
@@ -190,7 +190,7 @@ def easgd(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
 
 def dsgd(graph: str) -> Recursion:
     def mix(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
-        x_MN[:] = mixing_matrix(graph, len(x_MN), step - 1) @ x_MN
+        x_MN[:] = build_mixing_matrix(graph, len(x_MN), step - 1) @ x_MN
 
     return mix
 
@@ -225,7 +225,7 @@ def qsparse(density: float) -> Recursion:
     return exchange
 
 
-def in_four_bits(node_of: Sequence[int]) -> Recursion:
+def int4_average(node_of: Sequence[int]) -> Recursion:
     """Return the recursion that averages parameter changes in 4 bits between nodes.
 
     They are summed unquantized within a node. Each of its ranks then carries one shard to the other
@@ -243,19 +243,21 @@ def in_four_bits(node_of: Sequence[int]) -> Recursion:
             first, end = shard_bounds(N, seat, seats)
             for owner in range(nodes):
                 owned = slice(*(first + cut for cut in shard_bounds(end - first, owner, nodes)))
-                others = [as_read(moved[node, owned]) for node in range(nodes) if node != owner]
-                start[owned] += as_read(moved[owner, owned] + sum(others)) / len(x_MN)
+                others = [
+                    int4_round_trip(moved[node, owned]) for node in range(nodes) if node != owner
+                ]
+                start[owned] += int4_round_trip(moved[owner, owned] + sum(others)) / len(x_MN)
         x_MN[:] = start
 
     return exchange
 
 
-def as_read(x_N: np.ndarray) -> np.ndarray:
+def int4_round_trip(x_N: np.ndarray) -> np.ndarray:
     """Return a vector after 4-bit quantization and dequantization."""
-    code, read = FourBits(len(x_N)), torch.zeros(len(x_N))
+    code, read = Int4Codec(len(x_N)), torch.zeros(len(x_N))
     message = np.empty(code.message_bytes(len(x_N)), np.uint8)
-    code.write(torch.tensor(x_N, dtype=torch.float32), message)
-    code.add(message, read)
+    code.encode(torch.tensor(x_N, dtype=torch.float32), message)
+    code.decode_add(message, read)
     return read.double().numpy()
 
 
@@ -282,12 +284,12 @@ CASES = {
 def equals_textbook(comm: Communicator, case: Case) -> None:
     """Assert that every rank's parameters follow the reference recursion. Collective."""
     history = train(comm, [case.rule], [[0] * comm.size], dtype=case.dtype)
-    expected = textbook(case, comm.size)[:, comm.rank]
+    expected = run_textbook(case, comm.size)[:, comm.rank]
     rtol, atol = (1e-9, 1e-12) if case.dtype == torch.float64 else (1e-5, 1e-7)
     np.testing.assert_allclose(history, expected, rtol=rtol, atol=atol)
 
 
-def two_levels(comm: Communicator) -> None:
+def two_level_averaging_equals_textbook(comm: Communicator) -> None:
     """Pairs of ranks average at every second step, and all ranks at every sixth. Collective."""
     groups = [rank // 2 for rank in range(comm.size)]
     near, far = Average(every=2), Average(every=6)
@@ -301,7 +303,7 @@ def two_levels(comm: Communicator) -> None:
         if step % 6 == 0:
             x_MN[:] = x_MN.mean(0)
 
-    expected = textbook(Case(near, recursion), comm.size)[:, comm.rank]
+    expected = run_textbook(Case(near, recursion), comm.size)[:, comm.rank]
     np.testing.assert_allclose(history, expected, rtol=1e-9, atol=1e-12)
 
 
@@ -323,7 +325,7 @@ def state_continues_bitwise(
     first, other = (Replica(comm, [config], [[0] * comm.size], dtype) for _ in range(2))
     for step in range(1, STEPS // 2 + 1):
         first.step(step, comm.rank)
-    other.take_over(first)
+    other.resume_from(first)
     for step in range(STEPS // 2 + 1, STEPS + 1):
         results = [replica.step(step, comm.rank).tobytes() for replica in (first, other)]
         assert results[0] == results[1], f"another one with its state differs at step {step}"

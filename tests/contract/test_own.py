@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from contract.own import Check, checks_of
+from contract.own import Check, collect_checks
 from hpctrain.errors import ConfigError
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     kind, keys = (metafunc.config.getoption(name) for name in ("own", "keys"))
     try:
-        checks = checks_of(kind, keys) if kind else {}
+        checks = collect_checks(kind, keys) if kind else {}
     except ConfigError as error:
         raise pytest.UsageError(str(error).partition(": ")[2]) from None
     metafunc.parametrize("check", checks.values(), ids=list(checks))

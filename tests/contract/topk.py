@@ -10,17 +10,17 @@ import torch
 
 from contract.rig import (
     LRS,
-    Rig,
-    Row,
+    ExchangeCase,
+    ExchangeRig,
     assert_close,
     assert_conserved,
     assert_same_bits,
     gradient,
-    summed,
+    summed_gradient,
 )
-from hpctrain.compress.sparse_codec import Coding
+from hpctrain.compress.sparse_codec import SparseEncoding
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.topk.sparse_reduce_scatter import Cyclic
+from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
@@ -28,20 +28,20 @@ from hpctrain.transport.communicator import Communicator
 TINY = {"density": 0.1, "dense_below": 20, "bucket_mib": 2e-4}
 
 
-def topk(algorithm: str, index: str, values: str, gives: str, **keys: object) -> Row:
+def topk(algorithm: str, index: str, values: str, gives: str, **keys: object) -> ExchangeCase:
     who = "" if keys.get("hierarchy", True) else "-flat"
     extra = "".join(f"-{key}" for key in keys if key != "hierarchy")
     table = TINY | {
         "algorithm": algorithm, "index": index, "values": values, "gives": gives, **keys
     }  # fmt: skip
-    return Row(
+    return ExchangeCase(
         f"{algorithm}-{index}-{values}-{gives}{who}{extra}",
         Topk(**table),
         conserves=bool(keys.get("feedback", True)),
     )
 
 
-def with_adamw(row: Row) -> Row:
+def with_adamw(row: ExchangeCase) -> ExchangeCase:
     """Switch a case to AdamW, whose updates `updates_plus_residual_follow_adamw` checks."""
     return replace(row, name=f"{row}-adamw", sums=False, optimiser=AdamW(weight_decay=0.0))
 
@@ -62,55 +62,55 @@ ROWS = [
 ]
 
 
-def full_density_is_dense(comm: Communicator, row: Row) -> None:
+def full_density_is_dense(comm: Communicator, row: ExchangeCase) -> None:
     """At density 1 all ranks are bitwise equal, and match the optimizer up to rounding."""
     rule = {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}
     config = row.config.model_copy(update={"density": 1.0, "warmup_steps": 0})
-    rig = Rig(comm, replace(row, config=config, optimiser=Sgd(**rule)))
+    rig = ExchangeRig(comm, replace(row, config=config, optimiser=Sgd(**rule)))
     weights_P = torch.from_numpy(rig.params().astype(np.float64)).requires_grad_()
     sgd = torch.optim.SGD([weights_P], lr=1.0, **rule)
     given_P = np.zeros(rig.n)
     for step, lr in enumerate(LRS):
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
-        given_P += summed(comm, step, rig.n)
-        weights_P.grad = torch.from_numpy(summed(comm, step, rig.n))
+        given_P += summed_gradient(comm, step, rig.n)
+        weights_P.grad = torch.from_numpy(summed_gradient(comm, step, rig.n))
         sgd.param_groups[0]["lr"] = lr
         sgd.step()
-    assert not rig.waiting().any()
+    assert not rig.total_residual().any()
     if rig.exchange.gives == "update":
         assert_close(rig.params(), weights_P.detach().numpy())
     else:
-        assert_close(rig.applied(), given_P)
+        assert_close(rig.total_applied(), given_P)
     assert_same_bits(comm, rig.params().tobytes())
     rig.exchange.close()
 
 
-def all_that_came_in_is_momentum_sgd(comm: Communicator, row: Row) -> None:
+def updates_plus_residual_follow_sgd(comm: Communicator, row: ExchangeCase) -> None:
     """The parameters minus all residuals move as under momentum SGD, up to rounding."""
     config = row.config.model_copy(update={"masking": False})
-    rig = Rig(comm, replace(row, config=config, optimiser=Sgd(momentum=0.9)))
+    rig = ExchangeRig(comm, replace(row, config=config, optimiser=Sgd(momentum=0.9)))
     weights_P, velocity_P = rig.params().astype(np.float64), np.zeros(rig.n)
     for step in range(12):
         lr = LRS[step % len(LRS)]
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
-        velocity_P = 0.9 * velocity_P + summed(comm, step, rig.n)
+        velocity_P = 0.9 * velocity_P + summed_gradient(comm, step, rig.n)
         weights_P -= lr * velocity_P
-        assert_close(rig.params() - rig.waiting(), weights_P, 1e-4)
+        assert_close(rig.params() - rig.total_residual(), weights_P, 1e-4)
     rig.exchange.close()
 
 
-def all_that_came_in_is_adamw(comm: Communicator, row: Row) -> None:
+def updates_plus_residual_follow_adamw(comm: Communicator, row: ExchangeCase) -> None:
     """The parameters get the mean of the groups' AdamW directions, possibly late, and decay."""
     config = row.config.model_copy(update={"masking": False})
     rule = AdamW(betas=[0.8, 0.95], eps=1e-3, weight_decay=0.1, clip_norm=20.0)
-    rig = Rig(comm, replace(row, config=config, optimiser=rule))
-    groups, _ = parties_of(comm, config)
+    rig = ExchangeRig(comm, replace(row, config=config, optimiser=rule))
+    groups, _ = compression_groups(comm, config)
     count = len(groups)
     moved = [torch.zeros(rig.n, dtype=torch.float64, requires_grad=True) for _ in groups]
     adamw = torch.optim.AdamW(moved, betas=tuple(rule.betas), eps=rule.eps, weight_decay=0.0)
     decays_P = np.concatenate([np.full(s.numel(), len(s) > 1) for s in rig.flat.shapes])
     for step in range(12):
-        before_P, waited_P, lr = rig.params(), rig.waiting(), LRS[step % len(LRS)]
+        before_P, waited_P, lr = rig.params(), rig.total_residual(), LRS[step % len(LRS)]
         for vector, ranks in zip(moved, groups, strict=True):
             grad_P = np.sum([gradient(r, step, rig.n) for r in ranks], axis=0, dtype=np.float64)
             grad_P *= min(1.0, rule.clip_norm / (np.sqrt(count) * np.linalg.norm(grad_P)))
@@ -120,15 +120,15 @@ def all_that_came_in_is_adamw(comm: Communicator, row: Row) -> None:
         adamw.step()
         fresh_P = sum(item - now.detach() for item, now in zip(begun, moved, strict=True)) / count
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
-        sent_P = waited_P + fresh_P.numpy() - rig.waiting()
+        sent_P = waited_P + fresh_P.numpy() - rig.total_residual()
         kept_P = 1.0 - lr * rule.weight_decay * decays_P
         assert_close(rig.params(), before_P * kept_P - sent_P, 1e-5)
     assert_same_bits(comm, rig.params().tobytes())
-    gradients_are_taken_ahead_of_half_of_what_waits(rig, groups)
+    assert_look_ahead_shift(rig, groups)
     rig.exchange.close()
 
 
-def gradients_are_taken_ahead_of_half_of_what_waits(rig: Rig, groups: list[list[int]]) -> None:
+def assert_look_ahead_shift(rig: ExchangeRig, groups: list[list[int]]) -> None:
     """`look_ahead` shifts by half the group's residual times the groups, and is fully undone."""
     waiting = np.zeros((len(groups), rig.n))
     local = next(number for number, ranks in enumerate(groups) if rig.comm.rank in ranks)
@@ -148,7 +148,7 @@ def gradients_are_taken_ahead_of_half_of_what_waits(rig: Rig, groups: list[list[
     assert rig.params().tobytes() == before_P.tobytes()
 
 
-def parties_of(comm: Communicator, config: Topk) -> tuple[list[list[int]], int]:
+def compression_groups(comm: Communicator, config: Topk) -> tuple[list[list[int]], int]:
     """Return the ranks of each compression group, and the number of shards per bucket."""
     topology = comm.topology
     if not config.hierarchy:
@@ -157,11 +157,11 @@ def parties_of(comm: Communicator, config: Topk) -> tuple[list[list[int]], int]:
     return nodes, min(len(ranks) for ranks in nodes)
 
 
-def shards_of(rig: Rig) -> list[tuple[int, int, int]]:
+def shard_ranges(rig: ExchangeRig) -> list[tuple[int, int, int]]:
     """Return (start, stop, k) of each shard, with k = 0 if dense; a bucket per large parameter."""
     config = rig.row.config
     assert isinstance(config, Topk)
-    groups, places = parties_of(rig.comm, config)
+    groups, places = compression_groups(rig.comm, config)
     result, small = [], []
     for where, shape in zip(rig.flat.slices, rig.flat.shapes, strict=True):
         if config.comes_last(shape):
@@ -181,12 +181,12 @@ def shards_of(rig: Rig) -> list[tuple[int, int, int]]:
     return result
 
 
-def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
+def gather_is_the_textbook_algorithm(comm: Communicator, row: ExchangeCase) -> None:
     """Alistarh et al. 2018, Algorithm 1, with momentum before selection (Lin et al. 2018)."""
     rule = Sgd(momentum=0.9, nesterov=True, weight_decay=0.02, clip_norm=20.0)
     config = row.config.model_copy(update={"bucket_mib": 1e-6})
-    rig = Rig(comm, replace(row, config=config, optimiser=rule))
-    groups, _ = parties_of(comm, rig.row.config)
+    rig = ExchangeRig(comm, replace(row, config=config, optimiser=rule))
+    groups, _ = compression_groups(comm, rig.row.config)
     count = len(groups)
     weights_P = rig.params().astype(np.float64)
     residual, velocity = np.zeros((2, count, rig.n))
@@ -201,7 +201,7 @@ def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
             grad_P += rule.weight_decay / count * weights_P
             velocity[group] = rule.momentum * velocity[group] + grad_P
             acc_P = residual[group] + lr * (grad_P + rule.momentum * velocity[group])
-            for start, stop, k in shards_of(rig):
+            for start, stop, k in shard_ranges(rig):
                 chosen = np.argsort(-np.abs(acc_P[start:stop]), kind="stable")[: k or stop - start]
                 where = start + chosen
                 total_P[where] += acc_P[where]
@@ -212,7 +212,7 @@ def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
         weights_P -= total_P
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
         assert_close(rig.params(), weights_P, 1e-5)
-        assert_close(rig.waiting(), residual.sum(0), 1e-5)
+        assert_close(rig.total_residual(), residual.sum(0), 1e-5)
     for name, group_sum in (("residual", residual), ("velocity", velocity)):
         placed = rig.exchange.state().tensors.get(name)
         if placed is None:
@@ -226,17 +226,17 @@ def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
     rig.exchange.close()
 
 
-def exactly_k_entries_go_out(comm: Communicator, row: Row) -> None:
+def exactly_k_elements_are_sent(comm: Communicator, row: ExchangeCase) -> None:
     """With float32 values, the residual is zero exactly at the sent elements."""
     config = row.config.model_copy(update={"bucket_mib": 1e-6, "xi_every": 0})
-    rig = Rig(comm, replace(row, config=config))
-    groups, places = parties_of(comm, config)
+    rig = ExchangeRig(comm, replace(row, config=config))
+    groups, places = compression_groups(comm, config)
     count = len(groups)
-    cut = {(start, stop): k for start, stop, k in shards_of(rig)}
+    cut = {(start, stop): k for start, stop, k in shard_ranges(rig)}
     for step in range(12):
-        before_P = rig.applied()
+        before_P = rig.total_applied()
         rig.step([gradient(comm.rank, step, rig.n)], 0.5)
-        changed = np.flatnonzero(rig.applied() - before_P)
+        changed = np.flatnonzero(rig.total_applied() - before_P)
         placed = rig.exchange.state().tensors["residual"]
         assert placed.pieces is not None
         at = 0
@@ -261,14 +261,14 @@ def exactly_k_entries_go_out(comm: Communicator, row: Row) -> None:
     rig.exchange.close()
 
 
-def exact_bytes(rig: Rig) -> int:
+def exact_bytes(rig: ExchangeRig) -> int:
     """Return the bytes that all ranks send per step, including headers and unused capacity."""
     config = rig.row.config
     assert isinstance(config, Topk)
     coding = config.coding
-    size = len(parties_of(rig.comm, config)[0])
+    size = len(compression_groups(rig.comm, config)[0])
     total = 0
-    for start, stop, k in shards_of(rig):
+    for start, stop, k in shard_ranges(rig):
         n = stop - start
         if not k:
             total += size * (2 * (size - 1) * 4 * n // size)
@@ -276,11 +276,11 @@ def exact_bytes(rig: Rig) -> int:
             total += size * (size - 1) * coding.slot_bytes(n, k)
         elif config.algorithm == "exclusive":
             part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
-            places = Coding(coding.index, "none").slot_bytes(part, k_part)
-            numbers = Coding("none", coding.value).slot_bytes(part, k_part)
+            places = SparseEncoding(coding.index, "none").slot_bytes(part, k_part)
+            numbers = SparseEncoding("none", coding.value).slot_bytes(part, k_part)
             total += size * (size - 1) * (places + 2 * numbers)
         else:
-            part, k_part = Cyclic(n, size).length(0), k / size
+            part, k_part = BlockCyclicPartition(n, size).part_length(0), k / size
             capacity = min(part, k, int(np.ceil(k_part + 4 * k_part**0.5)))
             total += size * (size - 1) * (
                 coding.slot_bytes(part, capacity) + coding.slot_bytes(part, -(-k // size))
@@ -288,15 +288,15 @@ def exact_bytes(rig: Rig) -> int:
     return total
 
 
-def formula_bytes(rig: Rig) -> float:
+def formula_bytes(rig: ExchangeRig) -> float:
     """Return the bytes that one group sends per step by the documented formulas."""
     config = rig.row.config
     assert isinstance(config, Topk)
-    size = len(parties_of(rig.comm, config)[0])
+    size = len(compression_groups(rig.comm, config)[0])
     index = {"uint32": 4, "block16": 2}[config.index]
     value = {"float32": 4, "float16": 2, "bfloat16": 2, "sign": 0.125}[config.values]
     total = 0.0
-    for start, stop, k in shards_of(rig):
+    for start, stop, k in shard_ranges(rig):
         if not k:
             total += 2 * (size - 1) / size * 4 * (stop - start)
         elif config.algorithm == "gather":
@@ -308,9 +308,9 @@ def formula_bytes(rig: Rig) -> float:
     return total
 
 
-def bytes_counted_are_bytes_stated(comm: Communicator, row: Row) -> None:
+def bytes_counted_are_bytes_stated(comm: Communicator, row: ExchangeCase) -> None:
     config = row.config.model_copy(update={"bucket_mib": 1e-6, "warmup_steps": 0, "xi_every": 0})
-    rig = Rig(comm, replace(row, config=config), [(90, 800), (6,), (7, 11), (70, 30)])
+    rig = ExchangeRig(comm, replace(row, config=config), [(90, 800), (6,), (7, 11), (70, 30)])
     ledger = comm.ledger
     for step in range(3):
         before = np.array([ledger.bytes_sent_intra, ledger.bytes_sent_inter], np.int64)
@@ -323,50 +323,52 @@ def bytes_counted_are_bytes_stated(comm: Communicator, row: Row) -> None:
             assert spent[0] == 0
         metrics = rig.exchange.tally()
         np.testing.assert_allclose(metrics["bytes_formula"], formula_bytes(rig), rtol=1e-9)
-        sent = sum(k or stop - start for start, stop, k in shards_of(rig))
+        sent = sum(k or stop - start for start, stop, k in shard_ranges(rig))
         np.testing.assert_allclose(metrics["density"], sent / rig.n, rtol=1e-9)
     rig.exchange.close()
 
 
-def warm_up_goes_down_to_the_density(comm: Communicator, row: Row) -> None:
+def warm_up_goes_down_to_the_density(comm: Communicator, row: ExchangeCase) -> None:
     """The density goes down in stages and nothing is lost on the way."""
     config = row.config.model_copy(update={"warmup_steps": 6, "density": 0.01, "tune": None})
-    rig = Rig(comm, replace(row, config=config))
+    rig = ExchangeRig(comm, replace(row, config=config))
     expected_P = np.zeros(rig.n)
     densities = []
     for step in range(9):
         rig.step([gradient(comm.rank, step, rig.n)], 0.5)
-        expected_P += rig.weight(0.5) * summed(comm, step, rig.n)
+        expected_P += rig.gradient_scale(0.5) * summed_gradient(comm, step, rig.n)
         assert_conserved(rig, expected_P)
         densities.append(rig.exchange.tally()["density"])
     assert densities == sorted(densities, reverse=True)
-    if len(parties_of(comm, config)[0]) > 1:
+    if len(compression_groups(comm, config)[0]) > 1:
         assert densities[0] > 2 * densities[-1]
     rig.exchange.close()
 
 
-def a_dense_step_sends_all_that_waits(comm: Communicator, row: Row) -> None:
+def a_dense_step_sends_the_residual(comm: Communicator, row: ExchangeCase) -> None:
     """A dense step empties the residual, unless the step is skipped."""
-    rig = Rig(comm, row)
+    rig = ExchangeRig(comm, row)
     for step in range(5):
         assert rig.step([gradient(comm.rank, step, rig.n)])
-    before_P = rig.waiting()
+    before_P = rig.total_residual()
     assert before_P.any()
     rig.step([gradient(comm.rank, 5, rig.n)], keep=False)
-    np.testing.assert_array_equal(rig.waiting(), before_P)
+    np.testing.assert_array_equal(rig.total_residual(), before_P)
     assert rig.step([gradient(comm.rank, 5, rig.n)])
     assert rig.exchange.tally()["density"] == 1.0
-    assert not rig.waiting().any()
+    assert not rig.total_residual().any()
     rig.exchange.close()
 
 
-CHECKS: list[Callable[[Communicator, Row], None]] = [
+CHECKS: list[Callable[[Communicator, ExchangeCase], None]] = [
     full_density_is_dense,
     bytes_counted_are_bytes_stated,
     warm_up_goes_down_to_the_density,
 ]
 """For every row."""
-AUTO = [Row(algorithm, Auto(**TINY, algorithm=algorithm)) for algorithm in ("gather", "owner")]
+AUTO = [
+    ExchangeCase(algorithm, Auto(**TINY, algorithm=algorithm)) for algorithm in ("gather", "owner")
+]
 """They time the dense form from the sixth step on."""
 TELESCOPES = [row for row in ROWS if row.conserves and row.config.gives == "update"]
 ADAMW = [with_adamw(row) for row in TELESCOPES]

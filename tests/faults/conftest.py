@@ -57,7 +57,7 @@ class Job:
             )  # fmt: skip
 
     def wait(self) -> int:
-        """The launcher's exit code; fails the test if there is none after `HANGS_S`."""
+        """The launcher's exit code; fails the test if there is none after `HANG_TIMEOUT_S`."""
         try:
             return self.process.wait(HANGS_S)
         except subprocess.TimeoutExpired:

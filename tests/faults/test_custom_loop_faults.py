@@ -91,4 +91,4 @@ def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, output, ru
     done = run_ranks(2, script, env={"HPCTRAIN_OUT": str(run), "PAUSE": "0"})
     result = read_status(run)
     assert (done.returncode, result.exit_code, result.state) == (code, code, "failed"), done.stderr
-    assert output in status_text.status(run)
+    assert output in status_text.format_status(run)

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.runs import status_text
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
 from tests.needs import why_no_horovod
@@ -102,7 +102,7 @@ def test_a_stop_request_checkpoints_exits_75_and_resumes_bitwise(jobs, undisturb
         if attempt == 2:
             job.process.send_signal(signal.SIGUSR1)
         else:
-            status_text.stop(run)
+            status_text.request_stop(run)
         stop_request.touch()
         assert_stopped(job, run)
         stop_request.unlink()
@@ -265,7 +265,12 @@ def test_another_number_of_ranks_continues_the_same_samples(jobs):
     together = jobs.folder / "together.toml"
     together.write_text('base = "base.toml"\n' + exact)
     uninterrupted = jobs.folder / "whole"
-    run_threads(2, lambda comm: run_on(World(comm), load(together), Options(out=uninterrupted)))
+    run_threads(
+        2,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), load_config(together), StartOptions(out=uninterrupted)
+        ),
+    )
     expected, result = losses(uninterrupted), losses(run)
     assert result.keys() == expected.keys()
     for step, loss in expected.items():

@@ -126,7 +126,7 @@ def test_a_state_with_nan_replaces_no_checkpoint(run):
     assert (code, run.status.state) == (70, "failed"), output
     assert "inf or NaN in the state" in output
     assert "unused" in output
-    saved = manifest.checkpoints(run.folder / "checkpoints")
+    saved = manifest.list_checkpoints(run.folder / "checkpoints")
     assert saved
     for file in (file for folder in saved for file in folder.glob("*.safetensors")):
         with_nan = [name for name, tensor in load_file(file).items() if tensor.isnan().any()]
@@ -142,7 +142,7 @@ def test_a_run_with_harmless_oddities_completes_and_is_saved(run):
     code, output = run.start("late")
     assert (code, run.status.state, run.status.step) == (0, "complete", 12), output
     assert "missing: rank 0 (" in output
-    assert manifest.latest(run.folder / "checkpoints").step == 12
+    assert manifest.find_latest(run.folder / "checkpoints").step == 12
     weight = run.exported_weight()
     if run.entry_point == "train":
         assert [line["step"] for line in lines(run.folder, "eval")] == [4, 8, 12]

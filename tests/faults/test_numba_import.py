@@ -47,15 +47,15 @@ for command in (["--help"], *checks):
     without_numba(command)
 
 import torch
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.exchange import Dense
-from hpctrain.trainer.entrypoint import run_on
-from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.builder import StartOptions, ProcessGroupInfo
 from hpctrain.transport.threads import run_threads
 from pathlib import Path
 
-dense = load(Path("dense.toml"))
-run_threads(2, lambda comm: run_on(World(comm), dense, Options(out=Path("dense"))))
+dense = load_config(Path("dense.toml"))
+run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), dense, StartOptions(out=Path("dense"))))
 without_numba("a dense run")
 
 def train(begin):

@@ -54,7 +54,7 @@ def test_of_two_jobs_started_at_once_one_trains(jobs):
     assert refused.wait() == 2, refused.text()
     assert "this run is still running (process" in refused.text()
     wait_for_steps(run, 6, owner)
-    status_text.stop(run)
+    status_text.request_stop(run)
     assert owner.wait() == 75, owner.text()
     assert_each_step_once(run)
 
@@ -79,7 +79,7 @@ def test_a_run_moves_between_nodes(jobs):
     third = start(jobs, run, "node3", SLURM_JOB_ID="13", HPCTRAIN_SUCCEEDS="12")
     wait_for_steps(run, 10, third, attempt=3)
     assert "gave no sign of life" not in third.text(), "it did not listen for a minute"
-    status_text.stop(run)
+    status_text.request_stop(run)
     assert third.wait() == 75, third.text()
     assert_each_step_once(run)
     assert read_status(run).host == "node3"
@@ -87,5 +87,5 @@ def test_a_run_moves_between_nodes(jobs):
 
 def test_of_28_pairs_of_starts_with_slow_files_one_trains_at_a_time():
     """Every order of renaming, reading, renewing and removing: benchmarks/faults/lock_races.py."""
-    results = lock_races.pairs(28, seed=3, beside=7)
+    results = lock_races.run_pairs(28, seed=3, parallel=7)
     assert not [result for result in results if not result["good"]]

@@ -194,5 +194,5 @@ def test_planted_files_have_no_effect_and_secrets_stay_unreadable(place):
     visible = as_other_user(lambda: readable_files(runs))
     assert {"second/status.json", "second/config.toml", "second/metrics.jsonl"} <= set(visible)
     assert not [name for name in visible if "secret" in (runs / name).read_text(errors="replace")]
-    assert "complete" in as_other_user(lambda: status_text.status(runs / "second"))
+    assert "complete" in as_other_user(lambda: status_text.format_status(runs / "second"))
     assert as_other_user(lambda: len(load_history(runs / "second").steps["step"])) == n_steps

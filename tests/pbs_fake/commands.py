@@ -74,7 +74,7 @@ def qsig(pbs: Pbs, argv: list[str]) -> None:
     if len(argv) != 3 or argv[0] != "-s":
         raise Refused("usage: qsig [-s signal] job_identifier...", USAGE)
     _job(pbs, argv[2], "qsig")
-    pbs.tell(argv[2], signal.Signals[f"SIG{argv[1].removeprefix('SIG')}"])
+    pbs.send_signal(argv[2], signal.Signals[f"SIG{argv[1].removeprefix('SIG')}"])
 
 
 def qrerun(pbs: Pbs, argv: list[str]) -> None:

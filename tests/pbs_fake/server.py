@@ -144,7 +144,7 @@ class Pbs:
             self._release()
         raise AssertionError(f"more than {limit} jobs: a chain without end")
 
-    def tell(self, job_id: str, number: signal.Signals) -> None:
+    def send_signal(self, job_id: str, number: signal.Signals) -> None:
         """Signal every process of the job's session, also the login shell, as qsig does."""
         for process in _session(self.job(job_id)["session"]):
             with contextlib.suppress(ProcessLookupError):
@@ -274,7 +274,7 @@ class Pbs:
                 depend = job["request"]["depend"]
                 if job["state"] != "H" or not depend or job["request"]["held"]:
                     continue
-                verdicts = [_met(kind, jobs[self.full(other)]) for kind, other in depend]
+                verdicts = [_dependency_met(kind, jobs[self.full(other)]) for kind, other in depend]
                 if all(verdicts):
                     job["state"] = "Q"
                 elif False in verdicts:
@@ -300,7 +300,7 @@ class Pbs:
             new.replace(self.root / "jobs.json")
 
 
-def _met(kind: str, other: Record) -> bool | None:
+def _dependency_met(kind: str, other: Record) -> bool | None:
     """Return True or False if a job dependency is decided, else None."""
     if kind == "after":
         return True if other["state"] in "RF" else None

@@ -66,21 +66,21 @@ class Runner:
         self.stderr = stderr
         self.unselected = 0
         self.collection_errors = ""
-        self._meetings = 0
+        self._n_exchanges = 0
         faulthandler.register(DUMP_SIGNAL, file=stderr, all_threads=True)
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Print at once, past pytest's capture, each line with this rank's number."""
         lines = "".join(f"[rank {self.rank}] {line}\n" for line in text.splitlines())
         os.write(self.stderr, lines.encode(errors="replace"))
 
-    def meet(self, code: int, timeout_s: float) -> list[int | None]:
+    def exchange_codes(self, code: int, timeout_s: float) -> list[int | None]:
         """Return every rank's code, or None for ranks that time out. Collective."""
-        self._meetings += 1
+        self._n_exchanges += 1
         others = [rank for rank in range(self.size) if rank != self.rank]
         sent = bytearray([code])
         codes = {rank: bytearray(1) for rank in others}
-        tag = self._meetings % 30000
+        tag = self._n_exchanges % 30000
         posts = [self.control.Isend(sent, rank, tag) for rank in others]
         waits = {rank: self.control.Irecv(codes[rank], rank, tag) for rank in others}
         deadline_s = time.monotonic() + timeout_s
@@ -94,12 +94,12 @@ class Runner:
             self.mpi.Request.Waitall(posts)
         return [received.get(rank) for rank in range(self.size)]
 
-    def end_all(self, why: str, code: int) -> None:
+    def dump_stacks_and_abort(self, why: str, code: int) -> None:
         """Print why and every rank's stacks, then end all ranks."""
-        self.say(why)
+        self.log(why)
         for rank, (host, pid) in enumerate(self.peers):
             if host == socket.gethostname():
-                self.say(f"stacks of rank {rank}:")
+                self.log(f"stacks of rank {rank}:")
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, DUMP_SIGNAL)
                 time.sleep(STAGGER_S)
@@ -110,18 +110,18 @@ class Runner:
         time.sleep(1.0)
         self.mpi.COMM_WORLD.Abort(code)
 
-    def deadlock(self, nodeid: str, limit_s: float) -> None:
+    def abort_on_timeout(self, nodeid: str, limit_s: float) -> None:
         """Dump this rank's stacks and abort all ranks; each rank's own timer calls it."""
         time.sleep(STAGGER_S * self.rank)
-        self.say(f"{nodeid}: not done after {limit_s:g} s; this rank's stacks:")
+        self.log(f"{nodeid}: not done after {limit_s:g} s; this rank's stacks:")
         faulthandler.dump_traceback(self.stderr, all_threads=True)
         time.sleep(STAGGER_S * (self.size - self.rank))
         self.abort(EXIT_DEADLOCK)
 
     @contextlib.contextmanager
-    def watch(self, nodeid: str, limit_s: float) -> Iterator[None]:
+    def time_limit(self, nodeid: str, limit_s: float) -> Iterator[None]:
         """End all ranks if the block takes longer than its limit."""
-        timer = threading.Timer(limit_s, self.deadlock, (nodeid, limit_s))
+        timer = threading.Timer(limit_s, self.abort_on_timeout, (nodeid, limit_s))
         timer.daemon = True
         timer.start()
         # For code that never gives the interpreter up, where no Python thread can run.
@@ -132,7 +132,7 @@ class Runner:
             timer.cancel()
             faulthandler.cancel_dump_traceback_later()
 
-    def agree(
+    def merge_reports(
         self, nodeid: str, reports: list[pytest.TestReport], grace_s: float
     ) -> list[pytest.TestReport]:
         """Return the test's reports, marked as failed if it failed on any rank. Collective."""
@@ -141,15 +141,15 @@ class Runner:
         outcome = FAILED if failed else SKIPPED if skipped else PASSED
         if failed and self.size > 1:
             sections = "".join(f"\n-- {title}\n{text}" for title, text in failed.sections)
-            self.say(f"{nodeid} failed in {failed.when}\n{failed.longreprtext}{sections}")
-        codes = self.meet(outcome, grace_s if failed else float("inf"))
+            self.log(f"{nodeid} failed in {failed.when}\n{failed.longreprtext}{sections}")
+        codes = self.exchange_codes(outcome, grace_s if failed else float("inf"))
         absent = [rank for rank, code in enumerate(codes) if code not in (PASSED, SKIPPED, FAILED)]
         if absent:
             known = [rank for rank, code in enumerate(codes) if code == FAILED]
             if not known:
                 why = f"{nodeid}: rank(s) {absent} left the tests (an internal error?)"
-                self.end_all(f"{why}; all ranks end", EXIT_DEADLOCK)
-            self.end_all(
+                self.dump_stacks_and_abort(f"{why}; all ranks end", EXIT_DEADLOCK)
+            self.dump_stacks_and_abort(
                 f"{nodeid}: failed on rank(s) {known}; rank(s) {absent} did not come out of it "
                 f"within {grace_s:g} s. Their stacks follow, then all ranks end.",
                 EXIT_FAILED,
@@ -189,10 +189,10 @@ class Runner:
         """Keep the tests of this launch size."""
         selected, dropped = [], []
         for item in items:
-            marker = item.get_closest_marker("ranks") if of_this_folder(item) else None
+            marker = item.get_closest_marker("ranks") if is_rank_test(item) else None
             fits = marker is None or not marker.args or self.size in marker.args
             (selected if fits else dropped).append(item)
-            if of_this_folder(item):
+            if is_rank_test(item):
                 item.add_marker(pytest.mark.timeout(0))  # this runner's own watch ends all ranks
         if dropped:
             items[:] = selected
@@ -202,7 +202,7 @@ class Runner:
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         """Fail on all ranks if one could not collect, or collected other tests. Collective."""
-        self.come("to the end of collection", COLLECTED)
+        self.checked_barrier("to the end of collection", COLLECTED)
         local = (self.collection_errors, [item.nodeid for item in session.items])
         gathered = self.control.allgather(local)
         for rank, (errors, nodeids) in enumerate(gathered):
@@ -217,18 +217,18 @@ class Runner:
         self, item: pytest.Item, nextitem: pytest.Item | None
     ) -> bool | None:
         """Run one test on all ranks, and report their merged outcome. Collective."""
-        if not of_this_folder(item):
+        if not is_rank_test(item):
             return None
-        limit_s, grace_s = limits(item)
+        limit_s, grace_s = get_timeouts(item)
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-        with self.watch(item.nodeid, limit_s):
+        with self.time_limit(item.nodeid, limit_s):
             try:
                 reports = runtestprotocol(item, nextitem=nextitem, log=False)
             except BaseException as error:  # pytest.exit and Ctrl-C: the others would wait for ever
-                self.say(f"{item.nodeid}: left by {error!r}; all ranks end")
+                self.log(f"{item.nodeid}: left by {error!r}; all ranks end")
                 self.abort(EXIT_FAILED)
                 raise
-            reports = self.agree(item.nodeid, reports, grace_s)
+            reports = self.merge_reports(item.nodeid, reports, grace_s)
         for report in reports:
             item.ihook.pytest_runtest_logreport(report=report)
         item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
@@ -239,23 +239,23 @@ class Runner:
         """Agree on one exit code; having no test for this size is no failure. Collective."""
         if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self.unselected:
             session.exitstatus = exitstatus = pytest.ExitCode.OK
-        self.come("to the end of the session", ENDED)
+        self.checked_barrier("to the end of the session", ENDED)
         session.exitstatus = max(self.control.allgather(int(exitstatus)))
 
-    def come(self, where: str, code: int) -> None:
+    def checked_barrier(self, where: str, code: int) -> None:
         """Wait for all ranks, and abort if one times out or is at another point. Collective."""
-        codes = self.meet(code, START_S)
+        codes = self.exchange_codes(code, START_S)
         absent = [rank for rank, other in enumerate(codes) if other != code]
         if absent:
             why = f"rank(s) {absent} did not come {where} (an internal error?); all ranks end"
-            self.end_all(why, EXIT_DEADLOCK)
+            self.dump_stacks_and_abort(why, EXIT_DEADLOCK)
 
 
-def of_this_folder(item: pytest.Item) -> bool:
+def is_rank_test(item: pytest.Item) -> bool:
     return item.path.is_relative_to(HERE)
 
 
-def limits(item: pytest.Item) -> tuple[float, float]:
+def get_timeouts(item: pytest.Item) -> tuple[float, float]:
     marker = item.get_closest_marker("ranks")
     options = marker.kwargs if marker else {}
     return float(options.get("limit_s", LIMIT_S)), float(options.get("grace_s", GRACE_S))

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from tests.golden_run import MLP, step_losses
 from tests.needs import HOROVOD
 
@@ -22,7 +22,9 @@ SHARE = 4
 
 def run(comm, tree: dict[str, Any], folder: Path, resume: str = "never") -> list[float]:
     """Every step's loss, as rank 0 recorded it."""
-    run_on(World(comm), from_mapping(tree), Options(out=folder, resume=resume))
+    run_training(
+        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+    )
     comm.barrier()
     return step_losses(folder)
 

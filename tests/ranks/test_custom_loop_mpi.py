@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from contract.custom_loops import LOOPS, ends_where_one_process_ends
+from contract.custom_loops import LOOPS, assert_matches_single_process
 
-from benchmarks.correctness.example_scripts import SCRIPTS, distance
+from benchmarks.correctness.example_scripts import SCRIPTS, relative_weight_distance
 from hpctrain.exchange import Dense
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_gra
 def check_all(comm, backend):
     for loop in LOOPS:
         exchange = Dense(dense_backend=backend, bucket_mib=1e-4)
-        ends_where_one_process_ends(comm, loop, exchange=exchange)
+        assert_matches_single_process(comm, loop, exchange=exchange)
 
 
 @pytest.mark.ranks(3)
@@ -32,4 +32,4 @@ def test_ranks_reach_the_weights_of_a_single_process_with_horovod(comm):
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 def test_example_scripts_reach_the_weights_of_a_single_process(script, rank_tmp_path, monkeypatch):
     monkeypatch.chdir(rank_tmp_path)
-    assert distance(script, torch.float64) < 1e-9
+    assert relative_weight_distance(script, torch.float64) < 1e-9

@@ -11,7 +11,7 @@ import pytest
 from data_files import write_mnist
 
 from hpctrain.data import Digits, Idx, Synthetic, Text
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -82,8 +82,8 @@ def test_all_ranks_together_hold_one_copy(
     read_all(warm_up.train)
     before = pss_of_all(comm)
     data: DataSets = make(SET_BYTES, rank_tmp_path, comm).load(comm.node(), 0)
-    order = SampleOrder(len(data.train), 0, comm.rank, comm.size)
-    order.next(64)
+    order = GlobalBatchSampler(len(data.train), 0, comm.rank, comm.size)
+    order.next_indices(64)
     read_all(data.train)
     grown = pss_of_all(comm) - before
     assert data.nbytes >= 0.97 * SET_BYTES

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.analysis.diversity import measure_run
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import World
+from hpctrain.analysis.diversity import measure_run_diversity
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -21,10 +21,12 @@ TREE = {
 
 @pytest.mark.ranks(3)
 def test_diversity_equals_that_of_a_single_rank(comm: Communicator) -> None:
-    loaded = from_mapping(TREE)
-    result = measure_run(loaded, World(comm), rank_samples=40)
-    (alone,) = run_threads(1, lambda entry: measure_run(loaded, World(entry), rank_samples=40))
+    loaded = load_config_from_dict(TREE)
+    result = measure_run_diversity(loaded, ProcessGroupInfo(comm), rank_samples=40)
+    (alone,) = run_threads(
+        1, lambda entry: measure_run_diversity(loaded, ProcessGroupInfo(entry), rank_samples=40)
+    )
     assert result.diversity.b_s == pytest.approx(alone.diversity.b_s, rel=1e-10)
-    assert result.rank == pytest.approx(alone.rank, rel=1e-6)
+    assert result.effective_rank == pytest.approx(alone.effective_rank, rel=1e-6)
     gathered = comm.allgather_bytes(result.to_json().encode())
     assert len(set(gathered)) == 1

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 from contract import exchanges, topk
-from contract.rig import Row
+from contract.rig import ExchangeCase
 from torch import nn
 
 from hpctrain.exchange import Auto, Topk
@@ -18,14 +18,14 @@ from hpctrain.exchange.topk import exchange as running
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-Check = Callable[[Communicator, Row], None]
+Check = Callable[[Communicator, ExchangeCase], None]
 COUNTED = [topk.bytes_counted_are_bytes_stated, topk.warm_up_goes_down_to_the_density]
 """Beside optimisers of torch, which load its compiler for seconds, ranks are threads."""
 
 
-def alone(row: Row) -> Row:
+def without_hierarchy(row: ExchangeCase) -> ExchangeCase:
     """Return the case with every rank as a separate sender."""
     if not isinstance(row.config, Topk | Auto):
         return row
@@ -34,35 +34,39 @@ def alone(row: Row) -> Row:
 
 SHARED = [row for row in topk.ROWS if row.config.hierarchy][:2]
 """Cases in which the ranks share a window and compress as one sender."""
-ROWS = [alone(row) for row in exchanges.ROWS] + [
+ROWS = [without_hierarchy(row) for row in exchanges.ROWS] + [
     replace(row, name=f"{row}-one-node") for row in SHARED
 ]
-LATE = [alone(row) for row in exchanges.ROWS if row.name.startswith(("gather", "excl", "own", "a"))]
+LATE = [
+    without_hierarchy(row)
+    for row in exchanges.ROWS
+    if row.name.startswith(("gather", "excl", "own", "a"))
+]
 
 
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("row", ROWS, ids=str)
-def test_contract(row: Row, comm: Communicator) -> None:
+def test_contract(row: ExchangeCase, comm: Communicator) -> None:
     for check in exchanges.CHECKS[: 3 if comm.size < 4 else 1]:
-        check(exchanges.replica(comm, row), row)
+        check(exchanges.replica_comm(comm, row), row)
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.parametrize("row", [alone(row) for row in topk.ROWS[::4]], ids=str)
+@pytest.mark.parametrize("row", [without_hierarchy(row) for row in topk.ROWS[::4]], ids=str)
 @pytest.mark.parametrize("check", COUNTED, ids=lambda check: check.__name__)
-def test_topk(check: Check, row: Row, comm: Communicator) -> None:
+def test_topk(check: Check, row: ExchangeCase, comm: Communicator) -> None:
     check(comm, row)
 
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("row", topk.TEXTBOOK, ids=str)
-def test_textbook(row: Row, comm: Communicator) -> None:
+def test_textbook(row: ExchangeCase, comm: Communicator) -> None:
     topk.gather_is_the_textbook_algorithm(comm, row)
 
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("row", [row for row in LATE if not isinstance(row.config, Auto)], ids=str)
-def test_delays_change_nothing(row: Row, comm: Communicator) -> None:
+def test_delays_change_nothing(row: ExchangeCase, comm: Communicator) -> None:
     exchanges.delays_change_nothing(comm, row)
 
 
@@ -70,9 +74,9 @@ def test_delays_change_nothing(row: Row, comm: Communicator) -> None:
 @pytest.mark.parametrize("algorithm", ["gather", "owner", "exclusive"])
 def test_gpu_selections_may_arrive_in_any_order(algorithm, comm, monkeypatch):
     """Runs in a thread during backward, with uncompressed buckets and measured ones."""
-    monkeypatch.setattr(running, "THREADED_FROM", 0)
+    monkeypatch.setattr(running, "MIN_THREADED_PARAMS", 0)
     monkeypatch.setattr(ExchangeContext, "on_host", False)
-    monkeypatch.setattr(HostCopy, "test", lambda _: random.random() < 0.2)
+    monkeypatch.setattr(AsyncHostCopy, "test", lambda _: random.random() < 0.2)
     torch.manual_seed(0)
     layers = [layer for _ in range(4) for layer in (nn.Linear(32, 32), nn.Tanh())]
     config = Topk(algorithm=algorithm, density=0.1, bucket_mib=0.001, warmup_steps=2, xi_every=3)

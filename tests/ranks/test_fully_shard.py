@@ -10,14 +10,14 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain import attach, reconcile, track
-from hpctrain.custom_loop.grad_sync.fsdp import LocalParts
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShards
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
-from hpctrain.models.module_state import module_state
-from hpctrain.runs.checkpoint.manifest import latest
+from hpctrain.models.module_state import get_module_state
+from hpctrain.runs.checkpoint.manifest import find_latest
 from hpctrain.runs.checkpoint.restore import load_model
 from hpctrain.sync import Average, Leader
-from hpctrain.transport.nccl_reducer import begin_distributed
+from hpctrain.transport.nccl_reducer import init_distributed
 from tests.fake_gpu import one_gpu
 
 pytestmark = pytest.mark.ranks(4)
@@ -31,7 +31,7 @@ def mesh():
 
     from hpctrain.transport import mpi
 
-    store = begin_distributed("gloo", mpi.start(), 60.0)
+    store = init_distributed("gloo", mpi.start(), 60.0)
     yield init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
     dist.destroy_process_group()
     del store
@@ -235,8 +235,8 @@ def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
     """Once to the rule and once back; the other steps touch nothing."""
     copies = []
     for name in ("refresh", "write_back"):
-        copy = getattr(LocalParts, name)
-        monkeypatch.setattr(LocalParts, name, lambda parts, copy=copy: copies.append(copy(parts)))
+        copy = getattr(LocalShards, name)
+        monkeypatch.setattr(LocalShards, name, lambda parts, copy=copy: copies.append(copy(parts)))
     model, counts = build(mesh), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = reconcile(model, optimizer, Average(every=3))
@@ -337,7 +337,7 @@ def tracked(kind, mesh, comm, out, stop_at=None):
             (model(inputs) - targets).square().mean().backward()
             optimizer.step()
             if step == stop_at:
-                sync._script.tracking._keeper.stop._stop_file_seen = True
+                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
     return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
 
 
@@ -350,7 +350,7 @@ def test_a_sharded_model_resumes_bitwise(comm, mesh, kind, tmp_path_factory):
     with pytest.raises(SystemExit):
         tracked(kind, mesh, comm, f"{folder}/parts", stop_at=5)
     assert torch.equal(tracked(kind, mesh, comm, f"{folder}/parts"), full)
-    state = load_model(latest(Path(folder, "parts", "checkpoints")).path)
+    state = load_model(find_latest(Path(folder, "parts", "checkpoints")).path)
     actual = torch.cat([placed.tensor.flatten() for placed in state.tensors.values()])
     if kind != "track" or comm.rank < 2:  # the pairs know nothing of each other
         torch.testing.assert_close(actual, full, rtol=1e-6, atol=0)
@@ -444,12 +444,12 @@ def on_device(device, kind, mesh, comm, out, steps):
 def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
     comm, mesh, kind, tmp_path_factory, monkeypatch
 ):
-    from tests.fake_gpu_spread import with_spread_tensors
+    from tests.fake_gpu_spread import with_dtensors
 
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)
     _, expected = on_device("cpu", kind, mesh, comm, f"{folder}/cpu", 9)
     with one_gpu(monkeypatch) as gpu:
-        with_spread_tensors(gpu, monkeypatch)
+        with_dtensors(gpu, monkeypatch)
         on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 6)
         steps_run, actual = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
     assert steps_run == [6, 7, 8]
@@ -465,4 +465,4 @@ def test_tensor_parallelism_below_fully_shard_is_refused(mesh):
     layer = parallelize_module(nn.Linear(4, 8), both["tensor"], ColwiseParallel())
     fully_shard(layer, mesh=both["data"])
     with pytest.raises(UsageError, match="cut along several dimensions"):
-        module_state(layer)
+        get_module_state(layer)

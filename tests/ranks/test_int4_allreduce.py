@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from contract.rig import Given
+from contract.rig import ShapedParameters
 
 from hpctrain.exchange.buckets import make_buckets
 from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.int4_allreduce_gpu import GpuFewBitSums
+from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.nccl_reducer import NcclReducer
 
@@ -19,12 +19,12 @@ SHAPES = ((40, 90), (6,), (70, 11), (3,))
 @pytest.mark.parametrize("per_group", [1, 2])
 @pytest.mark.parametrize("bits", [16, 4])
 def test_every_gradient_is_delivered_or_kept_in_the_residual(comm, bits, per_group):
-    flat = FlatModel(Given(SHAPES))
+    flat = FlatModel(ShapedParameters(SHAPES))
     buckets = make_buckets(flat.names, [p.numel() for p in flat.parameters], 4, 4000)
     reducer = NcclReducer(comm, names=["all"], backend="gloo", timeout_s=60.0)
     context = ExchangeContext(flat, comm, lambda: None)
     groups = [range(first, first + per_group) for first in range(0, comm.size, per_group)]
-    sums = GpuFewBitSums([bits], buckets, context, reducer, groups)
+    sums = GpuQuantizedReducer([bits], buckets, context, reducer, groups)
     given_P = torch.zeros(flat.n_params)
     arrived_P, random = given_P.clone(), torch.Generator().manual_seed(comm.rank)
     for step in range(9):
@@ -34,7 +34,7 @@ def test_every_gradient_is_delivered_or_kept_in_the_residual(comm, bits, per_gro
             sums.start(bucket.index, flat.grads_P[bucket.start : bucket.stop])
         sums.finish()
         if step % 3 < 2:  # else it was refused
-            sums.commit([])
+            sums.commit_step([])
             given_P += fresh_P
             arrived_P += flat.grads_P
     state = sums.state()

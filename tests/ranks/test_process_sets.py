@@ -12,9 +12,9 @@ import torch
 from contract.reducers import reduce_step
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology
@@ -55,7 +55,9 @@ def train(
     comm: Communicator, tree: dict[str, Any], folder: Path, resume: str = "never"
 ) -> torch.Tensor:
     """Run to the end, and return the parameters of the model that the run leaves."""
-    assert run_on(World(comm), from_mapping(tree), Options(out=folder, resume=resume)).complete
+    assert run_training(
+        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+    ).complete
     comm.barrier()
     tensors = load_file(folder / "model.safetensors")
     return torch.cat([tensors[name].flatten() for name in sorted(tensors)])

@@ -16,9 +16,14 @@ from contract import reducers
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_reducer
-from hpctrain.transport.horovod_reducer import HorovodReducer, features
+from hpctrain.transport.horovod_reducer import HorovodReducer, get_build_info
 from hpctrain.transport.mpi_reducer import MpiReducer
-from hpctrain.transport.nccl_reducer import TAKEN, NcclReducer, begin_distributed, standing
+from hpctrain.transport.nccl_reducer import (
+    FOREIGN_GROUP,
+    NcclReducer,
+    init_distributed,
+    process_group_status,
+)
 from tests.needs import needs_horovod
 
 make_gloo = partial(NcclReducer, backend="gloo", timeout_s=60.0)
@@ -48,7 +53,7 @@ def test_contract(check: Callable[..., None], make: reducers.Make, comm: Communi
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("make", [MpiReducer, make_gloo], ids=["mpi", "gloo"])
 def test_reduce_scatter(make: reducers.Make, comm: Communicator) -> None:
-    reducers.a_rank_may_get_its_part_alone(comm, make)
+    reducers.reduce_scatter_leaves_each_rank_its_shard(comm, make)
 
 
 @pytest.mark.ranks(2, limit_s=30)
@@ -82,7 +87,7 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(
 @pytest.mark.ranks(2, 3)
 def test_several_models_have_a_group_each(comm: Communicator) -> None:
     reducers = [make_gloo(comm, names=["a"]) for _ in range(3)]
-    assert standing(comm) not in ("", TAKEN)
+    assert process_group_status(comm) not in ("", FOREIGN_GROUP)
     buckets = [torch.full((2,), 10.0**place) for place in range(3)]
     order = [0, 1, 2] if comm.rank else [2, 0, 1]  # as gradients happen to be ready
     for place in order:
@@ -92,8 +97,8 @@ def test_several_models_have_a_group_each(comm: Communicator) -> None:
     assert [bucket[0] / comm.size for bucket in buckets] == [1, 10, 100]
     for reducer in reducers:
         reducer.close()
-    assert standing(comm) == ""
-    store = begin_distributed("gloo", comm, 60.0)
+    assert process_group_status(comm) == ""
+    store = init_distributed("gloo", comm, 60.0)
     with pytest.raises(BackendError, match="torch.distributed runs already"):
         make_gloo(comm, names=["a"])
     comm.barrier()
@@ -114,7 +119,7 @@ def test_half_precision(wire_dtype: str, make: reducers.Make, comm: Communicator
 
 @all_sizes
 def test_closing_with_buckets_in_flight_does_not_hang(comm: Communicator) -> None:
-    reducers.closing_with_buckets_under_way_does_not_hang(comm, MpiReducer)
+    reducers.closing_with_buckets_in_flight_does_not_hang(comm, MpiReducer)
 
 
 @all_sizes
@@ -229,7 +234,7 @@ def test_auto_selects_horovod_if_installed_and_mpi_otherwise(
 @needs_horovod
 @pytest.mark.ranks(2)
 def test_horovod_without_cuda_refuses_gradients_on_a_gpu(comm: Communicator) -> None:
-    if features()["cuda"]:
+    if get_build_info()["cuda"]:
         pytest.skip("this Horovod was built with CUDA")
     with pytest.raises(BackendError, match="without CUDA"):
         HorovodReducer(comm, names=["a"], device=torch.device("cuda", 0))

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config.loader import load
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from tests.recorded import losses
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -29,7 +29,11 @@ def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     if comm.rank == 0:
         shutil.copytree(RELEASED / "dense-sgd", run)
     comm.barrier()
-    run_on(World(comm), load(run / "config.toml"), Options(out=run, resume="auto"))
+    run_training(
+        ProcessGroupInfo(comm),
+        load_config(run / "config.toml"),
+        StartOptions(out=run, resume="auto"),
+    )
     comm.barrier()
     released = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]
     expected = released["losses"]["2"]

@@ -33,8 +33,10 @@ def gaussian(rank: int, length: int) -> np.ndarray:
 @pytest.mark.ranks(3, 4)
 def test_big_all_reduces_run_a_ring_and_small_ones_do_not(comm: Communicator) -> None:
     """By the order of additions, which the bits of a float32 sum show from 3 ranks on."""
-    if not mpi.facts()["allreduce"].startswith("ring"):
-        pytest.skip(f"the all-reduce is not hpctrain's choice here: {mpi.facts()['allreduce']}")
+    if not mpi.get_mpi_info()["allreduce"].startswith("ring"):
+        pytest.skip(
+            f"the all-reduce is not hpctrain's choice here: {mpi.get_mpi_info()['allreduce']}"
+        )
     at = RING_FROM_BYTES // 4
     for length, is_ring in ((1000, False), (at - 1, False), (at, True), (3 * at + 5, True)):
         local = gaussian(comm.rank, length)
@@ -45,7 +47,7 @@ def test_big_all_reduces_run_a_ring_and_small_ones_do_not(comm: Communicator) ->
 
 @pytest.mark.ranks(1, 2)
 def test_mpi_info_describes_the_library(comm: Communicator) -> None:
-    facts = mpi.facts()
+    facts = mpi.get_mpi_info()
     assert facts["mpi_thread_level"] == "multiple"
     assert facts["allreduce"] == comm.algorithm
     assert mpi.start() is mpi.start()
@@ -58,4 +60,4 @@ def test_too_little_shared_memory_is_an_error_on_all_ranks(comm: Communicator) -
         comm.node().window(1 << 50 if comm.rank == 0 else 0)
     window = comm.node().window(16)
     window.close()
-    assert mpi_window.backing_folders()
+    assert mpi_window.shared_memory_dirs()

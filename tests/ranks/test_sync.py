@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from contract import rules
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.communicator import Communicator
 from tests.golden_run import MLP
 
@@ -38,14 +38,16 @@ def test_textbook(name: str, comm: Communicator) -> None:
 
 @pytest.mark.ranks(2, 3, 4)
 def test_two_levels(comm: Communicator) -> None:
-    rules.two_levels(comm)
+    rules.two_level_averaging_equals_textbook(comm)
 
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("rule", ASYNCHRONOUS, ids=lambda rule: rule["kind"])
 def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
     tree = under(rule, train={"steps": 240})  # ranks that go at uneven paces learn more slowly
-    outcome = run_on(World(comm), from_mapping(tree), Options(out=rank_tmp_path / "run"))
+    outcome = run_training(
+        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=rank_tmp_path / "run")
+    )
     assert outcome.complete
     assert outcome.step >= 240
     assert outcome.results["accuracy"] > 0.5
@@ -56,6 +58,8 @@ def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
 def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
     exchange = {"kind": "dense", "scope": "group", "dense_backend": "mpi"}
     tree = under(rule, exchange=exchange, topology={"groups": "size:2"}, train={"steps": 120})
-    outcome = run_on(World(comm), from_mapping(tree), Options(out=rank_tmp_path / "run"))
+    outcome = run_training(
+        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=rank_tmp_path / "run")
+    )
     assert outcome.complete
     assert outcome.results["accuracy"] > 0.5

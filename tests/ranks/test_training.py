@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from torch import nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from tests.golden_run import GOLDEN, MLP, step_losses
 from tests.needs import HOROVOD
 
@@ -31,7 +31,9 @@ def jittery(spec: Spec, widths: list[int], dropout: float) -> nn.Module:
 
 def run(comm, tree: dict[str, Any], folder: Path, resume: str = "never") -> list[float]:
     """Every step's loss, as rank 0 recorded it."""
-    run_on(World(comm), from_mapping(tree), Options(out=folder, resume=resume))
+    run_training(
+        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+    )
     comm.barrier()
     return step_losses(folder)
 

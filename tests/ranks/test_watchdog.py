@@ -36,7 +36,14 @@ def watch(
         also(message)
 
     dog = Watchdog(
-        comm, ["fc", "conv"], 0.5, abort_s, report, codes.append, heartbeat_s=0.05, start=start
+        comm,
+        ["fc", "conv"],
+        0.5,
+        abort_s,
+        report,
+        codes.append,
+        heartbeat_s=0.05,
+        startup_phase=start,
     )
     assert dog.note is None
     return dog, messages, codes
@@ -51,12 +58,12 @@ def test_the_missing_rank_is_named(missing: int, comm: Communicator, rank_tmp_pa
         comm, also=lambda message: marker.touch() if "wait for 1" in message else None
     )
     if comm.rank == missing:
-        dog.beat(7, "compute")
+        dog.mark_progress(7, "compute")
         wait_until(marker.exists)  # nobody else can tell: all others wait for this rank
     else:
-        dog.beat(7, "exchange", 1)
+        dog.mark_progress(7, "exchange", 1)
     comm.barrier()
-    dog.beat(8, "compute")
+    dog.mark_progress(8, "compute")
     dog.close()
     if comm.rank == 0:
         named = [message for message in messages if "wait for 1" in message]
@@ -74,7 +81,7 @@ def test_the_missing_rank_is_named(missing: int, comm: Communicator, rank_tmp_pa
 @pytest.mark.ranks(2)
 def test_a_long_stall_ends_all_ranks(comm: Communicator) -> None:
     dog, messages, codes = watch(comm, abort_s=1.0)
-    dog.beat(3, "compute")
+    dog.mark_progress(3, "compute")
     if comm.rank == 0:
         wait_until(lambda: codes)
         assert codes == [70]
@@ -89,7 +96,7 @@ def test_a_progressing_run_is_not_reported(comm: Communicator) -> None:
     for _ in range(5):
         dog, messages, codes = watch(comm, abort_s=1.0)
         for step in range(20):
-            dog.beat(step, "compute")
+            dog.mark_progress(step, "compute")
             comm.allreduce(np.zeros(10))
             time.sleep(0.05)
         dog.close()
@@ -104,7 +111,7 @@ def test_a_progressing_run_is_not_reported(comm: Communicator) -> None:
 def test_other_ranks_report_when_rank_0_is_frozen(comm: Communicator) -> None:
     """Rank 0's watchdog thread is silenced, as in a process that was stopped."""
     dog, messages, codes = watch(comm, abort_s=1.5)
-    dog.beat(4, "exchange")
+    dog.mark_progress(4, "exchange")
     if comm.rank == 0:
         dog._stop.set()
     else:

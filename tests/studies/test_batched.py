@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from tests.golden_run import MLP
@@ -32,9 +32,11 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_equals_hpctrain(name, tmp_path):
-    loaded = from_mapping(BASE | CASES[name])
-    options = Options(out=tmp_path / "run")
-    run_threads(RANKS, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+    loaded = load_config_from_dict(BASE | CASES[name])
+    options = StartOptions(out=tmp_path / "run")
+    run_threads(
+        RANKS, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
+    )
     lines = [json.loads(x) for x in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
     expected = next(line for line in lines if line["kind"] == "eval")
     task = batched.Task.of(loaded.run)

@@ -24,23 +24,23 @@ def test_trajectories_follow_the_expected_loss():
     for batch, delay, lr in ((64, 0, 1.0), (64, 3, 0.2), (16, 8, 0.09)):
         expected = study.expected_losses(lr, 31, batch, delay, 900)
         count = int(np.flatnonzero(expected <= study.TARGET)[0])
-        (result,) = study.iterations(problem, batch, delay, np.array([lr / 0.5]), seed=0)
+        (result,) = study.iterations_to_target(problem, batch, delay, np.array([lr / 0.5]), seed=0)
         assert result == pytest.approx(count, rel=0.05)
 
 
 def test_knees_of_the_laws_are_found():
-    assert study.knee([1, 8, 64], [5 * (1 + 20 / b) for b in (1, 8, 64)], delay=False) == (
+    assert study.fit_knee([1, 8, 64], [5 * (1 + 20 / b) for b in (1, 8, 64)], delay=False) == (
         pytest.approx(20, rel=1e-3)
     )
-    assert study.knee([0, 8, 64], [5.0 * (21 + t) for t in (0, 8, 64)], delay=True) == (
+    assert study.fit_knee([0, 8, 64], [5.0 * (21 + t) for t in (0, 8, 64)], delay=True) == (
         pytest.approx(20, rel=1e-3)
     )
 
 
 def test_the_limit_is_where_the_expected_loss_turns():
-    assert study.limit(31, 0) == pytest.approx(2 / 31)
-    assert study.limit(1e-9, 100) == pytest.approx(np.pi / 200, rel=1e-3)
-    limit = study.limit(400, 400)
+    assert study.stability_limit(31, 0) == pytest.approx(2 / 31)
+    assert study.stability_limit(1e-9, 100) == pytest.approx(np.pi / 200, rel=1e-3)
+    limit = study.stability_limit(400, 400)
     for factor, falls in ((0.95, True), (1.05, False)):
         losses = study.expected_losses(factor * limit, 400, 1, 400, 16000)
         assert (losses[-1] < losses[8000]) == falls

@@ -48,17 +48,17 @@ def test_a_baseline_has_the_data_model_and_schedule_of_the_readme_script(system)
     ],
 )
 def test_what_does_not_count_as_recovered(change):
-    assert ddp_faults.recovered(GOOD)
-    assert not ddp_faults.recovered(GOOD | change)
+    assert ddp_faults.recovered_same_weights(GOOD)
+    assert not ddp_faults.recovered_same_weights(GOOD | change)
 
 
 def test_a_repeated_trial_does_not_hide_the_failed_one():
-    table, _ = ddp_faults.tables([GOOD | {"complete": False}, GOOD])
+    table, _ = ddp_faults.format_tables([GOOD | {"complete": False}, GOOD])
     assert "**not completed**; then 71, 0 / 3 / 1e-7" in table
     assert "**1 of 2**" in table
 
 
 def test_the_page_has_the_tables_of_the_record():
     page = (ROOT / "docs/studies/faults.md").read_text()
-    for table in ddp_faults.tables(ddp_faults.read(ddp_faults.RECORD)):
+    for table in ddp_faults.format_tables(ddp_faults.read_results(ddp_faults.RESULTS_FILE)):
         assert table in page, "see: python -m benchmarks.faults.ddp_faults tables"

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.gpu import speed
-from benchmarks.gpu.bench import Bench
+from benchmarks.gpu.bench import GpuBenchmark
 from hpctrain.transport.threads import run_threads
 
 
@@ -15,12 +15,15 @@ def test_both_sides_are_timed_by_the_ends_of_the_same_blocks(tmp_path, monkeypat
         timed.append([step for _, step in ends])
         return 1.0
 
-    monkeypatch.setattr(speed, "_per_step", per_step)
-    monkeypatch.setattr(speed, "wait", waits.append)
+    monkeypatch.setattr(speed, "_median_step_ms", per_step)
+    monkeypatch.setattr(speed, "synchronize", waits.append)
 
     def rank_program(comm):
         monkeypatch.setattr(speed.mpi, "start", lambda: comm)
-        speed.step(speed.gpt, Bench(tmp_path, 60.0, tiny=True, found={speed.PRODUCT: 1.0}))
+        speed.benchmark_step(
+            speed.gpt_workload,
+            GpuBenchmark(tmp_path, 60.0, tiny=True, results={speed.PRODUCT: 1.0}),
+        )
 
     run_threads(1, rank_program)
     plain, ours = timed
@@ -32,4 +35,4 @@ def test_both_sides_are_timed_by_the_ends_of_the_same_blocks(tmp_path, monkeypat
 def test_the_first_third_warms_up():
     seconds = [0.0, 9.0, 18.0, 18.1, 18.2, 18.3, 18.4]
     ends = [(at, 10 * block) for block, at in enumerate(seconds)]
-    assert speed._per_step(ends) == pytest.approx(10.0)
+    assert speed._median_step_ms(ends) == pytest.approx(10.0)

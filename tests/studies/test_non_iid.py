@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("scipy")
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from studies.non_iid import PARTS, Case
 from studies.non_iid_report import Runs
 
@@ -21,7 +21,7 @@ def line(system, seed, accuracy, **extra):
 @pytest.mark.parametrize("part", PARTS)
 def test_every_case_has_a_valid_configuration(part):
     for case in PARTS[part]:
-        assert from_mapping(case.tree()).run.seed == 0
+        assert load_config_from_dict(case.tree()).run.seed == 0
 
 
 def test_differences_are_paired_by_seed_and_leave_out_what_diverged():

@@ -10,13 +10,13 @@ import pytest
 
 from benchmarks.convergence import time_to_target
 from benchmarks.convergence.peers import common_loss
-from benchmarks.convergence.peers.log import Log, key_of
+from benchmarks.convergence.peers.log import Log, log_key
 from benchmarks.convergence.peers.plan import PLANS, Progress
-from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, DDP_DENSE, SYSTEMS, topk
+from benchmarks.convergence.peers.tasks import DDP_DENSE, NEVER_SYNCED, SYSTEMS, topk_system
 
 DILOCO = "hpctrain DiLoCo, every 32"
 PLAN = dataclasses.replace(
-    PLANS["gpt-adamw"], systems=(DDP_DENSE, DILOCO, ALONE_FOR_EVER), seeds=(0, 1), rounds=1,
+    PLANS["gpt-adamw"], systems=(DDP_DENSE, DILOCO, NEVER_SYNCED), seeds=(0, 1), rounds=1,
     rates=("270mbit",),
 )  # fmt: skip
 
@@ -24,7 +24,7 @@ PLAN = dataclasses.replace(
 def add(log, run, **result):
     """Append a run to the log as if it had been measured."""
     line = {"job": vars(run.job), "diverged": False, "wall_s": 60.0, "load_average": 0.0} | result
-    log.append(key_of(run.what, run.job, run.rate) | line)
+    log.append(log_key(run.what, run.job, run.rate) | line)
 
 
 def falling(last, *, to=2000):
@@ -33,7 +33,9 @@ def falling(last, *, to=2000):
 
 
 def trainings(log, name):
-    runs = [run for run in Progress(PLAN, log).missing() if run.job.system == name and not run.rate]
+    runs = [
+        run for run in Progress(PLAN, log).missing_runs() if run.job.system == name and not run.rate
+    ]
     return [(run.job.lr, run.job.seed, run.lr_known) for run in runs]
 
 
@@ -41,7 +43,7 @@ def test_what_is_missing_follows_from_what_was_found(tmp_path):
     log = Log(tmp_path / "log")
     grid = [(1e-3, 0, True), (2e-3, 0, True), (4e-3, 0, True)]
     assert trainings(log, DILOCO) == [*grid, (2e-3, 1, False)]
-    assert trainings(log, ALONE_FOR_EVER) == []
+    assert trainings(log, NEVER_SYNCED) == []
     for lr, last in ((1e-3, 2.0), (2e-3, 2.1), (4e-3, math.inf)):
         curve = [] if last == math.inf else falling(last)
         add(log, Progress(PLAN, log).training(DILOCO, lr, 0), curve=curve)
@@ -56,13 +58,13 @@ def test_what_is_missing_follows_from_what_was_found(tmp_path):
 def test_given_learning_rates_are_not_extended(tmp_path):
     plan, log = dataclasses.replace(PLAN, lrs=(1e-3,)), Log(tmp_path / "log")
     add(log, Progress(plan, log).training(DILOCO, 1e-3, 0), curve=falling(2.0))
-    assert Progress(plan, log).tried(DILOCO) == {1e-3: 2.0}
+    assert Progress(plan, log).losses_by_lr(DILOCO) == {1e-3: 2.0}
 
 
 def test_what_hpctrain_refuses_is_left_out_with_the_reason(tmp_path, monkeypatch):
-    monkeypatch.setitem(SYSTEMS, "too much", topk(2.0))
+    monkeypatch.setitem(SYSTEMS, "too much", topk_system(2.0))
     progress = Progress(dataclasses.replace(PLAN, systems=("too much",)), Log(tmp_path / "log"))
-    assert progress.missing() == []
+    assert progress.missing_runs() == []
     assert "exchange.density = 2.0" in progress.refused["too much"]
 
 
@@ -85,12 +87,14 @@ def test_the_step_of_a_loss_is_interpolated():
 def test_pairs_give_a_ratio_and_a_difference_with_intervals():
     dense = {0: falling(2.0), 1: falling(2.0)}
     ours = {0: falling(2.0, to=2000), 1: [[2 * step, *rest] for step, *rest in falling(2.0)]}
-    result = common_loss.against(ours, dense, 2.5)
+    result = common_loss.compare_with_dense(ours, dense, 2.5)
     # Ratios 1 and 2: mean of the logarithms; Student's t with 1 degree of freedom: 12.706.
     assert result["over_dense"]["mean"] == pytest.approx(2**0.5)
     assert result["over_dense"]["high"] == pytest.approx(2 ** (0.5 + 12.706 / 2), rel=1e-3)
     assert result["last_less_dense"]["mean"] == pytest.approx(0.0)
-    assert "over_dense" not in common_loss.against({0: falling(2.0), 1: falling(2.9)}, dense, 2.5)
+    assert "over_dense" not in common_loss.compare_with_dense(
+        {0: falling(2.0), 1: falling(2.9)}, dense, 2.5
+    )
 
 
 def test_seconds_of_replicas_are_means_over_whole_rounds():
@@ -108,12 +112,12 @@ def test_the_table_multiplies_steps_and_seconds(tmp_path, monkeypatch, capsys):
             add(log, Progress(PLAN, log).training(name, lr, 0), curve=falling(last + worse))
         for seed in (1, 2, 3) if name == DDP_DENSE else (1,):
             add(log, Progress(PLAN, log).training(name, 2e-3, seed), curve=falling(last))
-    seconds = {DDP_DENSE: 0.8, DILOCO: 0.25, ALONE_FOR_EVER: 0.2}
-    assert len(Progress(PLAN, log).missing()) == 3
+    seconds = {DDP_DENSE: 0.8, DILOCO: 0.25, NEVER_SYNCED: 0.2}
+    assert len(Progress(PLAN, log).missing_runs()) == 3
     sent = {"link_bytes": [10**6] * 96}
-    for run in Progress(PLAN, log).missing():
+    for run in Progress(PLAN, log).missing_runs():
         add(log, run, step_s=[seconds[run.job.system]] * run.job.steps, **sent, steps=run.job.steps)
-    assert Progress(PLAN, log).missing() == []
+    assert Progress(PLAN, log).missing_runs() == []
 
     argv = ["compare", "--log", str(tmp_path / "log"), "--task", "gpt-adamw", "--rates", "270mbit"]
     argv += ["--seeds", "0", "1", "--rounds", "1", "--loss", "2.5", "--systems", *PLAN.systems]

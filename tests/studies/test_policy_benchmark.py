@@ -7,51 +7,51 @@ import pytest
 
 from benchmarks.convergence.batch import report, tasks
 from benchmarks.convergence.batch.adaptdl import AdaptDL
-from benchmarks.convergence.batch.cluster import fitted
+from benchmarks.convergence.batch.cluster import fit_step_times
 from benchmarks.convergence.batch.runs import Case, Log, fingerprint
-from benchmarks.convergence.batch.target import arrival, level
-from benchmarks.convergence.batch.tasks import FIXED_START, START, TASKS, methods
+from benchmarks.convergence.batch.target import first_at_target, smoothed_loss
+from benchmarks.convergence.batch.tasks import FIXED_START, START, TASKS, methods_for
 from benchmarks.convergence.batch.train import train
 from hpctrain.batch import Seen, StepTimes
 from hpctrain.batch.config import Goodput
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.noise.estimate import GroupSums
 
 CURVE = [[0, 0, 9.0], [10, 100, 3.0], [20, 200, 1.0], [30, 300, 2.0], [40, 400, 1.0]]
 
 
 def test_the_level_of_a_loss_is_its_mean_over_a_span_of_samples():
-    assert level(CURVE, 100) == 1.5  # at least two evaluations
-    assert level(CURVE, 300) == pytest.approx(4 / 3)
-    assert level(CURVE[:1], 1e9) == math.inf
+    assert smoothed_loss(CURVE, 100) == 1.5  # at least two evaluations
+    assert smoothed_loss(CURVE, 300) == pytest.approx(4 / 3)
+    assert smoothed_loss(CURVE[:1], 1e9) == math.inf
 
 
 def test_a_single_good_evaluation_is_no_arrival():
-    assert arrival(CURVE, 300, 1.5) == (40, 400)
-    assert arrival(CURVE, 100, 1.5) == (30, 300)
-    assert arrival(CURVE, 300, 1.0) is None
+    assert first_at_target(CURVE, 300, 1.5) == (40, 400)
+    assert first_at_target(CURVE, 100, 1.5) == (30, 300)
+    assert first_at_target(CURVE, 300, 1.0) is None
 
 
 def test_the_line_through_exact_times_is_found(tmp_path):
     log = Log(tmp_path / "log.jsonl")
     with pytest.raises(LookupError, match="times"):
-        fitted(log, "convex")
+        fit_step_times(log, "convex")
     for batch in (32, 512, 4096):
         step_s = 0.004 + 1e-6 * batch
         for slow in (1.0, 1.0, 3.0):  # a disturbed round
             log.append(
                 {"what": "times", "task": "convex", "batch": batch, "step_s": [slow * step_s]}
             )
-    times = fitted(log, "convex")
+    times = fit_step_times(log, "convex")
     assert (times.fixed_s, times.per_sample_s) == (pytest.approx(0.004), pytest.approx(1e-6))
 
 
 @pytest.mark.parametrize("task", TASKS)
 def test_every_method_is_a_configuration(task):
-    assert FIXED_START in methods(TASKS[task])
-    for name in methods(TASKS[task]):
+    assert FIXED_START in methods_for(TASKS[task])
+    for name in methods_for(TASKS[task]):
         for stage in ("run", "final"):
-            run = from_mapping(Case(stage, task, name, 0, 0.1).tree()).run
+            run = load_config_from_dict(Case(stage, task, name, 0, 0.1).build_config()).run
             assert run.batch.largest <= tasks.CAP
 
 
@@ -69,7 +69,7 @@ def test_the_seconds_of_a_training_are_those_of_its_steps_and_samples():
         "curve": [[0, 0, 9.0, 0.1], [5, 160, 9.0, 0.1]],
         "plan": [],
     }
-    result = report.of_method([line], 1.0, StepTimes(2.0, 0.5))
+    result = report.summarise_method([line], 1.0, StepTimes(2.0, 0.5))
     assert (result["seconds"], result["reached"]) == ([2.0 * 5 + 0.5 * 160], [False])
 
 
@@ -84,7 +84,7 @@ def test_the_fastest_to_reach_the_target_represents_its_family():
         "AdaBatch as published": method("AdaBatch", 2.0, [True, True]),
         "AdaBatch, 5 periods": method("AdaBatch", 3.0, [False, False]),
     }
-    assert report.choices(result) == {
+    assert report.choose_baselines(result) == {
         "start batch": FIXED_START,
         "best fixed batch": "fixed 64",
         "AdaBatch, best period": "AdaBatch, 5 periods",
@@ -94,10 +94,10 @@ def test_the_fastest_to_reach_the_target_represents_its_family():
 
 def test_a_training_on_threads_uses_the_given_times_and_stops_at_the_target():
     data = TASKS["convex"].tables["data"] | {"n_train": 2000, "n_test": 200, "features": 8}
-    tree = Case("run", "convex", "goodput", 0, 0.1).tree() | {"data": data}
+    tree = Case("run", "convex", "goodput", 0, 0.1).build_config() | {"data": data}
     result = train(tree, 4, times=StepTimes(1.0, 1e-6), target=0.5, span=200.0)
     assert result["samples_per_epoch"] == 2000
-    assert arrival(result["curve"], 200.0, 0.5) is not None
+    assert first_at_target(result["curve"], 200.0, 0.5) is not None
     assert result["curve"][-1][1] < 30 * 2000
     batches = [decision["batch_global"] for decision in result["plan"]]
     assert batches[0] == START

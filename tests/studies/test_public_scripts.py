@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from benchmarks.correctness.public_scripts.__main__ import Script, Training, compared
+from benchmarks.correctness.public_scripts.__main__ import Script, ScriptRun, compare_updates
 
 
 def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
@@ -43,7 +43,7 @@ def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
 )
 def test_updates_of_two_starts(first, last, verdict, tmp_path):
     def training(*starts):
-        single = Training.__new__(Training)
+        single = ScriptRun.__new__(ScriptRun)
         single.updates = tmp_path / str(len(starts))
         single.updates.mkdir()
         for number, start in enumerate(starts):
@@ -51,4 +51,4 @@ def test_updates_of_two_starts(first, last, verdict, tmp_path):
                 (single.updates / f"{number}-{rank}").write_text("\n".join(start))
         return single
 
-    assert compared(training("abcdef"), training(first, last)).startswith(verdict)
+    assert compare_updates(training("abcdef"), training(first, last)).startswith(verdict)

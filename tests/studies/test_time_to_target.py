@@ -6,11 +6,11 @@ import pytest
 
 from benchmarks.convergence.peers import report
 from benchmarks.convergence.peers.job import Job
-from benchmarks.convergence.peers.log import Log, key_of
+from benchmarks.convergence.peers.log import Log, log_key
 from benchmarks.convergence.peers.plan import PLANS
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import DENSE, SYSTEMS, TASKS
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 
 ANYWHERE = [name for name, system in SYSTEMS.items() if "optimiser" not in system.tables]
 PAIRS = [(t, s) for t in TASKS for s in (PLANS[t].systems if t in PLANS else ANYWHERE)]
@@ -18,7 +18,7 @@ PAIRS = [(t, s) for t in TASKS for s in (PLANS[t].systems if t in PLANS else ANY
 
 @pytest.mark.parametrize(("task", "system"), PAIRS)
 def test_every_job_has_a_configuration(task, system):
-    run = from_mapping(Job(task, system, 0.1, 3, 4).tree()).run
+    run = load_config_from_dict(Job(task, system, 0.1, 3, 4).build_config()).run
     assert (run.seed, run.lr.base) == (3, 0.1)
     assert run.exchange.kind == SYSTEMS[system].tables.get("exchange", {}).get("kind", "dense")
 
@@ -55,7 +55,7 @@ def test_time_is_steps_times_step(tmp_path):
     ) -> None:
         job = Job("fashion", system, lr, seed, ranks)
         record = {"job": vars(job), "steps": 30, "load_average": 0.0, "curve": []} | result
-        log.append(key_of(stage, job, rate) | record)
+        log.append(log_key(stage, job, rate) | record)
 
     for seed, step in enumerate((400, 500)):
         add("steps", DENSE, 1, seed, curve=[[step, 0.3, 0.9], [step + 25, 0.3, 0.9]])
@@ -64,7 +64,7 @@ def test_time_is_steps_times_step(tmp_path):
     result = group["systems"][DENSE]
     assert (result["steps"], result["step_s"], result["time_s"]) == (450, 2.0, 900.0)
     assert result["reached"] == {"0.06": [400, 500]}
-    assert "| Horovod float32 | 0.06 | 450 (400, 500) | 2,000 ms |" in report.table(
+    assert "| Horovod float32 | 0.06 | 450 (400, 500) | 2,000 ms |" in report.format_table(
         report.summarise(log)
     )
 
@@ -73,7 +73,7 @@ def test_a_learning_rate_at_which_a_seed_diverged_is_not_chosen(tmp_path):
     log, system = Log(tmp_path / "log"), "hpctrain top-k 1 %, gather"
     for lr, seed, curve in ((0.1, 0, [[9, 0.3, 0.8]]), (0.2, 0, [[9, 0.2, 0.9]]), (0.2, 1, [])):
         job = Job("fashion", system, lr, seed, 4)
-        log.append(key_of("final", job, "") | {"job": vars(job), "curve": curve})
+        log.append(log_key("final", job, "") | {"job": vars(job), "curve": curve})
     (group,) = report.summarise(log)["groups"]
     result = group["systems"][system]
     assert (result["final_lr"], result["final"]) == (0.1, {0: [9, 0.3, 0.8]})

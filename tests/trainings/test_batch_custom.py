@@ -9,12 +9,12 @@ import pytest
 from pydantic import TypeAdapter
 
 from hpctrain.batch import BatchConfig, Decision, Seen
-from hpctrain.clock import Clock
+from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
 from tests.recorded import lines
 from tests.trainings.test_batch_training import TREE, plan, train
-from tests.unit.batch.test_batch_controller import Measured, control
+from tests.unit.batch.test_batch_controller import FakeNoiseMonitor, make_controller
 
 
 class Doubling:
@@ -66,11 +66,11 @@ def test_a_custom_policy_is_clamped_and_its_decisions_are_logged(tmp_path):
 )
 def test_decisions_needed_for_a_replay_are_always_logged(reason, reasons):
     policy = table("doubling", args={"every": 2, "reason": reason}, goes_by=[])
-    measured, clock = Measured(), Clock(10_000, 100_000, None)
+    measured, clock = FakeNoiseMonitor(), TrainingClock(10_000, 100_000, None)
     measured.form = "pieces"
-    created, result = control(policy, measured), []
+    created, result = make_controller(policy, measured), []
     for _ in range(3):
-        result.append(created.next(clock).decision)
+        result.append(created.next_batch(clock).decision)
         clock.advance(24, 6)
     assert [decision.reason for decision in result] == reasons
     assert [decision.facts for decision in result] == [{"splits": True}, {}, {}]

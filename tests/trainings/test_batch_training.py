@@ -11,13 +11,13 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.trainer import context
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP
@@ -31,17 +31,19 @@ TREE["train"] = {"steps": 60}
 def train(
     tree: dict[str, Any], size: int, folder: Path, node_of: list[int] | None = None, **options: Any
 ) -> list[RunOutcome]:
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     return run_threads(
         size,
-        lambda comm: run_on(World(comm), loaded, Options(out=folder, **options)),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+        ),
         node_of=node_of,
     )
 
 
 def parameters(folder: Path) -> dict[str, bytes]:
     """The tensors of the last checkpoint, bit for bit."""
-    last = manifest.latest(folder / "checkpoints")
+    last = manifest.find_latest(folder / "checkpoints")
     assert last is not None
     return {path.name: path.read_bytes() for path in last.path.glob("*.safetensors")}
 
@@ -156,9 +158,9 @@ def test_a_run_by_measured_times_is_replayed_bitwise(tmp_path):
 def _model(folder: Path) -> dict[str, list[float]]:
     from safetensors.torch import load_file
 
-    last = manifest.latest(folder / "checkpoints")
+    last = manifest.find_latest(folder / "checkpoints")
     assert last is not None
-    tensors = load_file(last.path / manifest.REPLICATED)
+    tensors = load_file(last.path / manifest.REPLICATED_FILE)
     return {
         name: tensor.flatten().tolist()
         for name, tensor in tensors.items()
@@ -205,7 +207,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
         requested.append(True)
         return census(*args, **options)
 
-    monkeypatch.setattr(Watchdog, "beat", lambda self, step, phase: phases.add(phase))
+    monkeypatch.setattr(Watchdog, "mark_progress", lambda self, step, phase: phases.add(phase))
     monkeypatch.setattr(EpochDiversity, "add", counted_add)
     monkeypatch.setattr(context, "measure_diversity", counted_census)
     batch = {"kind": "divebatch", "batch_global": 64, "batch_max": 96, "resize_every": 2}

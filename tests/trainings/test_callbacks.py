@@ -16,10 +16,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from hpctrain.callbacks.base import library
-from hpctrain.custom_loop.handle import script_on
+from hpctrain.callbacks.base import import_framework
+from hpctrain.custom_loop.handle import get_script_context
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
-from hpctrain.runs.status_text import status
+from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
 
 # The libraries warn of their own code, and of settings that only a small test has.
@@ -50,7 +50,9 @@ def net() -> nn.Module:
 
 
 def stop(comm) -> None:
-    script_on(comm).tracking._keeper.stop._stop_file_seen = True  # it is looked for every 2 s
+    get_script_context(
+        comm
+    ).resume_manager._run_manager.stop._stop_file_seen = True  # it is looked for every 2 s
 
 
 def lightning(comm, out, stop_at=None, *, epochs=2, **extra):
@@ -171,7 +173,7 @@ def test_a_finished_fit_has_metrics_and_is_complete(fit, tmp_path):
     last = [line for line in lines if line["kind"] == "step"][-1]
     assert (last["step"], last["samples"], last["epoch"]) == (10, 36, 2.0)
     assert min(loss for *_, loss in steps) <= last["loss"] <= max(loss for *_, loss in steps)
-    assert "complete" in status(tmp_path / "run")
+    assert "complete" in format_status(tmp_path / "run")
     assert run(fit, tmp_path / "run") == ([], end)
     extra, _ = run(fit, tmp_path / "run", epochs=3)
     assert [step[0] for step in extra] == pytest.approx([2] * 5, abs=0.99)
@@ -196,7 +198,7 @@ def test_a_trainer_that_starts_at_another_step_is_reported(tmp_path):
 
 def test_a_library_that_is_not_installed():
     with pytest.raises(BackendError, match="pip install nowhere"):
-        library("nowhere", "nowhere.at.all")
+        import_framework("nowhere", "nowhere.at.all")
 
 
 HEAD = """
@@ -324,4 +326,4 @@ def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
             Path(f"{tmp_path / n}-seen.{rank}").read_text() for n in ("parts", "whole")
         )
         assert parts == reference, f"stopped after {stop_at} batches"
-    assert "complete (attempt 2)" in status(tmp_path / "parts")
+    assert "complete (attempt 2)" in format_status(tmp_path / "parts")

@@ -11,12 +11,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hpctrain import attach, reconcile, track
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Elastic
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
@@ -62,8 +62,10 @@ def train(folder, case, *, last, steps=6, device="cpu"):
     } | CASES[case]
     tree["train"] = tree.get("train", {}) | {"steps": steps, "device": device, "share_gpus": True}
     ordered.last = last
-    loaded, options = from_mapping(tree), Options(out=folder, resume="auto")
-    run_threads(2, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume="auto")
+    run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
+    )
     return load_file(folder / "model.safetensors")
 
 

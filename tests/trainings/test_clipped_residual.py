@@ -1,9 +1,9 @@
 """A configured run with `clip_norm` scales the residual of an outlier, also across a resume."""
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange.dense import DenseExchange
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.trained import trained
 from tests.trainings.test_gpu import TREE
@@ -32,8 +32,8 @@ def test_the_residual_follows_clip_norm(tmp_path, monkeypatch):
     assert 0 < straight[0] < 100 * LIMIT
 
     factors.clear()
-    options = Options(out=reference.left_at(2, tmp_path / "run"), resume="auto")
-    config = from_mapping(tree)
-    run_threads(2, lambda comm: run_on(World(comm), config, options))
+    options = StartOptions(out=reference.left_at(2, tmp_path / "run"), resume="auto")
+    config = load_config_from_dict(tree)
+    run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), config, options))
     assert len(factors) == 2 * 2
     assert set(factors) < set(straight)

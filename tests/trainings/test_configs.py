@@ -11,9 +11,9 @@ import pytest
 from data_files import write_cifar
 from tiny_pretrained import overrides_for, save_tiny_model
 
-from hpctrain.config.loader import load
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -23,16 +23,16 @@ BUILTIN_DATA = {"digits", "synthetic"}
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
 def test_config_is_valid(path):
-    assert load(path).run.name == path.stem
+    assert load_config(path).run.name == path.stem
 
 
 def test_the_embedded_run_stands_under_configs():
-    assert load(None).run == load(ROOT / "configs" / "digits.toml").run
+    assert load_config(None).run == load_config(ROOT / "configs" / "digits.toml").run
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
 def test_config_trains_three_steps(path, tmp_path, request):
-    run = load(path).run
+    run = load_config(path).run
     overrides = ["record.progress=none", "record.every_steps=1", "data.limit_test=32"]
     overrides.append(f"batch.batch_global={min(run.batch.batch_global, 32)}")
     if run.data.kind == "cifar-binary":  # to unpack the real set takes ten seconds
@@ -42,11 +42,14 @@ def test_config_trains_three_steps(path, tmp_path, request):
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
     if getattr(run.data, "tokenizer", None):
         overrides += overrides_for(save_tiny_model(tmp_path / "tiny"))
-    reference = load(path, overrides)
+    reference = load_config(path, overrides)
     train = reference.run.train.model_copy(update={"epochs": None, "steps": 3})
     loaded = replace(reference, run=reference.run.model_copy(update={"train": train}))
     outcomes = run_threads(
-        2, lambda comm: run_on(World(comm), loaded, Options(out=tmp_path / "run"))
+        2,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=tmp_path / "run")
+        ),
     )
     own_pace = any(rule.own_pace for rule in run.sync)
     assert all(outcome.complete for outcome in outcomes)

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.resume.loop_counters import Loops
+from hpctrain.custom_loop.resume.loop_counters import LoopCounters
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Topk
 from hpctrain.state import State
@@ -39,7 +39,7 @@ class Script:
     def note(self, *event) -> None:
         self.noted.append(event)
         if len(self.noted) == self.stop_at:
-            self.sync._script.tracking._keeper.stop._stop_file_seen = True
+            self.sync._context.resume_manager._run_manager.stop._stop_file_seen = True
 
     def backward(self, x) -> None:
         self.model(x / 10).square().mean().backward()
@@ -248,6 +248,10 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 
 
 def test_a_folder_that_knows_a_single_loop_is_continued():
-    loops = Loops([])
+    loops = LoopCounters([])
     loops.load_state(State(counters={"position": 2}))
-    assert (list(loops.count(4)), list(loops.count(3)), loops.done) == ([2, 3], [0, 1, 2], 7)
+    assert (list(loops.resumable_range(4)), list(loops.resumable_range(3)), loops.n_iterations) == (
+        [2, 3],
+        [0, 1, 2],
+        7,
+    )

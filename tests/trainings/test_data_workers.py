@@ -16,12 +16,12 @@ import torch
 from data_files import load
 from recorded import losses
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
-from hpctrain.data.worker_processes import Workers
+from hpctrain.data.worker_processes import WorkerPool
 from hpctrain.errors import DataError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 MODULE = """
@@ -64,8 +64,13 @@ def train(folder, workers, steps, resume="never"):
         "batch": {"batch_global": 8}, "train": {"steps": steps},
         "record": {"every_steps": 1, "progress": "none"},
     }  # fmt: skip
-    loaded = from_mapping(tree)
-    run_threads(1, lambda comm: run_on(World(comm), loaded, Options(out=folder, resume=resume)))
+    loaded = load_config_from_dict(tree)
+    run_threads(
+        1,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+        ),
+    )
     return losses(folder)
 
 
@@ -98,9 +103,9 @@ def test_worker_errors_are_reported():
 def test_each_worker_knows_its_number():
     import shaken
 
-    workers = Workers(3, shaken.number, (), 0, "mine")
+    workers = WorkerPool(3, shaken.number, (), 0, "mine")
     try:
-        assert [workers.read(0, [0], 0) for _ in range(4)] == [0, 1, 2, 0]
+        assert [workers.read_batch(0, [0], 0) for _ in range(4)] == [0, 1, 2, 0]
     finally:
         workers.close()
 

@@ -16,19 +16,19 @@ import torch
 from conftest import outside_any_launch
 from rich.console import Console
 
-from hpctrain.analysis.diversity import DiversityReport, measure_run
-from hpctrain.analysis.diversity_report import meaning, show
+from hpctrain.analysis.diversity import DiversityReport, measure_run_diversity
+from hpctrain.analysis.diversity_report import interpret_diversity, print_diversity_report
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError, NonFinite, UsageError
 from hpctrain.models import Logistic
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity as census
 from hpctrain.noise import glm
-from hpctrain.noise.diversity import of_matrix
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.noise.diversity import diversity_from_matrix
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -50,13 +50,17 @@ LOCAL_SGD = TREE | {
 
 
 def appraised(tree: dict[str, Any], ranks: int = 1, **options: Any) -> list[DiversityReport]:
-    loaded = from_mapping(tree)
-    return run_threads(ranks, lambda comm: measure_run(loaded, World(comm), **options))
+    loaded = load_config_from_dict(tree)
+    return run_threads(
+        ranks, lambda comm: measure_run_diversity(loaded, ProcessGroupInfo(comm), **options)
+    )
 
 
 def trained(tree: dict[str, Any], folder: Path, ranks: int = 1) -> Path:
-    loaded = from_mapping(tree)
-    run_threads(ranks, lambda comm: run_on(World(comm), loaded, Options(out=folder)))
+    loaded = load_config_from_dict(tree)
+    run_threads(
+        ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder))
+    )
     return folder
 
 
@@ -110,7 +114,7 @@ def test_known_answer_on_any_number_of_ranks(ranks):
         assert result == results[0][0]
         assert result.b_s == pytest.approx(expected, rel=1e-9)
         assert erank == results[0][1]
-    chosen = census.choose_samples(60, 20, 0)
+    chosen = census.choose_sample_indices(60, 20, 0)
     g_MD = rows.x_ND[chosen] * (0.5 - rows.y_N[chosen])[:, None]
     sigma = np.linalg.svd(g_MD, compute_uv=False)
     p = sigma / sigma.sum()
@@ -128,16 +132,16 @@ def test_a_part_of_the_set():
 
     (result,) = run_threads(1, body)
     assert (result.samples, result.population) == (100, 400)
-    chosen = census.choose_samples(400, 100, 3)
+    chosen = census.choose_sample_indices(400, 100, 3)
     assert rows.asked == chosen.tolist() == sorted(set(rows.asked))
     g = torch.from_numpy(rows.x_ND[chosen] * (0.5 - rows.y_N[chosen])[:, None])
-    assert result.sum_sq == pytest.approx(of_matrix(g).sum_sq, rel=1e-6)
-    assert len(census.choose_samples(5, None, 0)) == 5
+    assert result.sum_sq == pytest.approx(diversity_from_matrix(g).sum_sq, rel=1e-6)
+    assert len(census.choose_sample_indices(5, None, 0)) == 5
     # More ranks than samples: some have none.
     assert run_threads(4, lambda comm: census.measure_diversity(flat, spec, rows, comm, count=2))
     for count in (1, 401):
         with pytest.raises(UsageError, match=f"{count} samples.*2 or more.*400"):
-            census.choose_samples(400, count, 0)
+            census.choose_sample_indices(400, count, 0)
 
 
 def test_a_non_finite_gradient_is_reported_on_all_ranks():
@@ -162,7 +166,7 @@ def test_a_run_its_checkpoints_and_the_start(run_folder):
     assert len({item.diversity.b_s for item in (start, newest, first)}) == 3
     for item in appraised(TREE, ranks=2, checkpoint=run_folder, rank_samples=30):
         assert item.diversity.b_s == pytest.approx(newest.diversity.b_s, rel=1e-10)
-        assert 1 < item.rank < 30
+        assert 1 < item.effective_rank < 30
 
 
 def test_the_average_of_replicas_is_measured(tmp_path):
@@ -219,16 +223,21 @@ def test_from_the_command_line(run_folder, tmp_path):
 
 
 def test_the_interpretation_claims_no_more_than_b_s_supports():
-    spread = of_matrix(torch.randn(50, 4, generator=torch.Generator().manual_seed(0)) + 1.0)
-    text = " ".join(meaning(spread, 32))
+    spread = diversity_from_matrix(
+        torch.randn(50, 4, generator=torch.Generator().manual_seed(0)) + 1.0
+    )
+    text = " ".join(interpret_diversity(spread, 32))
     assert f"{1 + 31 / spread.b_s:.3g}" in text
     assert "nor about how well the model will do on new data" in text
-    assert "All gradients are zero" in meaning(of_matrix(torch.zeros(3, 2)), 8)[0]
-    cancelling = of_matrix(torch.tensor([[1.0], [-1.0]]))
-    assert "cancel exactly" in meaning(cancelling, 8)[0]
+    assert (
+        "All gradients are zero"
+        in interpret_diversity(diversity_from_matrix(torch.zeros(3, 2)), 8)[0]
+    )
+    cancelling = diversity_from_matrix(torch.tensor([[1.0], [-1.0]]))
+    assert "cancel exactly" in interpret_diversity(cancelling, 8)[0]
     console = Console(width=100, record=True, file=io.StringIO())
     result = DiversityReport("a.toml", None, 0, "1 rank on 1 node", 8, cancelling, None, 0)
-    show(result, console, layers=True)
+    print_diversity_report(result, console, layers=True)
     assert "inf" in console.export_text()
     assert json.loads(result.to_json())["b_s"] is None
 
@@ -243,4 +252,4 @@ def test_an_unresolved_part_is_shown_as_a_lower_estimate():
 
     (result,) = run_threads(1, body)
     assert not result.resolved
-    assert meaning(result, 8)[0].startswith("Not resolved")
+    assert interpret_diversity(result, 8)[0].startswith("Not resolved")

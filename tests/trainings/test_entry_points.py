@@ -15,9 +15,9 @@ import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense
 from hpctrain.exchange.topk import Topk
-from hpctrain.runs.checkpoint.manifest import latest
+from hpctrain.runs.checkpoint.manifest import find_latest
 from hpctrain.runs.model_export import export_model
-from hpctrain.runs.status_text import status
+from hpctrain.runs.status_text import format_status
 from hpctrain.sync.average import Average
 from hpctrain.sync.leader import Leader
 from hpctrain.transport.threads import RankError, run_threads
@@ -71,7 +71,7 @@ def script(comm, entry_point, out, stop_at=None):
                 sync.record(largest=float(x.max()))
             losses.append(loss.item())
             if len(losses) == stop_at:
-                sync._script.tracking._keeper.stop._stop_file_seen = True
+                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
         sync.record(accuracy=0.5)
         schedule.step()
     sync.join()
@@ -92,10 +92,12 @@ def test_it_resumes_bitwise_and_logs_metrics(tmp_path, entry_point):
     for expected, other in zip(reference, parts, strict=True):
         assert other[0] == expected[0][-len(other[0]) :]
         np.testing.assert_array_equal(expected[1], other[1])
-    assert "complete (attempt 2)" in status(tmp_path / "parts")
+    assert "complete (attempt 2)" in format_status(tmp_path / "parts")
     np.testing.assert_array_equal(parts[0][1], parts[1][1])
 
-    export_model(latest(tmp_path / "whole" / "checkpoints").path, tmp_path / "model.safetensors")
+    export_model(
+        find_latest(tmp_path / "whole" / "checkpoints").path, tmp_path / "model.safetensors"
+    )
     saved = load_file(tmp_path / "model.safetensors")
     assert list(saved) == ["0.bias", "0.weight", "3.bias", "3.weight"]
 

@@ -13,9 +13,9 @@ import torch
 from safetensors.torch import load_file
 
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import Loaded, load
+from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
@@ -55,24 +55,32 @@ class Ranks:
     replica: int
 
 
-def configured(epochs: float, *batch: str) -> Loaded:
-    return load(CONFIG, [*SMALL, f"train.epochs={epochs}", *(batch or GROWING)])
+def configured(epochs: float, *batch: str) -> LoadedConfig:
+    return load_config(CONFIG, [*SMALL, f"train.epochs={epochs}", *(batch or GROWING)])
 
 
-def train(loaded: Loaded, node_of: list[int], folder: Path, resume: str = "never") -> list[Ranks]:
+def train(
+    loaded: LoadedConfig, node_of: list[int], folder: Path, resume: str = "never"
+) -> list[Ranks]:
     def rank(comm: Communicator) -> Ranks:
-        with open_trainer(loaded, World(comm), Options(out=folder, resume=resume)) as trainer:
-            trainer.ctx.batch_controller.fix_times(StepTimes(fixed_s=0.05, per_sample_s=1e-4))
-            decided, next_batch = [], trainer.ctx.batch_controller.next
+        with open_trainer(
+            loaded, ProcessGroupInfo(comm), StartOptions(out=folder, resume=resume)
+        ) as trainer:
+            trainer.ctx.batch_controller.override_step_times(
+                StepTimes(fixed_s=0.05, per_sample_s=1e-4)
+            )
+            decided, next_batch = [], trainer.ctx.batch_controller.next_batch
 
             def following(clock: Any) -> Any:
                 result = next_batch(clock)
                 decided.append(result.decision.batch_global)
                 return result
 
-            trainer.ctx.batch_controller.next = following  # type: ignore[method-assign]
+            trainer.ctx.batch_controller.next_batch = following  # type: ignore[method-assign]
             assert trainer.train() is None
-            return Ranks(decided, trainer.ctx.flat.params_P.clone(), trainer.ctx.replicas.mine)
+            return Ranks(
+                decided, trainer.ctx.flat.params_P.clone(), trainer.ctx.replicas.replica_index
+            )
 
     return run_threads(len(node_of), rank, node_of=node_of, only_waits=True)
 
@@ -83,7 +91,7 @@ def plan(folder: Path) -> list[dict[str, Any]]:
 
 def last_tensors(folder: Path) -> dict[str, bytes]:
     """Return the last checkpoint's parameters, velocities, residuals and rule states."""
-    last = manifest.latest(folder / "checkpoints")
+    last = manifest.find_latest(folder / "checkpoints")
     assert last is not None
     return {
         f"{path.stem} {name}": tensor.numpy().tobytes()

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from hpctrain import attach, reconcile
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.config import Source
 from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
@@ -25,8 +25,8 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.sgd import SgdOptimiser
 from hpctrain.sync import Average
 from hpctrain.trainer import builder
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
@@ -93,10 +93,10 @@ def gradients_travel_as_with_mpi(monkeypatch):
 
 def train(tree: dict[str, Any], folder: Path, resume: str = "never") -> float:
     """Two ranks; the held-out loss at the end."""
-    loaded, options = from_mapping(tree), Options(out=folder, resume=resume)
+    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
 
     def rank_program(comm):
-        return run_on(World(comm), loaded, options)
+        return run_training(ProcessGroupInfo(comm), loaded, options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda _: None)  # a third of the time, and no disk fails here
@@ -289,7 +289,7 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
         return call
 
     monkeypatch.setattr(builder, "compile_layers", lambda *_, **__: None)
-    monkeypatch.setattr("hpctrain.models.loss._compiled", compiled)
+    monkeypatch.setattr("hpctrain.models.loss._compile_loss", compiled)
     arguments = {"count": 16, "context": 4, "vocabulary": 16}
     tree = TREE | {
         "data": {"kind": "benchmarks.gpu.models:tokens", "args": arguments, "n_outputs": 16},
@@ -307,7 +307,9 @@ def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkey
     """Eight cores for two ranks, of which each keeps one for itself."""
     requested = []
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
-    monkeypatch.setattr(Source, "read_by", lambda table, count: requested.append(count) or table)
+    monkeypatch.setattr(
+        Source, "with_default_workers", lambda table, count: requested.append(count) or table
+    )
     with place(device, monkeypatch):
         train(TREE | {"train": TREE["train"] | {"steps": 1, "device": device}}, tmp_path / "run")
     assert requested == readers
@@ -316,7 +318,7 @@ def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkey
 def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
     with one_gpu(monkeypatch):
         monkeypatch.setattr(
-            gpu_assignment, "identities", lambda: [gpu_assignment.identity(0), "GPU-idle"]
+            gpu_assignment, "visible_gpu_ids", lambda: [gpu_assignment.gpu_id(0), "GPU-idle"]
         )
         with pytest.raises(RankError, match=r"ranks 0, 1 on .* compute on the same GPU"):
             custom_loop("cuda", Dense(dense_backend="mpi"))

@@ -14,14 +14,14 @@ import torch
 from torch import nn
 
 from hpctrain import attach
-from hpctrain.data.eval_loader import held_out
+from hpctrain.data.eval_loader import iter_eval_batches
 from hpctrain.data.loader import Loader
-from hpctrain.data.sources.image_folder import FileSamples
+from hpctrain.data.sources.image_folder import ImageFileSamples
 from hpctrain.errors import NonFinite
 from hpctrain.exchange import Dense, Topk
 from hpctrain.trainer import step_timer
-from hpctrain.trainer.step_timer import Stopwatch
-from hpctrain.transport.control_message import Sums
+from hpctrain.trainer.step_timer import StepTimer
+from hpctrain.transport.control_message import SumStats
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.scheduler import RankError
 from tests.fake_gpu import FakeStream, OnGpu, one_gpu
@@ -92,13 +92,13 @@ def waits(monkeypatch):
 )
 def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monkeypatch):
     """The host syncs only for what it sends or decides, for any number of buckets."""
-    begin = Stopwatch.begin
+    begin = StepTimer.begin_step
 
     def begun(watch, began):
         waits.next_step()
         begin(watch, began)
 
-    monkeypatch.setattr(Stopwatch, "begin", begun)
+    monkeypatch.setattr(StepTimer, "begin_step", begun)
     tree = TREE | {
         table: keys if keys is OWN else TREE.get(table, {}) | keys for table, keys in tables.items()
     }
@@ -219,13 +219,13 @@ def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
 
 
 def test_an_input_bound_run_is_reported(tmp_path, monkeypatch):
-    following = Loader.next
+    following = Loader.next_batch
 
     def slowly(loader, *args):
         time.sleep(0.003)
         return following(loader, *args)
 
-    monkeypatch.setattr(Loader, "next", slowly)
+    monkeypatch.setattr(Loader, "next_batch", slowly)
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         train(TREE | {"train": TREE["train"] | {"steps": 110}}, tmp_path / "run")
@@ -250,15 +250,15 @@ def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_
 
     monkeypatch.setattr(torch.cuda, "Event", lambda enable_timing: Event())
     monkeypatch.setattr(step_timer.time, "perf_counter", lambda: now["host"])
-    totals = Sums()
-    watch = Stopwatch(torch.device("cuda"), totals)
+    totals = SumStats()
+    watch = StepTimer(torch.device("cuda"), totals)
     for _ in range(2):
         began, now["host"] = now["host"], now["host"] + 2.0
-        watch.begin(began)
+        watch.begin_step(began)
         now["gpu"] = max(now.values()) + computes_s
         now["host"] += 1.0
-        watch.mark("compute")
-        watch.end(1)
+        watch.end_phase("compute")
+        watch.end_step(1)
     assert totals.input_s == 2.0 + waits_s
 
 
@@ -272,13 +272,15 @@ def test_validation_batches_are_transferred_like_training_batches(monkeypatch):
         return images[[int(name) for name in requested[0]]], {}
 
     usual = (120.0, 110.0, 100.0), (60.0, 61.0, 62.0)
-    samples = FileSamples(files, np.arange(7), labels, False, read, None, *usual, set())
+    samples = ImageFileSamples(files, np.arange(7), labels, False, read, None, *usual, set())
     parts = [np.arange(4), np.arange(4, 7)]
     expected = [samples.batch(part, epoch=0) for part in parts]
     with one_gpu(monkeypatch) as gpu:
-        first = list(held_out(samples, parts, torch.device("cuda"), 0))  # sends mean and scale too
+        first = list(
+            iter_eval_batches(samples, parts, torch.device("cuda"), 0)
+        )  # sends mean and scale too
         waited = gpu.waits
-        result = list(held_out(samples, parts, torch.device("cuda"), 0))
+        result = list(iter_eval_batches(samples, parts, torch.device("cuda"), 0))
         assert (len(first), gpu.waits) == (2, waited)
         assert all(inputs.is_cuda and targets.is_cuda for inputs, targets in result)
         result = [tuple(part.cpu() for part in batch) for batch in result]

@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from hpctrain.analysis.critical_batch_result import CalibrationRequest
-from hpctrain.analysis.critical_batch_search import calibrate
-from hpctrain.analysis.diversity import measure_run
+from hpctrain.analysis.critical_batch_search import find_critical_batch
+from hpctrain.analysis.diversity import measure_run_diversity
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import load
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines, losses
 from tests.released.arithmetic import rounds_alike
@@ -42,10 +42,12 @@ def run(name: str, tmp_path: Path) -> Path:
 
 def resume(run: Path, size: int) -> dict[str, float]:
     """Train to the end, a node per rank; the losses by "step 12" and, held out, "eval 13"."""
-    config = load(run / "config.toml")
+    config = load_config(run / "config.toml")
     outcomes = run_threads(
         size,
-        lambda comm: run_on(World(comm), config, Options(out=run, resume="auto")),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), config, StartOptions(out=run, resume="auto")
+        ),
         node_of=range(size),
     )
     assert all(outcome.complete for outcome in outcomes)
@@ -127,15 +129,22 @@ def test_commands_read_the_folder(name, run, capsys):
 
 @pytest.mark.parametrize("name", RUNS)
 def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
-    config = load(run / "config.toml")
-    (result,) = run_threads(1, lambda comm: measure_run(config, World(comm), checkpoint=run))
+    config = load_config(run / "config.toml")
+    (result,) = run_threads(
+        1, lambda comm: measure_run_diversity(config, ProcessGroupInfo(comm), checkpoint=run)
+    )
     assert result.diversity.b_s == pytest.approx(RUNS[name]["b_s"], rel=1e-4)
 
 
 def test_calibration_starts_from_the_checkpoint(tmp_path):
     run = shutil.copytree(RELEASED / "dense-adamw", tmp_path / "run")
-    config, request = load(run / "config.toml"), CalibrationRequest(most=2, samples=96)
-    (result,) = run_threads(1, lambda comm: calibrate(World(comm), config, run, request, print))
+    config, request = (
+        load_config(run / "config.toml"),
+        CalibrationRequest(max_multiple=2, samples=96),
+    )
+    (result,) = run_threads(
+        1, lambda comm: find_critical_batch(ProcessGroupInfo(comm), config, run, request, print)
+    )
     expected = [RUNS["dense-adamw"]["losses"]["2"][f"step {step}"] for step in range(11, 15)]
     assert result.branches[0].losses[:4] == pytest.approx(expected, rel=1e-9, abs=0)
 
@@ -143,9 +152,13 @@ def test_calibration_starts_from_the_checkpoint(tmp_path):
 def test_released_batch_plans_are_replayed(tmp_path):
     released = RELEASED / "goodput"
     batch = ["batch.kind=replay", "batch.batch_global=16", f"batch.plan={released}"]
-    config = load(released / "config.toml", [*batch, "train.steps=32"])
+    config = load_config(released / "config.toml", [*batch, "train.steps=32"])
     run = tmp_path / "run"
-    run_threads(2, lambda comm: run_on(World(comm), config, Options(out=run)), node_of=range(2))
+    run_threads(
+        2,
+        lambda comm: run_training(ProcessGroupInfo(comm), config, StartOptions(out=run)),
+        node_of=range(2),
+    )
     assert losses(run) == near(losses(released))
     assert len(losses(run)) == 32
 
@@ -157,6 +170,8 @@ def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch
         copy_function=lambda text, path: shutil.copy(text, path.removesuffix(".txt")),
     )
     monkeypatch.chdir(tmp_path / "programs")
-    config = load("own.toml")
-    run_threads(2, lambda comm: run_on(World(comm), config, Options(out=Path("run"))))
+    config = load_config("own.toml")
+    run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), config, StartOptions(out=Path("run")))
+    )
     assert "asked 3 times" in Path("run/batch_plan.jsonl").read_text()

@@ -30,13 +30,13 @@ def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_pa
     assert "differ from those of rank 0 (2.bias)" in done.stderr
 
     def newest(case):
-        return manifest.latest(tmp_path / case / "stopped" / "checkpoints").path
+        return manifest.find_latest(tmp_path / case / "stopped" / "checkpoints").path
 
     for case in ("experts", "zero", "fsdp1"):
         with pytest.raises(ConfigError, match="resume with 2 ranks"):
-            restore.load(newest(case), 0, 3)
+            restore.load_states(newest(case), 0, 3)
     for case in ("powersgd", "Drifts"):
-        assert "model.0" in restore.load(newest(case), 0, 3)
+        assert "model.0" in restore.load_states(newest(case), 0, 3)
 
     export_model(newest("compiled_ddp"), tmp_path / "model")
     assert load_file(tmp_path / "model").keys() == mlp().state_dict().keys()

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -21,9 +21,11 @@ SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "clip_norm": 0.5}
 # Several buckets and unequal parts; a learning rate that does not go by the number of steps.
 def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> list[float]:
     tree = MLP | {"exchange": {"bucket_mib": 0.002}, "lr": {"base": 0.05}} | tables
-    options = Options(out=folder, resume=resume)
-    loaded = from_mapping(tree)
-    run_threads(ranks, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+    options = StartOptions(out=folder, resume=resume)
+    loaded = load_config_from_dict(tree)
+    run_threads(
+        ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
+    )
     return step_losses(folder)
 
 
@@ -61,4 +63,4 @@ def test_each_rank_holds_and_writes_its_part(tmp_path):
 )
 def test_what_needs_the_whole_memory_is_refused(tables):
     with pytest.raises(Exception, match=r"sharded = true"):
-        from_mapping(MLP | {"optimiser": ADAMW | {"sharded": True}} | tables)
+        load_config_from_dict(MLP | {"optimiser": ADAMW | {"sharded": True}} | tables)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.correctness.sixteen_loops import DOORS, LOOPS, distance, faults
+from benchmarks.correctness.sixteen_loops import LOOPS, MODES, find_faults, weight_distance
 
-SAMPLE = [(loop, list(DOORS)[number % len(DOORS)]) for number, loop in enumerate(LOOPS)]
+SAMPLE = [(loop, list(MODES)[number % len(MODES)]) for number, loop in enumerate(LOOPS)]
 
 
 @pytest.mark.parametrize(
     ("loop", "entry_point"), SAMPLE, ids=lambda value: getattr(value, "__name__", value)
 )
 def test_a_typical_training_loop_works(loop, entry_point, tmp_path):
-    assert not faults(loop, entry_point, 2, tmp_path)
+    assert not find_faults(loop, entry_point, 2, tmp_path)
     if entry_point == "dense":
-        assert distance(loop, 2, tmp_path) < 1e-9
+        assert weight_distance(loop, 2, tmp_path) < 1e-9

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP
@@ -68,10 +68,12 @@ def batch_norm(spec: Spec) -> nn.Module:
 def train(
     tree: dict[str, Any], size: int, folder: Path, node_of: list[int] | None = None, **options: Any
 ) -> list[RunOutcome]:
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     return run_threads(
         size,
-        lambda comm: run_on(World(comm), loaded, Options(out=folder, **options)),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+        ),
         node_of=node_of,
     )
 
@@ -115,7 +117,7 @@ def test_trains_and_resumes_bitwise(name, tmp_path):
     assert reference.outcomes[0].results["accuracy"] > 0.5
     folder = reference.left_at(reference.saved()[0], tmp_path / "parts")
     parts = train(tree, 4, folder, NODES, resume="auto")
-    if from_mapping(tree).run.sync[0].own_pace is False:
+    if load_config_from_dict(tree).run.sync[0].own_pace is False:
         assert parts[0].results == reference.outcomes[0].results
     assert parts[0].results["accuracy"] > 0.5
 
@@ -213,11 +215,11 @@ def test_ranks_of_a_replica_stay_equal_in_asynchronous_training(rule, tmp_path):
         "sync": RULES[rule],
         "model": {"kind": f"{__name__}:batch_norm"},
     }
-    loaded = from_mapping(tree | {"lr": {"base": 0.03}})
+    loaded = load_config_from_dict(tree | {"lr": {"base": 0.03}})
 
     def body(comm: Communicator) -> Tensor:
-        options = Options(out=tmp_path / "run")
-        with open_trainer(loaded, World(comm), options) as trainer:
+        options = StartOptions(out=tmp_path / "run")
+        with open_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
             assert trainer.train() is None
             assert trainer.evaluator.results["accuracy"] > 0.5
             return trainer.ctx.flat.params_P.clone()
@@ -304,13 +306,13 @@ def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_pa
 )
 def test_refusals(change, message, tmp_path):
     with pytest.raises(ConfigError, match=message):
-        from_mapping(BASE | change)
+        load_config_from_dict(BASE | change)
 
 
 def test_overlapping_groups_are_refused_before_the_start():
     rule = {"kind": "average", "scope": "group"}
     with pytest.raises(ConfigError, match="rank 1 is in group 0 and in group 1"):
-        from_mapping(BASE | {"sync": [rule], "topology": {"groups": [[0, 1], [1, 2, 3]]}})
+        load_config_from_dict(BASE | {"sync": [rule], "topology": {"groups": [[0, 1], [1, 2, 3]]}})
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.runs.checkpoint.restore import pieces_of
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.runs.checkpoint.restore import parse_piece_layout
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 from tests.trained import trained
@@ -37,10 +37,10 @@ def tree(steps: int, **exchange: Any) -> dict[str, Any]:
 
 
 def train(tree: dict[str, Any], node_of: list[int], folder: Path, resume: str = "never") -> None:
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
 
     def rank_program(comm):
-        return run_on(World(comm), loaded, Options(out=folder, resume=resume))
+        return run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume))
 
     for outcome in run_threads(len(node_of), rank_program, node_of=node_of):
         assert outcome.complete
@@ -57,16 +57,18 @@ def written(folder: Path, step: int, name: str) -> np.ndarray:
         entry = json.loads(path.read_bytes())["tensors"].get(f"exchange/{name}")
         if entry is not None:
             values = load_file(path.with_suffix(".safetensors"))[f"exchange/{name}"]
-            total = added(total, pieces_of(entry), values)
+            total = added(total, parse_piece_layout(entry), values)
     return total
 
 
 def loaded(tree: dict[str, Any], node_of: list[int], folder: Path) -> dict[str, np.ndarray]:
     """Return the sums over ranks of the exchanges' pieces after a resume, by name."""
-    config = from_mapping(tree)
+    config = load_config_from_dict(tree)
 
     def rank_program(comm):
-        with open_trainer(config, World(comm), Options(out=folder, resume="auto")) as trainer:
+        with open_trainer(
+            config, ProcessGroupInfo(comm), StartOptions(out=folder, resume="auto")
+        ) as trainer:
             tensors = trainer.ctx.exchange.state().tensors
             stored = [(name, placed) for name, placed in tensors.items() if placed.pieces]
             return [(name, placed.pieces, placed.tensor.clone()) for name, placed in stored]

@@ -15,9 +15,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.resume.state_adapters import Kept
+from hpctrain.custom_loop.resume.state_adapters import StateDictAdapter
 from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
-from hpctrain.runs.status_text import status
+from hpctrain.runs.status_text import format_status
 from hpctrain.trainer.stop_request import process_start_s
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -58,7 +58,7 @@ def script(comm, out: Path, stop_at: int | None = None, *, plain: bool = False, 
             losses.append((epoch, loss.item()))
             if len(losses) == stop_at and comm.rank == 0:
                 (out / "STOP").write_text("")
-                sync._script.tracking._keeper.stop._stop_file_seen = (
+                sync._context.resume_manager._run_manager.stop._stop_file_seen = (
                     True  # it is looked for every 2 s
                 )
         schedule.step()
@@ -85,7 +85,7 @@ def test_a_stopped_script_resumes_bitwise(tmp_path, stop_at, plain):
     for expected, other in zip(reference, parts, strict=True):
         assert other[0] == expected[0][stop_at:]
         np.testing.assert_array_equal(expected[1], other[1])
-    assert "complete (attempt 2)" in status(tmp_path / "parts")
+    assert "complete (attempt 2)" in format_status(tmp_path / "parts")
 
 
 @pytest.mark.parametrize("sizes", [(2, 3), (3, 1)])
@@ -110,7 +110,7 @@ def test_a_loop_without_a_loader(tmp_path, loop):
                 (model(inputs) - 1).square().mean().backward()
                 optimizer.step()
                 if step == stop_at:
-                    sync._script.tracking._keeper.stop._stop_file_seen = True
+                    sync._context.resume_manager._run_manager.stop._stop_file_seen = True
             return model.weight.tolist()
 
     reference = run_threads(2, lambda comm: rank_program(comm, tmp_path / "whole"))
@@ -134,7 +134,7 @@ def test_code_after_the_batch_loop_sees_the_last_batch(tmp_path):
                     loss.backward()
                     sync.step()
                     if (epoch, loader.batch) == stop_at:
-                        sync._script.tracking._keeper.stop._stop_file_seen = True
+                        sync._context.resume_manager._run_manager.stop._stop_file_seen = True
                 ends.append((epoch, loss.item()))
                 del loss
         return [epoch for epoch, _ in ends]
@@ -159,13 +159,13 @@ class Average:
 
 def test_loaded_tensors_are_on_the_objects_device_and_may_be_kept():
     on_meta = Average(mean=torch.zeros(2, device="meta"))
-    Kept("mean", on_meta).load_state(Kept("mean", Average()).state())
+    StateDictAdapter("mean", on_meta).load_state(StateDictAdapter("mean", Average()).state())
     assert on_meta.state["mean"].device.type == "meta"
-    saved = Kept("mean", Average()).state()
+    saved = StateDictAdapter("mean", Average()).state()
     on_cpu = Average()
-    Kept("mean", on_cpu).load_state(saved)
+    StateDictAdapter("mean", on_cpu).load_state(saved)
     on_cpu.state["mean"] += 1
-    Kept("mean", on_cpu).load_state(saved)
+    StateDictAdapter("mean", on_cpu).load_state(saved)
     assert not on_cpu.state["mean"].any()
 
 
@@ -260,7 +260,7 @@ def test_gradients_that_wait_for_an_update_are_not_lost(tmp_path):
                         optimizer.zero_grad()
                     n_batches += 1
                     if n_batches == stop_at:
-                        sync._script.tracking._keeper.stop._stop_file_seen = True
+                        sync._context.resume_manager._run_manager.stop._stop_file_seen = True
         return model.weight.tolist()
 
     reference = run_threads(1, lambda comm: rank_program(comm, "whole"))
@@ -289,7 +289,7 @@ def test_a_batch_that_was_looked_at_before_the_loop(stop_at, in_epochs, tmp_path
                     sync.step()
                     observed.append(x.sum().item())
                     if len(observed) == stop_at:
-                        sync._script.tracking._keeper.stop._stop_file_seen = True
+                        sync._context.resume_manager._run_manager.stop._stop_file_seen = True
         return observed
 
     (reference,) = run_threads(1, lambda comm: rank_program(comm, "whole"))
@@ -338,7 +338,7 @@ def test_the_launcher_sets_the_folder_and_time_limit(script_limit, limit_s, tmp_
         model = nn.Linear(3, 1)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
             sync.track(out=tmp_path / "own", walltime=script_limit)
-            return sync._script.tracking._keeper.stop.end_s
+            return sync._context.resume_manager._run_manager.stop.end_s
 
     (end_s,) = run_threads(1, rank_program)
     assert end_s - process_start_s() == pytest.approx(limit_s, abs=1)

@@ -16,11 +16,11 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import NonFinite
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import GOLDEN, MLP, step_losses
@@ -39,9 +39,12 @@ CNN: dict[str, Any] = MLP | {
 def train_threads(
     tree: dict[str, Any], size: int, folder: Path, **options: Any
 ) -> list[RunOutcome]:
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     return run_threads(
-        size, lambda comm: run_on(World(comm), loaded, Options(out=folder, **options))
+        size,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+        ),
     )
 
 
@@ -332,13 +335,16 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
     silenced, logged, trainers = [], [], []
-    monkeypatch.setattr(Watchdog, "silence", lambda self: silenced.append(1))
+    monkeypatch.setattr(Watchdog, "stop_locally", lambda self: silenced.append(1))
 
     def rank_main(comm):
-        world = World(comm, before_abort=logged.append)
+        world = ProcessGroupInfo(comm, before_abort=logged.append)
         for name in ("good", "failed"):
-            options = Options(out=tmp_path / name)
-            with suppress(NonFinite), open_trainer(from_mapping(MLP), world, options) as trainer:
+            options = StartOptions(out=tmp_path / name)
+            with (
+                suppress(NonFinite),
+                open_trainer(load_config_from_dict(MLP), world, options) as trainer,
+            ):
                 trainers.append(ref(trainer))
                 if name == "failed":
                     raise NonFinite

@@ -13,8 +13,8 @@ from typing import Any
 
 from benchmarks.convergence.peers.target import Target
 from benchmarks.machine import describe_machine
-from hpctrain.config.loader import Loaded, load
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import LoadedConfig, load_config
+from hpctrain.config.toml_write import config_to_toml
 
 Line = dict[str, Any]
 
@@ -72,14 +72,14 @@ class Case:
     lr: float = LRS[1]
     seed: int = SEEDS[0]
 
-    def loaded(self, *extra: str, length: str = "train.epochs=6") -> Loaded:
+    def load_config(self, *extra: str, length: str = "train.epochs=6") -> LoadedConfig:
         """Load this run's configuration, with extra overrides applied last."""
         overrides = (f"lr.base={self.lr}", f"seed={self.seed}", length)
-        return load(CONFIG, [*COMMON, *VARIANTS[self.variant], *overrides, *extra])
+        return load_config(CONFIG, [*COMMON, *VARIANTS[self.variant], *overrides, *extra])
 
-    def key(self, stage: str, *times_key: str) -> Line:
+    def log_key(self, stage: str, *times_key: str) -> Line:
         """Return the fields that identify this run's line in the log."""
-        text = to_toml(self.loaded().run) + " ".join(times_key)
+        text = config_to_toml(self.load_config().run) + " ".join(times_key)
         return {"what": stage, **vars(self), "fingerprint": f"{zlib.crc32(text.encode()):08x}"}
 
 
@@ -101,7 +101,7 @@ class Log:
         matches = self.lines(**key)
         return matches[-1] if matches else None
 
-    def once(self, key: Line, run: Callable[[], Line]) -> Line:
+    def run_once(self, key: Line, run: Callable[[], Line]) -> Line:
         """Return the newest line with this key; if there is none, run and log it now."""
         if cached := self.find(key):
             return cached

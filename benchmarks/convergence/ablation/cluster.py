@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from benchmarks.convergence.ablation.cases import NODES, UNMEASURED, Case, Line
 from benchmarks.convergence.ablation.count import read_training
-from hpctrain.config.loader import Loaded
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.jsonl import read_jsonl
 
 if TYPE_CHECKING:
     from tests.cluster.cluster import Cluster
@@ -41,11 +41,11 @@ def time_steps(
     skipped, timed = SKIPPED // shorter, TIMED // shorter
     overrides = (*UNMEASURED, f"batch.batch_global={batch}")
     overrides += ("record.every_steps=1", "evaluate.every_epochs=0", "data.limit_test=100")
-    if Case(variant).loaded().run.sync:
+    if Case(variant).load_config().run.sync:
         overrides += (f"sync=[{{kind='leader', scope='world', every={every}, pull=0.5}}]",)
-    loaded = Case(variant, 1e-4).loaded(*overrides, length=f"train.steps={skipped + timed}")
-    run = train(cluster, folder, loaded)
-    lines = [line for line in read(run / "metrics.jsonl") if line["kind"] == "step"]
+    loaded = Case(variant, 1e-4).load_config(*overrides, length=f"train.steps={skipped + timed}")
+    run = run_on_cluster(cluster, folder, loaded)
+    lines = [line for line in read_jsonl(run / "metrics.jsonl") if line["kind"] == "step"]
     first = next(line for line in lines if line["step"] >= skipped)
     counted = lines[-1]["step"] - first["step"]
     step_s = (lines[-1]["time_s"] - first["time_s"]) / counted
@@ -53,10 +53,10 @@ def time_steps(
     return {"step_s": float(f"{step_s:.4g}"), "of_steps": counted, "links": links}
 
 
-def train_whole(cluster: Cluster, folder: Path, case: Case) -> Line:
+def train_to_target(cluster: Cluster, folder: Path, case: Case) -> Line:
     """Train to the target on the cluster, and report the time excluding evaluations."""
-    run = train(cluster, folder, case.loaded("record.every_steps=1"))
-    result, lines = read_training(run), list(read(run / "metrics.jsonl"))
+    run = run_on_cluster(cluster, folder, case.load_config("record.every_steps=1"))
+    result, lines = read_training(run), list(read_jsonl(run / "metrics.jsonl"))
     if result["steps"] is None:
         return result | {"seconds": None}
     began = next(line["time_s"] for line in lines if line["kind"] == "step")
@@ -65,7 +65,7 @@ def train_whole(cluster: Cluster, folder: Path, case: Case) -> Line:
     return result | {"seconds": round(spent, 1)}
 
 
-def train(cluster: Cluster, folder: Path, loaded: Loaded) -> Path:
+def run_on_cluster(cluster: Cluster, folder: Path, loaded: LoadedConfig) -> Path:
     """Train with one rank per node, to the end or the target; return the run directory.
 
     Raises:
@@ -73,7 +73,7 @@ def train(cluster: Cluster, folder: Path, loaded: Loaded) -> Path:
     """
     run = folder / f"run-{time.time_ns()}"
     config, log = run.with_suffix(".toml"), run.with_suffix(".log")
-    config.write_text(to_toml(loaded.run))
+    config.write_text(config_to_toml(loaded.run))
     argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(run)]
     with open(log, "w") as sink:
         process = cluster.start(

@@ -21,25 +21,25 @@ from benchmarks.convergence.ablation.cases import (
     Line,
 )
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import Loaded
+from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def count(case: Case, times: StepTimes | None) -> Line:
+def count_steps(case: Case, times: StepTimes | None) -> Line:
     """Train to the target, and count the steps and samples that it took.
 
     Args:
         case: The run to train.
         times: The step times to give to its batch size policy.
     """
-    loaded = case.loaded("data.prefetch=0", "record.every_steps=25")
-    return on_threads(loaded, range(NODES), times, read_training)
+    loaded = case.load_config("data.prefetch=0", "record.every_steps=25")
+    return train_on_threads(loaded, range(NODES), times, read_training)
 
 
 def count_bytes(variant: str, per_node: int) -> Line:
@@ -47,13 +47,15 @@ def count_bytes(variant: str, per_node: int) -> Line:
     overrides = (*UNMEASURED, f"batch.batch_global={NODES * per_node}")
     overrides += ("data.limit_train=4000", "data.limit_test=8", "data.prefetch=0")
     overrides += ("record.every_steps=1", "evaluate.every_epochs=0")
-    loaded = Case(variant, 1e-4).loaded(*overrides, length=f"train.steps={SKIPPED + ROUND + 16}")
+    loaded = Case(variant, 1e-4).load_config(
+        *overrides, length=f"train.steps={SKIPPED + ROUND + 16}"
+    )
     node_of = [rank // per_node for rank in range(NODES * per_node)]
-    return on_threads(loaded, node_of, None, read_bytes)
+    return train_on_threads(loaded, node_of, None, read_bytes)
 
 
-def on_threads(
-    loaded: Loaded,
+def train_on_threads(
+    loaded: LoadedConfig,
     node_of: Sequence[int],
     times: StepTimes | None,
     read_results: Callable[[Path], Line],
@@ -62,10 +64,10 @@ def on_threads(
     began, diverged = time.process_time(), False
 
     def rank(folder: Path, comm: Communicator) -> None:
-        with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
-            trainer.ctx.run_manager.stop = Arrival(trainer)  # type: ignore[assignment]
+        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
+            trainer.ctx.run_manager.stop = StopAtTarget(trainer)  # type: ignore[assignment]
             if times is not None:
-                trainer.ctx.batch_controller.fix_times(times)
+                trainer.ctx.batch_controller.override_step_times(times)
             trainer.train()
 
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
@@ -81,11 +83,11 @@ def on_threads(
 
 
 @dataclass
-class Arrival:
+class StopAtTarget:
     """Replaces a run's stop request: stops once two consecutive evaluations meet the target."""
 
     trainer: Trainer
-    seen: list[Mapping[str, float]] = field(default_factory=list)
+    evaluations: list[Mapping[str, float]] = field(default_factory=list)
 
     def poll(self, save_s: float, late: int = 0) -> int:
         """Return the stop reason, like `signals.StopRequest.poll`.
@@ -93,21 +95,21 @@ class Arrival:
         Local, identical on all ranks.
         """
         results = self.trainer.evaluator.results
-        if results and (not self.seen or self.seen[-1] is not results):
-            self.seen.append(results)
-        curve = [(0.0, metrics["loss"], metrics["accuracy"]) for metrics in self.seen]
+        if results and (not self.evaluations or self.evaluations[-1] is not results):
+            self.evaluations.append(results)
+        curve = [(0.0, metrics["loss"], metrics["accuracy"]) for metrics in self.evaluations]
         return signals.NONE if TARGET.reached_at(curve) is None else signals.STOP_FILE
 
 
 def read_training(folder: Path) -> Line:
     """Read a run's step and samples at the target, its batch sizes and its validation curve."""
-    lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "eval"]
+    lines = [line for line in read_jsonl(folder / "metrics.jsonl") if line["kind"] == "eval"]
     curve = [[line[name] for name in ("step", "samples", "loss", "accuracy")] for line in lines]
     curve = [point for point in curve if point[2] is not None]
     step = TARGET.reached_at([(at, loss, accuracy) for at, _, loss, accuracy in curve])
     samples = next((samples for at, samples, *_ in curve if at == step), None)
     batches: list[list[int]] = []
-    for decided in read(folder / "batch_plan.jsonl"):
+    for decided in read_jsonl(folder / "batch_plan.jsonl"):
         if not batches or batches[-1][1] != decided["batch_global"]:
             batches.append([decided["step"], decided["batch_global"]])
     return {"steps": step, "samples": samples, "batches": batches, "curve": curve}
@@ -119,7 +121,7 @@ def read_bytes(folder: Path) -> Line:
     A metrics row holds the mean over the steps reduced since the previous row. The run's last row,
     which covers all remaining steps, is excluded.
     """
-    lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "step"]
+    lines = [line for line in read_jsonl(folder / "metrics.jsonl") if line["kind"] == "step"]
     pairs = [(a, b) for a, b in zip(lines, lines[1:], strict=False) if a["step"] >= SKIPPED]
     pairs = [(a, b) for a, b in pairs if b["step"] <= SKIPPED + ROUND]
     steps = sum(b["step"] - a["step"] for a, b in pairs)

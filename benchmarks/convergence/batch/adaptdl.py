@@ -30,11 +30,11 @@ class AdaptDL:
     """
 
     def __init__(self, config: AdaptiveTable) -> None:
-        self._start, self._most = config.batch_global, config.batch_max
+        self._start, self._batch_max = config.batch_global, config.batch_max
         self.batch = self._start
-        self._passes = 0
-        self._noise = Average()
-        self._signal = Average()
+        self._epochs = 0
+        self._noise = DebiasedEma()
+        self._signal = DebiasedEma()
 
     def decide(self, inputs: Seen) -> Decision:
         """Return the next step's batch size and learning rate factor. Local."""
@@ -44,9 +44,9 @@ class AdaptDL:
             self._noise.add(s2 / self._start, decay)
             self._signal.add(mu2, decay)
         before, reason = self.batch, ""
-        begins, self._passes = int(inputs.epoch) > self._passes, int(inputs.epoch)
+        begins, self._epochs = int(inputs.epoch) > self._epochs, int(inputs.epoch)
         if begins and inputs.times is not None:
-            self.batch = self._best(inputs.ranks, inputs.times)
+            self.batch = self._best_batch_size(inputs.ranks, inputs.times)
             reason = f"{before} -> {self.batch}: a new pass" if self.batch != before else ""
         return Decision(self.batch, gain=self._lr_factor(), reason=reason)
 
@@ -61,7 +61,7 @@ class AdaptDL:
         noise, signal = max(self._noise.value, 1e-6), max(self._signal.value, 0.0)
         return (noise + signal) / (noise * self._start / self.batch + signal)
 
-    def _best(self, ranks: int, times: StepTimes) -> int:
+    def _best_batch_size(self, ranks: int, times: StepTimes) -> int:
         from adaptdl.goodput import GoodputFunction, GradParams, PerfParams
 
         # Step time: alpha_n + beta_c times the samples of a rank; the rest is negligible.
@@ -79,8 +79,8 @@ class AdaptDL:
         goodput, share, passes = function.optimize(
             ranks,
             ranks,
-            max_batch_size=self._most,
-            atomic_bsz_range=(1, self._most // ranks),
+            max_batch_size=self._batch_max,
+            atomic_bsz_range=(1, self._batch_max // ranks),
             accumulation=True,
         )
         if goodput / function(ranks, ranks, self.batch // ranks, 0) <= _GAIN:
@@ -88,7 +88,7 @@ class AdaptDL:
         return int(ranks * share * (passes + 1))
 
 
-class Average:
+class DebiasedEma:
     """An exponential moving average with bias correction for its first values."""
 
     def __init__(self) -> None:

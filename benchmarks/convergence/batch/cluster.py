@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from benchmarks.convergence.batch.runs import Case, Log, chosen_lr, target_of
+from benchmarks.convergence.batch.runs import Case, Log, best_lr, target_loss
 from benchmarks.convergence.batch.tasks import CAP, RANKS, SEEDS, START, TASKS, Tree
-from benchmarks.convergence.batch.train import record_of
+from benchmarks.convergence.batch.train import read_run
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.toml_write import to_toml
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
+from hpctrain.runs.metrics.jsonl import read_jsonl
 
 if TYPE_CHECKING:
     from tests.cluster.cluster import Cluster
@@ -36,9 +36,9 @@ def time_steps(args: argparse.Namespace, log: Log) -> None:
         for turn in range(args.rounds):
             for task in args.tasks:
                 for size in TIMED[:: 1 if turn % 2 == 0 else -1]:
-                    tree = timing_tree(task, size, args.steps)
+                    tree = timing_config(task, size, args.steps)
                     load = os.getloadavg()[0]
-                    run_folder = train_there(cluster, folder, tree, f"{task}-{size}-{turn}")
+                    run_folder = run_on_cluster(cluster, folder, tree, f"{task}-{size}-{turn}")
                     seconds = step_seconds(run_folder, size)
                     log.append(
                         {
@@ -59,25 +59,25 @@ def train_shaped(args: argparse.Namespace, log: Log) -> None:
     """Train each task on the cluster with the goodput policy, which measures its own times."""
     with start_cluster(RANKS, rate=args.rate) as (cluster, folder):
         for task in args.tasks:
-            case = Case("run", task, "goodput", SEEDS[0], chosen_lr(log, task))
-            tree = case.tree() | {"record": {"every_steps": 1, "progress": "none"}}
+            case = Case("run", task, "goodput", SEEDS[0], best_lr(log, task))
+            tree = case.build_config() | {"record": {"every_steps": 1, "progress": "none"}}
             tree["train"] = {"epochs": TASKS[task].epochs * 1.2, "threads": 1}
             load = os.getloadavg()[0]
-            run_folder = train_there(cluster, folder, tree, task)
-            lines = [x for x in read(run_folder / "metrics.jsonl") if x["kind"] == "step"]
+            run_folder = run_on_cluster(cluster, folder, tree, task)
+            lines = [x for x in read_jsonl(run_folder / "metrics.jsonl") if x["kind"] == "step"]
             spent = [[x["step"], x["batch_global"], x["step_s"]] for x in lines]
             line = vars(case) | {"what": "shaped", "rate": args.rate, "steps": spent}
-            target = {"target": target_of(log, task, SEEDS), "load_average": load}
-            log.append(line | target | record_of(run_folder))
+            target = {"target": target_loss(log, task, SEEDS), "load_average": load}
+            log.append(line | target | read_run(run_folder))
 
 
-def fitted(log: Log, task: str) -> StepTimes:
+def fit_step_times(log: Log, task: str) -> StepTimes:
     """Fit t(B) to the median step times, minimizing the relative errors.
 
     Raises:
         LookupError: no steps were timed.
     """
-    medians = timed(log, task)
+    medians = step_times_by_batch(log, task)
     if not medians:
         raise LookupError(f"{task}: run the stage times first")
     batches = np.array(list(medians))
@@ -87,7 +87,7 @@ def fitted(log: Log, task: str) -> StepTimes:
     return StepTimes(float(fixed_s), float(per_sample_s))
 
 
-def timed(log: Log, task: str) -> dict[int, float]:
+def step_times_by_batch(log: Log, task: str) -> dict[int, float]:
     """Return the median step time at each batch size, over all rounds."""
     medians: dict[int, list[float]] = {}
     for line in log.lines("times", task):
@@ -95,9 +95,9 @@ def timed(log: Log, task: str) -> dict[int, float]:
     return {batch: statistics.median(medians[batch]) for batch in sorted(medians)}
 
 
-def timing_tree(task: str, size: int, steps: int) -> Tree:
+def timing_config(task: str, size: int, steps: int) -> Tree:
     """Return the configuration of a short run at a fixed batch size and a tiny learning rate."""
-    config = Case("run", task, f"fixed {START}", SEEDS[0], 1e-6).tree()
+    config = Case("run", task, f"fixed {START}", SEEDS[0], 1e-6).build_config()
     return config | {
         "lr": {"base": 1e-6},
         "batch": {"kind": "fixed", "batch_global": size},
@@ -109,7 +109,7 @@ def timing_tree(task: str, size: int, steps: int) -> Tree:
 
 def step_seconds(folder: Path, size: int) -> list[float]:
     """Return the times of all full steps after warm-up; each row has the previous step's time."""
-    steps = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "step"]
+    steps = [line for line in read_jsonl(folder / "metrics.jsonl") if line["kind"] == "step"]
     return [
         following["step_s"]
         for line, following in zip(steps, steps[1:], strict=False)
@@ -117,10 +117,10 @@ def step_seconds(folder: Path, size: int) -> list[float]:
     ]
 
 
-def train_there(cluster: Cluster, folder: Path, tree: Tree, name: str) -> Path:
+def run_on_cluster(cluster: Cluster, folder: Path, tree: Tree, name: str) -> Path:
     """Train with one rank per node, and return the run directory."""
     config = folder / f"{name}.toml"
-    config.write_text(to_toml(from_mapping(tree).run))
+    config.write_text(config_to_toml(load_config_from_dict(tree).run))
     argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(folder / name)]
     env = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
     cluster.run(argv, ranks=RANKS, per_node=1, timeout_s=1800, extra=env)

@@ -9,10 +9,10 @@ from typing import Any
 
 from scipy import stats
 
-from benchmarks.convergence.batch.cluster import fitted, timed
-from benchmarks.convergence.batch.runs import Case, Line, Log, chosen_lr, target_of
-from benchmarks.convergence.batch.target import arrival
-from benchmarks.convergence.batch.tasks import FIXED_START, SEEDS, TASKS, methods
+from benchmarks.convergence.batch.cluster import fit_step_times, step_times_by_batch
+from benchmarks.convergence.batch.runs import Case, Line, Log, best_lr, target_loss
+from benchmarks.convergence.batch.target import first_at_target
+from benchmarks.convergence.batch.tasks import FIXED_START, SEEDS, TASKS, methods_for
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
 
@@ -35,11 +35,13 @@ def summarise(log: Log, tasks: Iterable[str]) -> Record:
     """Return every method's time on each task, and the goodput policy's overall speedups."""
     record: Record = {"method": "alpha x steps + beta x samples to the target", "tasks": {}}
     for task in tasks:
-        record["tasks"][task] = of_task(log, task)
+        record["tasks"][task] = summarise_task(log, task)
     record["gains"] = {
         name: {
             "each": {task: result["gains"].get(name) for task, result in record["tasks"].items()},
-            "mean": geometric(result["gains"].get(name) for result in record["tasks"].values()),
+            "mean": geometric_mean(
+                result["gains"].get(name) for result in record["tasks"].values()
+            ),
             "goal": goal,
         }
         for name, goal in GOALS.items()
@@ -47,11 +49,11 @@ def summarise(log: Log, tasks: Iterable[str]) -> Record:
     return record | {"machine": describe_machine()}
 
 
-def of_task(log: Log, task: str) -> Record:
+def summarise_task(log: Log, task: str) -> Record:
     """Return one task's part of the result record."""
-    defined, lr, times = TASKS[task], chosen_lr(log, task), fitted(log, task)
-    target = target_of(log, task, SEEDS)
-    medians = timed(log, task)
+    defined, lr, times = TASKS[task], best_lr(log, task), fit_step_times(log, task)
+    target = target_loss(log, task, SEEDS)
+    medians = step_times_by_batch(log, task)
     record: Record = {
         "title": defined.title,
         "lr": lr,
@@ -61,10 +63,10 @@ def of_task(log: Log, task: str) -> Record:
         "beta_s": times.per_sample_s,
         "b_half": times.b_half,
         "step_s": medians,
-        "misfit": {b: line_at(times, b) / seconds - 1 for b, seconds in medians.items()},
+        "misfit": {b: predict_step_s(times, b) / seconds - 1 for b, seconds in medians.items()},
         "methods": {},
     }
-    for name, method in methods(defined).items():
+    for name, method in methods_for(defined).items():
         stage = "start" if name == FIXED_START else "run"
         lines = [
             log.find(Case(stage, task, name, seed, lr), times if method.timed else None, target)
@@ -72,8 +74,10 @@ def of_task(log: Log, task: str) -> Record:
         ]
         ran = [line for line in lines if line is not None]
         if ran:
-            record["methods"][name] = {"family": method.family} | of_method(ran, target, times)
-    record["chosen"] = choices(record["methods"])
+            record["methods"][name] = {"family": method.family} | summarise_method(
+                ran, target, times
+            )
+    record["chosen"] = choose_baselines(record["methods"])
     ours = record["methods"].get(OURS)
     record["gains"] = {}
     if ours and all(ours["reached"]):  # else it has no time to the target
@@ -82,20 +86,22 @@ def of_task(log: Log, task: str) -> Record:
             for name, chosen in record["chosen"].items()
         }
     record["final"] = compare_final(log, task, lr, times)
-    record["shaped"] = [on_the_cluster(line, times) for line in log.lines("shaped", task)[-1:]]
+    record["shaped"] = [
+        summarise_cluster_run(line, times) for line in log.lines("shaped", task)[-1:]
+    ]
     return record
 
 
-def line_at(times: StepTimes, batch: float) -> float:
+def predict_step_s(times: StepTimes, batch: float) -> float:
     """Return the modelled step time at a batch size."""
     return times.fixed_s + times.per_sample_s * batch
 
 
-def of_method(lines: Sequence[Line], target: float, times: StepTimes) -> Record:
+def summarise_method(lines: Sequence[Line], target: float, times: StepTimes) -> Record:
     """Return a method's time to the target by seed; its total time if it missed the target."""
     rows = []
     for line in lines:
-        reached = arrival(line["curve"], TASKS[line["task"]].span, target)
+        reached = first_at_target(line["curve"], TASKS[line["task"]].span, target)
         steps, samples = reached or line["curve"][-1][:2]
         seconds = times.fixed_s * steps + times.per_sample_s * samples
         rows.append((seconds, steps, samples, reached is not None))
@@ -112,7 +118,7 @@ def of_method(lines: Sequence[Line], target: float, times: StepTimes) -> Record:
     }
 
 
-def choices(results: Record) -> dict[str, str]:
+def choose_baselines(results: Record) -> dict[str, str]:
     """Choose the fastest method of each family as the baseline for the comparison.
 
     A method that missed the target on some seed is chosen only if there is no other, because its
@@ -133,7 +139,7 @@ def choices(results: Record) -> dict[str, str]:
     return names | {name: name for name in PUBLISHED if name in results}
 
 
-def geometric(values: Iterable[float | None]) -> float | None:
+def geometric_mean(values: Iterable[float | None]) -> float | None:
     """Return the geometric mean, or None if a value is missing."""
     listed = list(values)
     present = [value for value in listed if value is not None]
@@ -165,9 +171,9 @@ def compare_final(log: Log, task: str, lr: float, times: StepTimes) -> Record | 
     }
 
 
-def on_the_cluster(line: Line, times: StepTimes) -> Record:
+def summarise_cluster_run(line: Line, times: StepTimes) -> Record:
     """Return a cluster run's measured time to the target, and the time that t(B) predicts."""
-    reached = arrival(line["curve"], TASKS[line["task"]].span, line["target"])
+    reached = first_at_target(line["curve"], TASKS[line["task"]].span, line["target"])
     if reached is None:
         return {"reached": False}
     steps, samples = reached
@@ -183,13 +189,13 @@ def on_the_cluster(line: Line, times: StepTimes) -> Record:
     }
 
 
-def at_least(result: Record, method: str) -> str:
+def lower_bound_mark(result: Record, method: str) -> str:
     """Return "≥ " if the baseline missed the target on some seed, else ""."""
     reached = result["methods"].get(method, {}).get("reached", [True])
     return "" if all(reached) else "≥ "
 
 
-def table(record: Record) -> str:
+def format_table(record: Record) -> str:
     """Format the result record as Markdown tables."""
     tasks = record["tasks"]
     rows = [f"| goodput, times as fast as | {' | '.join(tasks)} | geometric mean | goal |"]
@@ -199,10 +205,11 @@ def table(record: Record) -> str:
         for task, entry in tasks.items():
             ratio, chosen = gain["each"].get(task), entry["chosen"].get(name, "")
             cells.append(
-                "" if ratio is None else f"{at_least(entry, chosen)}{ratio:.2f} ({chosen})"
+                "" if ratio is None else f"{lower_bound_mark(entry, chosen)}{ratio:.2f} ({chosen})"
             )
         least = max(
-            (at_least(entry, entry["chosen"].get(name, "")) for entry in tasks.values()), key=len
+            (lower_bound_mark(entry, entry["chosen"].get(name, "")) for entry in tasks.values()),
+            key=len,
         )
         mean = "" if gain["mean"] is None else f"{least}{gain['mean']:.2f}"
         rows.append(f"| {name} | {' | '.join(cells)} | {mean} | {gain['goal']} |")

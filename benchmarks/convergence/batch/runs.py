@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.convergence.batch.target import level
+from benchmarks.convergence.batch.target import smoothed_loss
 from benchmarks.convergence.batch.tasks import (
     FIXED_START,
     TASKS,
@@ -20,7 +20,7 @@ from benchmarks.convergence.batch.tasks import (
     Method,
     Task,
     Tree,
-    methods,
+    methods_for,
 )
 from benchmarks.convergence.batch.train import train
 from hpctrain.batch import StepTimes
@@ -52,9 +52,9 @@ class Case:
 
     @property
     def of_method(self) -> Method:
-        return methods(self.of_task)[self.method]
+        return methods_for(self.of_task)[self.method]
 
-    def tree(self) -> Tree:
+    def build_config(self) -> Tree:
         """Return this run's hpctrain configuration as a nested dict."""
         task, method = self.of_task, self.of_method
         final = self.what == "final"
@@ -79,12 +79,12 @@ class Log:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def lines(self, what: str, task: str) -> list[Line]:
+    def lines(self, stage: str, task: str) -> list[Line]:
         """Return the lines of one stage and task, oldest first."""
         if not self._path.exists():
             return []
         lines = map(json.loads, self._path.read_text().splitlines())
-        return [line for line in lines if line["what"] == what and line["task"] == task]
+        return [line for line in lines if line["what"] == stage and line["task"] == task]
 
     def append(self, line: Line) -> None:
         """Append one line with a single write."""
@@ -105,10 +105,12 @@ class Log:
 def fingerprint(case: Case, times: StepTimes | None) -> str:
     """Return a hash of the configuration and of the step times given to the policy."""
     times_key = [f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}"] if times else []
-    return f"{zlib.crc32(json.dumps([case.tree(), times_key], sort_keys=True).encode()):08x}"
+    return (
+        f"{zlib.crc32(json.dumps([case.build_config(), times_key], sort_keys=True).encode()):08x}"
+    )
 
 
-def once(log: Log, case: Case, *, times: StepTimes | None = None, target: float = 0.0) -> Line:
+def run_once(log: Log, case: Case, *, times: StepTimes | None = None, target: float = 0.0) -> Line:
     """Return a case's result from the log, or train and log it now."""
     policy_times = times if case.of_method.timed else None
     line = log.find(case, policy_times, target)
@@ -116,7 +118,7 @@ def once(log: Log, case: Case, *, times: StepTimes | None = None, target: float 
         ranks = case.of_method.ranks
         until = {"target": target, "span": case.of_task.span}
         line = vars(case) | {"fingerprint": fingerprint(case, policy_times)} | until
-        line |= train(case.tree(), ranks, times=policy_times, **until)
+        line |= train(case.build_config(), ranks, times=policy_times, **until)
         log.append(line)
         print(
             f"{case.what} {case.task}: {case.method}, lr {case.lr:g}, seed {case.seed}: "
@@ -131,22 +133,22 @@ def loss_at_budget(line: Line) -> float:
     """Return the smoothed loss at the sample budget; inf if the run stopped before it."""
     task, curve = TASKS[line["task"]], line["curve"]
     within = [point for point in curve if point[1] <= task.budget]
-    return level(within, task.span) if curve[-1][1] >= task.budget else math.inf
+    return smoothed_loss(within, task.span) if curve[-1][1] >= task.budget else math.inf
 
 
-def tuning(task: str) -> Iterator[Case]:
+def lr_grid_cases(task: str) -> Iterator[Case]:
     """Yield the learning rate grid's runs at the initial batch size."""
     for lr in TASKS[task].lrs:
         yield Case("lr", task, FIXED_START, TUNING_SEED, lr)
 
 
-def chosen_lr(log: Log, task: str) -> float:
+def best_lr(log: Log, task: str) -> float:
     """Return the learning rate with the lowest loss at the sample budget.
 
     Raises:
         LookupError: the grid has not been run.
     """
-    lines = [log.find(case) for case in tuning(task)]
+    lines = [log.find(case) for case in lr_grid_cases(task)]
     if None in lines:
         raise LookupError(f"{task}: run the stage lr first")
     best = min(lines, key=lambda line: loss_at_budget(line or {}))
@@ -154,13 +156,13 @@ def chosen_lr(log: Log, task: str) -> float:
     return float(best["lr"])
 
 
-def target_of(log: Log, task: str, seeds: Sequence[int]) -> float:
+def target_loss(log: Log, task: str, seeds: Sequence[int]) -> float:
     """Return the initial batch size's loss at the sample budget, averaged over the seeds.
 
     Raises:
         LookupError: those trainings have not been run.
     """
-    lr = chosen_lr(log, task)
+    lr = best_lr(log, task)
     lines = [log.find(Case("start", task, FIXED_START, seed, lr)) for seed in seeds]
     losses = [loss_at_budget(line) for line in lines if line is not None]
     if len(losses) < len(seeds):

@@ -166,13 +166,13 @@ LINEAR = {"kind": "linear", "reference_batch": START}
 FIXED_START = f"fixed {START}"
 
 
-def growing(kind: str, ranks: int = RANKS, **keys: Any) -> Tree:
+def adaptive_batch_config(kind: str, ranks: int = RANKS, **keys: Any) -> Tree:
     """Return a [batch] section that starts at START and needs no gradient accumulation."""
     bounds = {"batch_global": START, "batch_max": CAP, "micro_batch": CAP // ranks}
     return {"kind": kind} | bounds | keys
 
 
-def methods(task: Task) -> dict[str, Method]:
+def methods_for(task: Task) -> dict[str, Method]:
     """Return all methods that are compared on a task, by name."""
     by_name = {
         f"fixed {size}": Method("fixed", {"kind": "fixed", "batch_global": size})
@@ -180,17 +180,19 @@ def methods(task: Task) -> dict[str, Method]:
     }
     for parts in (20, 10, 5):
         period = task.epochs / parts
-        batch = growing("adabatch", 1, every_epochs=period, lr_factor=1.0)
+        batch = adaptive_batch_config("adabatch", 1, every_epochs=period, lr_factor=1.0)
         by_name[f"AdaBatch, {parts} periods"] = Method("AdaBatch", batch)
-    batch = growing("adabatch", 1, every_epochs=task.epochs / 10)
+    batch = adaptive_batch_config("adabatch", 1, every_epochs=task.epochs / 10)
     by_name["AdaBatch as published"] = Method("AdaBatch", batch, {"kind": "none"})
     for epochs in (1, 2, 3):
-        batch = growing("divebatch", resize_every=epochs, delta=0.1)
+        batch = adaptive_batch_config("divebatch", resize_every=epochs, delta=0.1)
         by_name[f"DiveBatch, every {epochs}"] = Method("DiveBatch", batch)
-    batch = growing("divebatch", resize_every=1, delta=0.1)
+    batch = adaptive_batch_config("divebatch", resize_every=1, delta=0.1)
     by_name["DiveBatch as published"] = Method("DiveBatch", batch, {"kind": "none"})
     # It measures at every step, and scales the learning rate itself.
-    batch = growing("benchmarks.convergence.batch.adaptdl:AdaptDL", measure="on", check_every=1)
+    batch = adaptive_batch_config(
+        "benchmarks.convergence.batch.adaptdl:AdaptDL", measure="on", check_every=1
+    )
     by_name["AdaptDL"] = Method("AdaptDL", batch, {"kind": "none"})
-    by_name["goodput"] = Method("goodput", growing("goodput"))
+    by_name["goodput"] = Method("goodput", adaptive_batch_config("goodput"))
     return by_name

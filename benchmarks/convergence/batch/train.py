@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
-from benchmarks.convergence.batch.target import Point, level
+from benchmarks.convergence.batch.target import Point, smoothed_loss
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import Loaded, from_mapping
+from hpctrain.config.loader import LoadedConfig, load_config_from_dict
 from hpctrain.errors import NonFinite
-from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -26,7 +26,7 @@ Tree = dict[str, Any]
 
 
 @dataclass
-class Arrival:
+class StopAtTarget:
     """Replaces a run's stop request: stops at the target, or at HOPELESS times the first loss."""
 
     trainer: Trainer
@@ -48,7 +48,7 @@ class Arrival:
         self._latest = results
         self._curve.append((clock.step, clock.samples, results["loss"]))
         diverged = not results["loss"] <= self.HOPELESS * self._curve[0][2]
-        reached = level(self._curve, self.span) <= self.target
+        reached = smoothed_loss(self._curve, self.span) <= self.target
         return signals.STOP_FILE if reached or diverged else signals.NONE
 
 
@@ -74,62 +74,62 @@ def train(
         that changed the batch size; diverged.
     """
     began = time.process_time()
-    loaded = from_mapping(tree | {"data": {"prefetch": 0} | tree["data"]})
+    loaded = load_config_from_dict(tree | {"data": {"prefetch": 0} | tree["data"]})
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
         folder, diverged = Path(name) / "run", False
         try:
             run_threads(
                 ranks,
-                lambda comm: one_rank(comm, loaded, folder, times, target, span),
+                lambda comm: run_rank(comm, loaded, folder, times, target, span),
                 only_waits=True,
             )
         except RankError as error:
             if not isinstance(error.__cause__, NonFinite):
                 raise
             diverged = True
-        result = record_of(folder)
+        result = read_run(folder)
     cpu_s = round(time.process_time() - began, 1)
     return result | {"diverged": diverged, "cpu_s": cpu_s}
 
 
-def one_rank(
+def run_rank(
     comm: Communicator,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     folder: Path,
     times: StepTimes | None,
     target: float,
     span: float,
 ) -> None:
     """Run the training on one rank. Collective."""
-    with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
-        trainer.ctx.run_manager.stop = Arrival(trainer, target, span)  # type: ignore[assignment]
+    with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
+        trainer.ctx.run_manager.stop = StopAtTarget(trainer, target, span)  # type: ignore[assignment]
         if times is not None:
-            trainer.ctx.batch_controller.fix_times(times)
+            trainer.ctx.batch_controller.override_step_times(times)
         trainer.train()
 
 
-def record_of(folder: Path) -> dict[str, Any]:
+def read_run(folder: Path) -> dict[str, Any]:
     """Read a run directory's validation curve and batch size changes, in compact form.
 
     The log keeps these for hundreds of runs, so losses are rounded to six digits.
     """
-    lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "eval"]
+    lines = [line for line in read_jsonl(folder / "metrics.jsonl") if line["kind"] == "eval"]
     curve = [[x["step"], x["samples"], x["loss"], x["accuracy"]] for x in lines]
     plan_path = folder / "batch_plan.jsonl"
     return {
         "samples_per_epoch": round(lines[-1]["samples"] / lines[-1]["epoch"]),
-        "curve": [rounded(point) for point in curve if point[2] is not None],
-        "plan": changes(read(plan_path)) if plan_path.exists() else [],
+        "curve": [round_point(point) for point in curve if point[2] is not None],
+        "plan": batch_size_changes(read_jsonl(plan_path)) if plan_path.exists() else [],
     }
 
 
-def rounded(point: Sequence[float]) -> list[float]:
+def round_point(point: Sequence[float]) -> list[float]:
     """Round the loss and the accuracy of a (step, samples, loss, accuracy) point."""
     step, samples, loss, accuracy = point
     return [step, samples, float(f"{loss:.6g}"), float(f"{accuracy:.4g}")]
 
 
-def changes(plan: Iterable[Tree]) -> list[Tree]:
+def batch_size_changes(plan: Iterable[Tree]) -> list[Tree]:
     """Return the entries of a batch plan at which the batch size changes."""
     entries: list[Tree] = []
     for decision in plan:

@@ -18,7 +18,7 @@ from scipy import stats
 
 from benchmarks.convergence.peers.log import Line
 from benchmarks.convergence.peers.plan import Progress
-from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, SYSTEMS, TASKS
+from benchmarks.convergence.peers.tasks import NEVER_SYNCED, SYSTEMS, TASKS
 from benchmarks.machine import describe_machine
 
 Summary = dict[str, Any]
@@ -46,7 +46,7 @@ def reached_at(curve: Curve, loss: float) -> float | None:
     return None
 
 
-def interval(numbers: Sequence[float]) -> Summary:
+def confidence_interval(numbers: Sequence[float]) -> Summary:
     """Return the mean with its 95 % interval; the ends are None for fewer than two numbers."""
     mean = statistics.fmean(numbers)
     if len(numbers) < 2:
@@ -56,7 +56,9 @@ def interval(numbers: Sequence[float]) -> Summary:
     return {"mean": mean, "low": mean - spread, "high": mean + spread}
 
 
-def against(ours: Mapping[int, Curve], dense: Mapping[int, Curve], loss: float) -> Summary:
+def compare_with_dense(
+    ours: Mapping[int, Curve], dense: Mapping[int, Curve], loss: float
+) -> Summary:
     """Return the ratio of steps and the difference of final losses to dense, paired by seed.
 
     Args:
@@ -69,11 +71,11 @@ def against(ours: Mapping[int, Curve], dense: Mapping[int, Curve], loss: float) 
     if not seeds:
         return {}
     ends = [ours[seed][-1][1] - dense[seed][-1][1] for seed in seeds]
-    summary: Summary = {"seeds": seeds, "last_less_dense": interval(ends)}
+    summary: Summary = {"seeds": seeds, "last_less_dense": confidence_interval(ends)}
     steps = [(reached_at(ours[seed], loss), reached_at(dense[seed], loss)) for seed in seeds]
     logs = [math.log(a / b) for a, b in steps if a is not None and b is not None]
     if len(logs) == len(seeds):
-        ratio = interval(logs).items()
+        ratio = confidence_interval(logs).items()
         summary["over_dense"] = {k: None if x is None else math.exp(x) for k, x in ratio}
     return summary
 
@@ -106,22 +108,22 @@ def summarise(progress: Progress, loss: float | None = None) -> Summary:
     summary: Summary = {"task": plan.task, "title": TASKS[plan.task].title, "loss": loss}
     summary |= {"dense": plan.dense, "refused": progress.refused, "systems": {}}
     for name in progress.systems:
-        counted = plan.dense if name == ALONE_FOR_EVER else SYSTEMS[name].steps_of or name
+        counted = plan.dense if name == NEVER_SYNCED else SYSTEMS[name].steps_of or name
         runs = {seed: curve for seed, curve in curves[counted].items() if seed in plan.seeds}
         system: Summary = {"steps_of": counted, "lr": progress.best_lr(counted) if runs else None}
         system["tried"] = {
             f"{lr:g}": "diverged" if last == math.inf else last
-            for lr, last in progress.tried(counted).items()
+            for lr, last in progress.losses_by_lr(counted).items()
         }
         system["reached"] = {seed: reached_at(curve, loss) for seed, curve in runs.items()}
-        system |= against(runs, dense, loss)
-        system["links"] = {rate: _timed(progress, name, rate) for rate in plan.rates}
+        system |= compare_with_dense(runs, dense, loss)
+        system["links"] = {rate: _summarise_timings(progress, name, rate) for rate in plan.rates}
         summary["systems"][name] = system
     again = zip(plan.seeds, progress.other_seeds(), strict=True)
     others = {
         seed: curves[plan.dense][other] for seed, other in again if other in curves[plan.dense]
     }
-    summary["dense_again"] = against(others, dense, loss)
+    summary["dense_again"] = compare_with_dense(others, dense, loss)
     _add_times(summary)
     summary["machine"] = describe_machine()
     return summary
@@ -133,13 +135,13 @@ def _curves(progress: Progress, name: str) -> dict[int, Curve]:
     if lr is None:
         return {}
     seeds = (*progress.plan.seeds, *progress.other_seeds())
-    lines = {seed: progress.found(progress.training(name, lr, seed)) for seed in seeds}
+    lines = {seed: progress.find_result(progress.training(name, lr, seed)) for seed in seeds}
     return {seed: line["curve"] for seed, line in lines.items() if line and line["curve"]}
 
 
-def _timed(progress: Progress, name: str, rate: str) -> Summary:
+def _summarise_timings(progress: Progress, name: str, rate: str) -> Summary:
     runs = [run for run in progress.timings(rate) if run.job.system == name]
-    lines = [line for run in runs if (line := progress.found(run))]
+    lines = [line for run in runs if (line := progress.find_result(run))]
     if not lines:
         return {}
     every = SYSTEMS[name].every
@@ -181,7 +183,7 @@ def _add_times(summary: Summary) -> None:
                 link["time_s"] = begun + (system["steps"] - first) * link["step_s"]
 
 
-def table(record: Summary) -> str:
+def format_table(record: Summary) -> str:
     """Format the record as Markdown, with a row per system and two columns per link."""
     systems = record["systems"]
     rates = list(next(iter(systems.values()))["links"])
@@ -191,13 +193,13 @@ def table(record: Summary) -> str:
     rows = [record["title"], "", f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
     for name, system in systems.items():
         same = system["steps_of"]
-        cells = [name, *(_compared(system) if same == name else ["", f"as {same}", "", ""])]
+        cells = [name, *(_comparison_cells(system) if same == name else ["", f"as {same}", "", ""])]
         for rate, link in system["links"].items():
             cells.append(f"{link['step_s']:.3f} s, {link['megabytes']:.2f}" if link else "")
-            cells.append(_time(link, fastest[rate]))
+            cells.append(_format_time(link, fastest[rate]))
         rows.append(f"| {' | '.join(cells)} |")
     if record["dense_again"]:
-        cells = ["dense with other seeds", *_compared(record["dense_again"])]
+        cells = ["dense with other seeds", *_comparison_cells(record["dense_again"])]
         rows.append(f"| {' | '.join(cells + [''] * 2 * len(rates))} |")
     rows += [f"\n{name}: not run. {reason}" for name, reason in record["refused"].items()]
     return "\n".join(rows)
@@ -206,27 +208,27 @@ def table(record: Summary) -> str:
 def _fastest(systems: Summary, rate: str) -> float | None:
     """Return the shortest time among hpctrain's systems on this link."""
     links = {name: system["links"][rate] for name, system in systems.items()}
-    ours = (n for n in links if SYSTEMS[n].family == "hpctrain" and n != ALONE_FOR_EVER)
+    ours = (n for n in links if SYSTEMS[n].family == "hpctrain" and n != NEVER_SYNCED)
     return min((links[n]["time_s"] for n in ours if "time_s" in links[n]), default=None)
 
 
-def _time(link: Summary, fastest: float | None) -> str:
+def _format_time(link: Summary, fastest: float | None) -> str:
     if "time_s" not in link:
         return ""
     return f"{link['time_s']:,.0f} s" + (f", {link['time_s'] / fastest:.2f}" if fastest else "")
 
 
-def _compared(system: Summary) -> list[str]:
+def _comparison_cells(system: Summary) -> list[str]:
     """Return the cells for the learning rate, the steps, their ratio and the loss difference."""
     lr = f"{system['lr']:g}" if system.get("lr") else ""
     steps = f"{system['steps']:,.0f}" if "steps" in system else ""
     if "steps" not in system and system.get("reached"):
         steps = "not reached"
     ratio, less = (system.get(name) for name in ("over_dense", "last_less_dense"))
-    return [lr, steps, _with_ends(ratio, ".3f"), _with_ends(less, "+.4f")]
+    return [lr, steps, _format_interval(ratio, ".3f"), _format_interval(less, "+.4f")]
 
 
-def _with_ends(summary: Summary | None, form: str) -> str:
+def _format_interval(summary: Summary | None, form: str) -> str:
     if not summary:
         return ""
     if summary["low"] is None:

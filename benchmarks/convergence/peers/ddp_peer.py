@@ -25,10 +25,10 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.convergence.peers.workload import Workload, arguments
+from benchmarks.convergence.peers.workload import Workload, parse_arguments
 
 
-def parallel(
+def wrap_in_ddp(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, args: argparse.Namespace
 ) -> tuple[DistributedDataParallel, torch.optim.Optimizer]:
     """Wrap the model and the optimizer for the gradient exchange that `args` select. Collective."""
@@ -69,7 +69,7 @@ def allreduce_sum(numbers: Tensor) -> Tensor:
 
 
 def main() -> None:
-    args = arguments(
+    args = parse_arguments(
         powersgd={"type": int, "default": 0, "help": "rank of the approximation; 0: dense"},
         local_sgd={"type": int, "default": 0, "help": "average parameters every so many steps"},
         dense_steps={"type": int, "default": 10, "help": "dense steps before either starts"},
@@ -79,11 +79,11 @@ def main() -> None:
         port={"type": int, "default": 29512},
     )
     work = Workload(args, *init_gloo(args))
-    model, optimizer = parallel(work.model, work.optimizer(), args)
+    model, optimizer = wrap_in_ddp(work.model, work.build_optimizer(), args)
     for inputs, targets in work.steps(optimizer, allreduce_sum, replicas=args.local_sgd > 0):
         optimizer.zero_grad()
         work.loss(model(inputs), targets).backward()
-        work.clip()
+        work.clip_gradients()
         optimizer.step()
     dist.barrier()
     os._exit(0)  # a rank that tears Gloo down may wait for ever for others that are gone

@@ -8,17 +8,17 @@ from __future__ import annotations
 import horovod.torch as hvd
 from torch import Tensor
 
-from benchmarks.convergence.peers.workload import Workload, arguments
+from benchmarks.convergence.peers.workload import Workload, parse_arguments
 
 
 def main() -> None:
     compressions = {"none": hvd.Compression.none, "fp16": hvd.Compression.fp16}
-    args = arguments(compression={"choices": list(compressions), "default": "none"})
+    args = parse_arguments(compression={"choices": list(compressions), "default": "none"})
     hvd.init()
     work = Workload(args, hvd.rank(), hvd.size())
     model = work.model
     optimizer = hvd.DistributedOptimizer(
-        work.optimizer(),
+        work.build_optimizer(),
         named_parameters=model.named_parameters(),
         compression=compressions[args.compression],
     )
@@ -36,7 +36,7 @@ def main() -> None:
             optimizer.step()
             continue
         optimizer.synchronize()
-        work.clip()
+        work.clip_gradients()
         with optimizer.skip_synchronize():
             optimizer.step()
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS, System, Task, Tree
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import EXIT_STOPPED
 
 if TYPE_CHECKING:
@@ -67,9 +67,9 @@ class Job:
         """The target at which the run stops; None to run to the last step."""
         return self.of_task.target if self.to_target else None
 
-    def tree(self) -> Tree:
+    def build_config(self) -> Tree:
         """Return the configuration as a nested dict; baseline scripts read the same one."""
-        tree = merged(self.of_task.tables, self.of_system.tables)
+        tree = merge_configs(self.of_task.tables, self.of_system.tables)
         top: Tree = {"seed": self.seed, "lr": {"base": self.lr}, "checkpoint": {"at_end": False}}
         if self.schedule != "constant":
             top["lr"]["schedule"] = self.schedule
@@ -78,29 +78,29 @@ class Job:
             top["train"] = {"steps": self.steps}
         if not self.evaluate:
             tree["evaluate"].pop("every_steps", None)
-        return merged(tree, top)
+        return merge_configs(tree, top)
 
     def fingerprint(self) -> str:
         """Return a hash that changes when the task's or the system's definition changes."""
         system = self.of_system
-        parts = [self.tree(), system.options, dict(system.environment)]
+        parts = [self.build_config(), system.options, dict(system.environment)]
         parts += [system.dense_steps] * (system.dense_steps > 0)
         return f"{zlib.crc32(json.dumps(parts, sort_keys=True).encode()):08x}"
 
 
-def merged(tree: Mapping[str, Any], over: Mapping[str, Any]) -> Tree:
+def merge_configs(tree: Mapping[str, Any], over: Mapping[str, Any]) -> Tree:
     """Return a copy of `tree` updated with `over`; a different `kind` replaces a whole section."""
     result = {k: dict(v) if isinstance(v, Mapping) else v for k, v in tree.items()}
     for key, value in over.items():
         same = isinstance(value, Mapping) and isinstance(result.get(key), Mapping)
         if same and value.get("kind", result[key].get("kind")) == result[key].get("kind"):
-            result[key] = merged(result[key], value)
+            result[key] = merge_configs(result[key], value)
         else:
             result[key] = dict(value) if isinstance(value, Mapping) else value
     return result
 
 
-def run(
+def run_job(
     job: Job, *, cluster: Cluster | None = None, folder: Path | None = None, limit_s: float = 7200
 ) -> dict[str, Any]:
     """Run one training, and return its validation curve and step times.
@@ -115,26 +115,30 @@ def run(
     with tempfile.TemporaryDirectory(dir=folder) as home:
         path = Path(home)
         config = path / "config.toml"
-        config.write_text(to_toml(from_mapping(job.tree()).run))
+        config.write_text(config_to_toml(load_config_from_dict(job.build_config()).run))
         began = time.monotonic()
         ours = job.of_system.family == "hpctrain"
-        argv = _ours(job, config, path, cluster) if ours else _peer(job, config, path, cluster)
+        argv = (
+            _hpctrain_argv(job, config, path, cluster)
+            if ours
+            else _baseline_argv(job, config, path, cluster)
+        )
         with open(path / "log", "w") as log:
             process = _start(job, argv, log, cluster)
-            watch = _Watch(job, path / "run", cluster) if ours else None
+            watch = _RunMonitor(job, path / "run", cluster) if ours else None
             code = _wait(process, watch, began + limit_s)
         text = (path / "log").read_text()
         diverged = ours and NON_FINITE in text
         if code not in ((0, EXIT_STOPPED) if ours else (0,)) and not diverged:
             raise RuntimeError(f"{job}: code {code}\n{text[-4000:]}")
         if watch is not None:
-            result = watch.record() | {"diverged": diverged}
+            result = watch.collect_results() | {"diverged": diverged}
         else:
             result = json.loads((path / "peer.json").read_text())
         return result | {"wall_s": round(time.monotonic() - began, 1)}
 
 
-def _ours(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
+def _hpctrain_argv(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
     argv = [sys.executable, "-m", "hpctrain", "train"]
     if cluster is None:
         argv = [sys.executable, "-m", "benchmarks.convergence.peers.threads"]
@@ -142,7 +146,7 @@ def _ours(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[s
     return [*argv, str(config), "--out", str(path / "run")]
 
 
-def _peer(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
+def _baseline_argv(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
     script = f"benchmarks.convergence.peers.{job.of_system.family}_peer"
     argv = [sys.executable, "-m", script, str(config), "--out", str(path / "peer.json")]
     argv += ["--evaluate-from", str(job.of_task.evaluate_from), *job.of_system.options]
@@ -178,14 +182,14 @@ def _start(job: Job, argv: list[str], log: Any, cluster: Cluster | None) -> subp
     )
 
 
-class _Watch:
+class _RunMonitor:
     """Follows an hpctrain run's metrics.jsonl, and stops the run at the target."""
 
     def __init__(self, job: Job, folder: Path, cluster: Cluster | None) -> None:
         self._job, self._folder, self._cluster = job, folder, cluster
         self._link: tuple[int, int] | None = None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Stop the run if it has reached its target, or take the first link byte count."""
         if self._job.target is not None:
             if self._job.target.reached_at(self._curve()) is not None:
@@ -196,7 +200,7 @@ class _Watch:
                 sent = self._sent()
                 self._link = ((before + self._steps()) // 2, sent)
 
-    def record(self) -> dict[str, Any]:
+    def collect_results(self) -> dict[str, Any]:
         """Return the results in the baselines' format, with link bytes as one mean per step."""
         lines = self._lines("step")
         result: dict[str, Any] = {
@@ -246,7 +250,7 @@ class _Watch:
         return self._cluster.link_bytes()["node1"][0]
 
 
-def _wait(process: subprocess.Popen[str], watch: _Watch | None, deadline: float) -> int:
+def _wait(process: subprocess.Popen[str], watch: _RunMonitor | None, deadline: float) -> int:
     while True:
         try:
             return process.wait(timeout=1.0)
@@ -255,4 +259,4 @@ def _wait(process: subprocess.Popen[str], watch: _Watch | None, deadline: float)
                 process.kill()
                 raise
             if watch is not None:
-                watch.look()
+                watch.poll()

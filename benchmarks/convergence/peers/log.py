@@ -13,7 +13,7 @@ Line = dict[str, Any]
 KEYS = ("what", "task", "system", "lr", "seed", "ranks", "per_node", "rate", "fingerprint")
 
 
-def key_of(stage: str, job: Job, rate: str = "") -> Line:
+def log_key(stage: str, job: Job, rate: str = "") -> Line:
     """Return the fields that identify a run in the log.
 
     Args:

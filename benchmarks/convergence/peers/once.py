@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.convergence.peers import report
-from benchmarks.convergence.peers.job import Job, run
-from benchmarks.convergence.peers.log import Log, key_of
+from benchmarks.convergence.peers.job import Job, run_job
+from benchmarks.convergence.peers.log import Log, log_key
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 
 
 @contextmanager
-def linked_nodes(nodes: int, rate: str) -> Iterator[dict[str, Any]]:
+def cluster_options(nodes: int, rate: str) -> Iterator[dict[str, Any]]:
     """Start a virtual cluster, and yield the keyword arguments that run a job on it."""
     with start_cluster(nodes, rate=rate) as (cluster, folder):
         yield {"cluster": cluster, "folder": folder, "rate": rate}
 
 
-def once(
+def run_once(
     log: Log,
     stage: str,
     job: Job,
@@ -36,11 +36,11 @@ def once(
     **extra: Any,
 ) -> None:
     """Run a job and log its result, unless the log already has it."""
-    key = key_of(stage, job, rate)
+    key = log_key(stage, job, rate)
     if log.find(key):
         return
     started, load = time.strftime("%Y-%m-%dT%H:%M:%S"), os.getloadavg()[0]
-    result = run(job, cluster=cluster, folder=folder)
+    result = run_job(job, cluster=cluster, folder=folder)
     if stage != "shaped":
         many = {"step_s", "link_bytes", "stated_bytes"} & result.keys()
         result |= {name: report.median(result[name]) for name in many if result[name]}

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from benchmarks.convergence.peers.job import Job
-from benchmarks.convergence.peers.log import KEYS, Line, Log, key_of
-from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, DDP_DENSE, MUON, SYSTEMS, TASKS
-from hpctrain.config.loader import from_mapping
+from benchmarks.convergence.peers.log import KEYS, Line, Log, log_key
+from benchmarks.convergence.peers.tasks import DDP_DENSE, MUON, NEVER_SYNCED, SYSTEMS, TASKS
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 
 START_S = 20.0
@@ -69,7 +69,7 @@ PLANS = {
             "hpctrain top-k 1 % of updates",
             "hpctrain Qsparse 3 %, every 8",
             "hpctrain DiLoCo, every 32",
-            ALONE_FOR_EVER,
+            NEVER_SYNCED,
         ),
         dense=DDP_DENSE,
         parameters=3_190_000,
@@ -92,7 +92,7 @@ PLANS = {
             "hpctrain DiLoCo, every 32, Muon",
             "hpctrain SlowMo in int4, every 32",
             "hpctrain SlowMo in int4, every 32, Muon",
-            ALONE_FOR_EVER,
+            NEVER_SYNCED,
         ),
         dense=DDP_DENSE,
         parameters=810_000,
@@ -106,7 +106,7 @@ PLANS = {
 class Run:
     """One run of a comparison."""
 
-    what: str
+    stage: str
     """"steps" for a training on this host, "shaped" for a timing on the virtual cluster."""
     job: Job
     rate: str = ""
@@ -117,7 +117,7 @@ class Run:
     @property
     def part(self) -> str:
         """The part of the comparison that this run belongs to: "timings" or "trainings"."""
-        return "timings" if self.what == "shaped" else "trainings"
+        return "timings" if self.stage == "shaped" else "trainings"
 
 
 @dataclass
@@ -132,7 +132,7 @@ class Progress:
 
     def __post_init__(self) -> None:
         self._lines = {tuple(line[name] for name in KEYS): line for line in self.log.lines()}
-        reasons = {name: refusal(self.plan.task, name) for name in self.plan.systems}
+        reasons = {name: unsupported_reason(self.plan.task, name) for name in self.plan.systems}
         self.refused = {name: reason for name, reason in reasons.items() if reason}
 
     @property
@@ -140,23 +140,23 @@ class Progress:
         """The plan's systems that can run."""
         return [name for name in self.plan.systems if name not in self.refused]
 
-    def found(self, run: Run) -> Line | None:
+    def find_result(self, run: Run) -> Line | None:
         """Return the log's newest line for a run, or None."""
         if not run.lr_known:
             return None
-        return self._lines.get(tuple(key_of(run.what, run.job, run.rate).values()))
+        return self._lines.get(tuple(log_key(run.stage, run.job, run.rate).values()))
 
-    def missing(self) -> list[Run]:
+    def missing_runs(self) -> list[Run]:
         """Return the runs that are not in the log: trainings first, then timings by link."""
         trainings = [run for name in self.systems for run in self.trainings(name)]
         timings = [run for rate in self.plan.rates for run in self.timings(rate)]
-        return [run for run in trainings + timings if self.found(run) is None]
+        return [run for run in trainings + timings if self.find_result(run) is None]
 
     def trainings(self, name: str) -> Iterator[Run]:
         """Yield a system's trainings, unless it takes its steps from another system."""
-        if SYSTEMS[name].steps_of or name == ALONE_FOR_EVER:
+        if SYSTEMS[name].steps_of or name == NEVER_SYNCED:
             return
-        tried = self.tried(name)
+        tried = self.losses_by_lr(name)
         for lr in tried:
             yield self.training(name, lr, self.plan.seeds[0])
         known = None not in tried.values()
@@ -175,24 +175,26 @@ class Progress:
         ranks = 1 if SYSTEMS[name].linear else self.plan.nodes
         return Run("steps", Job(self.plan.task, name, lr, seed, ranks, steps=self.plan.steps))
 
-    def tried(self, name: str) -> dict[float, float | None]:
+    def losses_by_lr(self, name: str) -> dict[float, float | None]:
         """Return the first seed's final loss by learning rate; inf if diverged, None if missing."""
-        losses = {lr: self._last(name, lr) for lr in self.plan.lrs or TASKS[self.plan.task].lrs}
+        losses = {
+            lr: self._final_loss(name, lr) for lr in self.plan.lrs or TASKS[self.plan.task].lrs
+        }
         while not self.plan.lrs and None not in losses.values():
             best = min(losses, key=lambda lr: losses[lr] or math.inf)
             if min(losses) < best < max(losses):
                 break
             beyond = best / 2 if best == min(losses) else 2 * best
-            losses[beyond] = self._last(name, beyond)
+            losses[beyond] = self._final_loss(name, beyond)
         return dict(sorted(losses.items()))
 
     def best_lr(self, name: str) -> float | None:
         """Return the best learning rate among those that have run so far."""
-        losses = {lr: loss for lr, loss in self.tried(name).items() if loss is not None}
+        losses = {lr: loss for lr, loss in self.losses_by_lr(name).items() if loss is not None}
         return min(losses, key=lambda lr: losses[lr], default=None)
 
-    def _last(self, name: str, lr: float) -> float | None:
-        line = self.found(self.training(name, lr, self.plan.seeds[0]))
+    def _final_loss(self, name: str, lr: float) -> float | None:
+        line = self.find_result(self.training(name, lr, self.plan.seeds[0]))
         if line is None:
             return None
         return math.inf if line["diverged"] or not line["curve"] else float(line["curve"][-1][1])
@@ -211,11 +213,11 @@ class Progress:
         """Estimate a run's duration from the last similar run, or else from the plan."""
         for line in reversed(self._lines.values()):
             same = line["system"] == run.job.system and line["job"]["steps"] == run.job.steps
-            if same and (line["what"], line["rate"]) == (run.what, run.rate):
+            if same and (line["what"], line["rate"]) == (run.stage, run.rate):
                 return float(line["wall_s"])
         plan = self.plan
         steps = run.job.steps or TASKS[plan.task].tables["train"]["steps"]
-        step_s = plan.core_s / cores(run)
+        step_s = plan.core_s / busy_cores(run)
         if run.rate:
             sent = 2 * (plan.nodes - 1) / plan.nodes * plan.parameters
             step_s += sent * SYSTEMS[run.job.system].wire_bits / bits_per_second(run.rate)
@@ -223,13 +225,13 @@ class Progress:
 
     def core_minutes(self, runs: Iterable[Run]) -> float:
         """Estimate the core-minutes of some runs; a timing needs all cores to itself."""
-        return sum(self.wall_s(run) * cores(run) for run in runs) / 60.0
+        return sum(self.wall_s(run) * busy_cores(run) for run in runs) / 60.0
 
 
-def cores(run: Run) -> int:
+def busy_cores(run: Run) -> int:
     """Return the number of cores that a run occupies; hpctrain's threads share one."""
     count = len(os.sched_getaffinity(0))
-    if run.what == "shaped":
+    if run.stage == "shaped":
         return count
     return 1 if SYSTEMS[run.job.system].family == "hpctrain" else min(run.job.ranks, count)
 
@@ -239,10 +241,10 @@ def bits_per_second(rate: str) -> float:
     return 1e6 * float(rate.removesuffix("mbit"))
 
 
-def refusal(task: str, name: str) -> str:
+def unsupported_reason(task: str, name: str) -> str:
     """Return the reason why hpctrain cannot run a system on a task, or "" if it can."""
     try:
-        from_mapping(Job(task, name, 1e-3, 0, 4).tree())
+        load_config_from_dict(Job(task, name, 1e-3, 0, 4).build_config())
     except ConfigError as error:
         return str(error)
     return ""

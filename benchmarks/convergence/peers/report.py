@@ -12,7 +12,7 @@ from scipy import stats
 from benchmarks.convergence.peers.job import SETTLED_AT, Job
 from benchmarks.convergence.peers.log import KEYS, Line, Log
 from benchmarks.convergence.peers.target import Target
-from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, DENSE, SYSTEMS, TASKS
+from benchmarks.convergence.peers.tasks import DENSE, NEVER_SYNCED, SYSTEMS, TASKS
 from benchmarks.machine import describe_machine
 
 Summary = dict[str, Any]
@@ -27,7 +27,7 @@ def median(numbers: Sequence[float] | float) -> float:
 
 def summarise(log: Log) -> Summary:
     """Return each system's steps, step time and time to target, by task and layout."""
-    lines = current(log.lines())
+    lines = current_lines(log.lines())
     record: Summary = {"method": "steps to target x median step", "groups": []}
     for task, defined in TASKS.items():
         if (target := defined.target) is None:
@@ -35,25 +35,25 @@ def summarise(log: Log) -> Summary:
         task_lines = [line for line in lines if line["task"] == task]
         places = {(line["ranks"], line["per_node"]) for line in task_lines if line["ranks"] > 1}
         for ranks, per_node in sorted(places, key=lambda place: (place[1], -place[0])):
-            runs = [line for line in task_lines if _belongs(line, ranks, per_node)]
+            runs = [line for line in task_lines if _matches_layout(line, ranks, per_node)]
             rates = sorted({line["rate"] for line in runs if line["what"] == "shaped"}) or [""]
             for rate in rates:
-                summaries = {name: _system(name, runs, rate, target) for name in SYSTEMS}
+                summaries = {name: _summarise_system(name, runs, rate, target) for name in SYSTEMS}
                 systems = {name: system for name, system in summaries.items() if system}
                 for system in systems.values():
                     if DENSE in systems and system["steps_of"] != DENSE:
                         final = compare_final(system, systems[DENSE], target)
                         system["final_less_dense"] = final
                 ceiling = None
-                if timed(systems, DENSE) and timed(systems, ALONE_FOR_EVER):
-                    ceiling = systems[DENSE]["step_s"] / systems[ALONE_FOR_EVER]["step_s"]
+                if is_timed(systems, DENSE) and is_timed(systems, NEVER_SYNCED):
+                    ceiling = systems[DENSE]["step_s"] / systems[NEVER_SYNCED]["step_s"]
                 group = {
                     "task": task,
                     "title": defined.title,
                     "target": str(target),
                     "ranks": ranks,
                     "per_node": per_node,
-                    "place": _place(ranks, per_node),
+                    "place": _format_layout(ranks, per_node),
                     "rate": rate,
                     "parameters": next((x["parameters"] for x in runs if "parameters" in x), None),
                     "links": next((x["links"] for x in runs if x.get("links")), None),
@@ -65,12 +65,12 @@ def summarise(log: Log) -> Summary:
     return record
 
 
-def timed(systems: Summary, name: str) -> bool:
+def is_timed(systems: Summary, name: str) -> bool:
     """Return True if the system's step time was measured."""
     return "step_s" in systems.get(name, {})
 
 
-def current(lines: Iterable[Line]) -> list[Line]:
+def current_lines(lines: Iterable[Line]) -> list[Line]:
     """Return the newest run of each key whose task and system definitions are unchanged."""
     newest: dict[tuple[Any, ...], Line] = {}
     for line in lines:
@@ -81,11 +81,11 @@ def current(lines: Iterable[Line]) -> list[Line]:
     return list(newest.values())
 
 
-def _system(name: str, lines: list[Line], rate: str, target: Target) -> Summary | None:
+def _summarise_system(name: str, lines: list[Line], rate: str, target: Target) -> Summary | None:
     steps_of = SYSTEMS[name].steps_of or name
-    counted = [x for x in lines if _is(x, "steps", steps_of)]
-    shaped = [x for x in lines if _is(x, "shaped", name) and x["rate"] == rate]
-    ends = [x for x in lines if _is(x, "final", steps_of)]
+    counted = [x for x in lines if _is_run_of(x, "steps", steps_of)]
+    shaped = [x for x in lines if _is_run_of(x, "shaped", name) and x["rate"] == rate]
+    ends = [x for x in lines if _is_run_of(x, "final", steps_of)]
     if not counted and not shaped and not ends:
         return None
     summary: Summary = {"steps_of": steps_of}
@@ -116,15 +116,15 @@ def _system(name: str, lines: list[Line], rate: str, target: Target) -> Summary 
         links = [median(x["link_bytes"][-(x["steps"] - SETTLED_AT) :]) for x in shaped]
         summary["link_bytes_per_step"] = median(links)
         summary["load_average"] = [x["load_average"] for x in shaped]
-    summary |= _ends(ends, target)
-    full_runs = [x for x in lines if _is(x, "full", name) and x["rate"] == rate]
-    summary["full"] = [_whole(line, target) for line in full_runs]
+    summary |= _summarise_final(ends, target)
+    full_runs = [x for x in lines if _is_run_of(x, "full", name) and x["rate"] == rate]
+    summary["full"] = [_summarise_full_run(line, target) for line in full_runs]
     if means and shaped:
         summary["time_s"] = summary["steps"] * summary["step_s"]
     return summary
 
 
-def _ends(lines: list[Line], target: Target) -> Summary:
+def _summarise_final(lines: list[Line], target: Target) -> Summary:
     """Return the last evaluations by seed, at the best learning rate among those with most seeds.
 
     Learning rates at which some seed diverged are excluded.
@@ -145,7 +145,7 @@ def _ends(lines: list[Line], target: Target) -> Summary:
     return {"final_lr": best, "final": chosen, "final_diverged": diverged}
 
 
-def _belongs(line: Line, ranks: int, per_node: int) -> bool:
+def _matches_layout(line: Line, ranks: int, per_node: int) -> bool:
     """Return True if a run used this layout of ranks, or would give the same result with it."""
     if line["ranks"] == 1:
         return True
@@ -153,11 +153,11 @@ def _belongs(line: Line, ranks: int, per_node: int) -> bool:
     return bool(line["ranks"] == ranks and (line["per_node"] == per_node or flat))
 
 
-def _place(ranks: int, per_node: int) -> str:
+def _format_layout(ranks: int, per_node: int) -> str:
     return f"{ranks // per_node} nodes x {per_node} rank{'s' if per_node > 1 else ''}"
 
 
-def _is(line: Line, stage: str, system: str) -> bool:
+def _is_run_of(line: Line, stage: str, system: str) -> bool:
     return bool(line["what"] == stage and line["system"] == system)
 
 
@@ -183,7 +183,7 @@ def compare_final(ours: Summary, dense: Summary, target: Target) -> Summary | No
     return {"seeds": seeds, "each": diffs, "mean": mean, "worst_95": worst}
 
 
-def _whole(line: Line, target: Target) -> Summary:
+def _summarise_full_run(line: Line, target: Target) -> Summary:
     """Return the steps and seconds of an end-to-end training on the virtual cluster."""
     summary: Summary = {name: line[name] for name in ("lr", "seed", "steps", "load_average")}
     steps = [int(point[0]) for point in line["curve"]]
@@ -192,14 +192,14 @@ def _whole(line: Line, target: Target) -> Summary:
     return summary | {"reached": reached, "seconds_to_target": seconds}
 
 
-def _arrival(full_run: Summary) -> str:
+def _format_arrival(full_run: Summary) -> str:
     if full_run["reached"] is None:
         return "target not reached"
     seconds = f"{full_run['seconds_to_target']:,.0f} s"
     return f"target at step {full_run['reached']} after {seconds} (evaluations not counted)"
 
 
-def table(record: Summary) -> str:
+def format_table(record: Summary) -> str:
     """Format the record as Markdown, with one table per task, layout and link rate."""
     texts = []
     for group in record["groups"]:
@@ -219,26 +219,26 @@ def table(record: Summary) -> str:
         for name, summary in group["systems"].items():
             if "step_s" not in summary and (summary["steps_of"] != name or not summary["reached"]):
                 continue  # neither timed here nor counted
-            rows.append(f"| {name} | {' | '.join(_cells(summary, fastest))} |")
+            rows.append(f"| {name} | {' | '.join(_table_cells(summary, fastest))} |")
         if group["ceiling"]:
-            rows.append(f"\n{_ceiling(group)}")
+            rows.append(f"\n{_format_ceiling(group)}")
         for name, summary in group["systems"].items():
             for full_run in summary["full"]:
                 rows.append(
                     f"\n{name}, one training on the cluster, lr {full_run['lr']:g}, seed "
-                    f"{full_run['seed']}: {full_run['steps']} steps, {_arrival(full_run)}."
+                    f"{full_run['seed']}: {full_run['steps']} steps, {_format_arrival(full_run)}."
                 )
         for name, summary in group["systems"].items():
             if compared := summary.get("final_less_dense"):
-                rows.append(f"\n{name}, {_final(compared, group['target'])}.")
+                rows.append(f"\n{name}, {_format_final(compared, group['target'])}.")
         texts.append("\n".join(rows))
     return "\n\n".join(texts)
 
 
-def _ceiling(group: Summary) -> str:
+def _format_ceiling(group: Summary) -> str:
     """Describe the speedup of a step without communication, and how close each system comes."""
     systems, ceiling = group["systems"], group["ceiling"]
-    dense, alone = systems[DENSE], systems[ALONE_FOR_EVER]
+    dense, alone = systems[DENSE], systems[NEVER_SYNCED]
     dense_ms, alone_ms = 1e3 * dense["step_s"], 1e3 * alone["step_s"]
     text = (
         f"Ceiling: dense step {dense_ms:,.0f} ms over computing {alone_ms:,.0f} ms = {ceiling:.1f}"
@@ -251,7 +251,7 @@ def _ceiling(group: Summary) -> str:
     return text + "."
 
 
-def _final(compared: Summary, target: str) -> str:
+def _format_final(compared: Summary, target: str) -> str:
     scale, unit = (100, "points") if target.startswith("accuracy") else (1, "nats")
     mean, worst = (scale * compared[name] for name in ("mean", "worst_95"))
     return (
@@ -260,7 +260,7 @@ def _final(compared: Summary, target: str) -> str:
     )
 
 
-def _cells(summary: Summary, fastest: float | None) -> list[str]:
+def _table_cells(summary: Summary, fastest: float | None) -> list[str]:
     lr, steps, step, sent, time, over = [""] * 6
     if "steps" in summary:
         lr = f"{summary['best_lr']:g}"

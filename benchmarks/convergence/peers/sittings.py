@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from benchmarks.convergence.peers import common_loss
 from benchmarks.convergence.peers.log import Log
-from benchmarks.convergence.peers.once import linked_nodes, once
+from benchmarks.convergence.peers.once import cluster_options, run_once
 from benchmarks.convergence.peers.plan import PLANS, Progress, Run
 
 
-def planned(args: argparse.Namespace) -> Progress:
+def load_progress(args: argparse.Namespace) -> Progress:
     """Return the task's plan, with the command line's overrides, and its progress in the log."""
     if args.task not in PLANS:
         raise SystemExit(f"--task {args.task} has no plan; one of {', '.join(PLANS)} has")
@@ -26,8 +26,8 @@ def planned(args: argparse.Namespace) -> Progress:
 
 def list_missing(args: argparse.Namespace) -> None:
     """Print the missing runs and their estimated core-minutes, by system and link."""
-    progress = planned(args)
-    missing = [run for run in progress.missing() if args.part in (None, run.part)]
+    progress = load_progress(args)
+    missing = [run for run in progress.missing_runs() if args.part in (None, run.part)]
     groups: dict[tuple[str, str], list[Run]] = {}
     for run in missing:
         groups.setdefault((run.rate or "training", run.job.system), []).append(run)
@@ -45,42 +45,42 @@ def run_missing(args: argparse.Namespace) -> None:
     """Run the missing trainings, including those that their results add, then the timings."""
     until = time.monotonic() + 60.0 * args.minutes
     if args.part != "timings":
-        while _train(planned(args), until, args.at_once):
+        while _run_trainings(load_progress(args), until, args.at_once):
             pass
     if args.part != "trainings":
-        _time(planned(args), until)
+        _run_timings(load_progress(args), until)
 
 
-def _train(progress: Progress, until: float, at_once: int) -> bool:
+def _run_trainings(progress: Progress, until: float, at_once: int) -> bool:
     """Run the trainings that can start now; return False if none could."""
 
     def train(run: Run) -> bool:
         fits = time.monotonic() + progress.wall_s(run) < until
         if fits:
-            once(progress.log, run.what, run.job)
+            run_once(progress.log, run.stage, run.job)
         return fits
 
-    runs = [run for run in progress.missing() if run.part == "trainings" and run.lr_known]
+    runs = [run for run in progress.missing_runs() if run.part == "trainings" and run.lr_known]
     with ThreadPoolExecutor(at_once) as pool:
         return any([done.result() for done in [pool.submit(train, run) for run in runs]])
 
 
-def _time(progress: Progress, until: float) -> None:
-    missing = [run for run in progress.missing() if run.part == "timings"]
+def _run_timings(progress: Progress, until: float) -> None:
+    missing = [run for run in progress.missing_runs() if run.part == "timings"]
     for rate in dict.fromkeys(run.rate for run in missing):
         runs = [run for run in missing if run.rate == rate]
         if time.monotonic() + min(map(progress.wall_s, runs)) >= until:
             continue
-        with linked_nodes(progress.plan.nodes, rate) as where:
+        with cluster_options(progress.plan.nodes, rate) as where:
             links = [str(link) for link in where["cluster"].links]
             for run in runs:
                 if time.monotonic() + progress.wall_s(run) < until:
-                    once(progress.log, run.what, run.job, links=links, **where)
+                    run_once(progress.log, run.stage, run.job, links=links, **where)
 
 
 def compare(args: argparse.Namespace) -> None:
     """Print the table of a planned comparison."""
-    record = common_loss.summarise(planned(args), args.loss)
+    record = common_loss.summarise(load_progress(args), args.loss)
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")
-    print(common_loss.table(record))
+    print(common_loss.format_table(record))

@@ -29,13 +29,13 @@ class Target:
         """Index of the target's metric in a (step, loss, accuracy) point."""
         return 2 if self.measure == "accuracy" else 1
 
-    def met(self, loss: float, accuracy: float) -> bool:
+    def is_met(self, loss: float, accuracy: float) -> bool:
         """Return True if one evaluation meets the target."""
         return accuracy >= self.value if self.measure == "accuracy" else loss <= self.value
 
     def reached_at(self, curve: Sequence[Sequence[float]]) -> int | None:
         """Return the first step at which this and the next evaluation meet the target, or None."""
-        met = [self.met(loss, accuracy) for _, loss, accuracy in curve]
+        met = [self.is_met(loss, accuracy) for _, loss, accuracy in curve]
         for number in range(len(curve) - 1):
             if met[number] and met[number + 1]:
                 return int(curve[number][0])

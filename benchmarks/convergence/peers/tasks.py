@@ -190,28 +190,28 @@ DDP_DENSE = "DDP, small buckets"
 MUON = "hpctrain Muon for hidden matrices"
 FOR_HIDDEN: Tree = {"group": [{"kind": "muon", "match": ["*.qkv.*", "*_out.*", "*.mlp_in.*"]}]}
 """The [optimiser] overrides that use Muon for the hidden matrices of a gpt trained with AdamW."""
-ALONE_FOR_EVER = "hpctrain, never reconciled"
+NEVER_SYNCED = "hpctrain, never reconciled"
 """A system without communication, which is only timed, as a lower bound on the step time."""
 
 
-def topk(density: float, *, masking: bool = True, **overrides: Any) -> System:
+def topk_system(density: float, *, masking: bool = True, **overrides: Any) -> System:
     """Return hpctrain with top-k at a density, and defaults unless overridden."""
     table = {"kind": "topk", "density": density, "masking": masking, **overrides}
     return System("hpctrain", tables={"exchange": table})
 
 
-ALONE: Tree = {"kind": "none"}
+NO_EXCHANGE: Tree = {"kind": "none"}
 NODES: Tree = {"kind": "dense", "dense_backend": "mpi", "scope": "node"}
 
 
-def replicas(*rules: Mapping[str, Any], exchange: Tree = ALONE) -> System:
+def local_sgd_system(*rules: Mapping[str, Any], exchange: Tree = NO_EXCHANGE) -> System:
     """Return hpctrain with ranks or nodes as replicas, synchronized by the given rules."""
-    flat = exchange is ALONE and all("scope" not in rule for rule in rules)
+    flat = exchange is NO_EXCHANGE and all("scope" not in rule for rule in rules)
     tables = {"exchange": exchange, "sync": list(rules)}
     return System("hpctrain", tables=tables, flat=flat, every=rules[0].get("every", 1))
 
 
-def dense(
+def dense_system(
     wire_dtype: str, wire_bits: float, steps_of: str = "", bucket_mib: float = BUCKET_MIB
 ) -> System:
     """Return hpctrain's dense all-reduce, with buckets scaled to the 3.19M-parameter model."""
@@ -224,10 +224,10 @@ def with_muon(system: System) -> System:
     return replace(system, tables={**system.tables, "optimiser": FOR_HIDDEN}, steps_of="")
 
 
-DILOCO = replicas(
+DILOCO = local_sgd_system(
     {"kind": "average", "every": 32, "outer": {"kind": "nesterov", "lr": 0.7, "momentum": 0.9}}
 )
-SLOWMO_IN_FEW_BITS = replicas(
+SLOWMO_INT4 = local_sgd_system(
     {
         "kind": "average",
         "every": 32,
@@ -253,64 +253,67 @@ SYSTEMS = {
     "hpctrain dense, mpi": System(
         "hpctrain", tables={"exchange": {"dense_backend": "mpi"}}, steps_of=DENSE
     ),
-    **{f"hpctrain top-k {100 * share:g} %": topk(share) for share in (0.001, 0.003, 0.01, 0.03)},
-    "hpctrain top-k 1 %, exclusive": topk(0.01, algorithm="exclusive"),
     **{
-        f"hpctrain top-k {100 * share:g} %, gather{', no masking' * (not masking)}": topk(
+        f"hpctrain top-k {100 * share:g} %": topk_system(share)
+        for share in (0.001, 0.003, 0.01, 0.03)
+    },
+    "hpctrain top-k 1 %, exclusive": topk_system(0.01, algorithm="exclusive"),
+    **{
+        f"hpctrain top-k {100 * share:g} %, gather{', no masking' * (not masking)}": topk_system(
             share, algorithm="gather", masking=masking
         )
         for share in (0.004, 0.01, 0.02)
         for masking in (True, False)
     },
-    "hpctrain top-k 3 %, gather, dense below 1024": topk(
+    "hpctrain top-k 3 %, gather, dense below 1024": topk_system(
         0.03, algorithm="gather", dense_below=1024
     ),
     "hpctrain powersgd-2": System(
         "hpctrain", tables={"exchange": {"kind": "powersgd", "matrix_rank": 2}}
     ),
     **{
-        f"hpctrain local SGD, every {every}": replicas({"kind": "average", "every": every})
+        f"hpctrain local SGD, every {every}": local_sgd_system({"kind": "average", "every": every})
         for every in (4, 16, 32, 64, 100)
     },
     **{
-        f"hpctrain Leader SGD, every {every}, pull {pull}": replicas(
+        f"hpctrain Leader SGD, every {every}, pull {pull}": local_sgd_system(
             {"kind": "leader", "every": every, "pull": pull}
         )
         for every, pull in ((4, 0.5), (16, 0.5), (16, 1.0), (32, 0.5), (64, 0.5), (64, 1.0))
     },
     **{
-        f"hpctrain dense in nodes, local SGD between, every {every}": replicas(
+        f"hpctrain dense in nodes, local SGD between, every {every}": local_sgd_system(
             {"kind": "average", "every": every}, exchange=NODES
         )
         for every in (16, 32, 100)
     },
-    "hpctrain local SGD, every 30, 60, 100, 200": replicas(
+    "hpctrain local SGD, every 30, 60, 100, 200": local_sgd_system(
         {"kind": "average", "schedule": [[0, 30], [0.25, 60], [0.5, 100], [1.0, 200]]}
     ),
-    ALONE_FOR_EVER: replace(replicas({"kind": "average", "every": 1_000_000}), every=1),
+    NEVER_SYNCED: replace(local_sgd_system({"kind": "average", "every": 1_000_000}), every=1),
     **{
-        f"hpctrain SlowMo, every {every}": replicas(
+        f"hpctrain SlowMo, every {every}": local_sgd_system(
             {"kind": "average", "every": every, "outer": {"kind": "slowmo", "momentum": 0.5}}
         )
         for every in (32, 64, 100)
     },
     **{
-        f"hpctrain EASGD, every {every}": replicas({"kind": "elastic", "every": every})
+        f"hpctrain EASGD, every {every}": local_sgd_system({"kind": "elastic", "every": every})
         for every in (4, 16, 64)
     },
     **{
-        f"hpctrain Qsparse {100 * density:g} %, every {every}": replicas(
+        f"hpctrain Qsparse {100 * density:g} %, every {every}": local_sgd_system(
             {"kind": "qsparse", "every": every, "density": density}
         )
         for density, every in ((0.03, 4), (0.03, 8), (0.06, 16))
     },
     **{
-        f"hpctrain Qsparse 3 %, every {every}, between nodes": replicas(
+        f"hpctrain Qsparse 3 %, every {every}, between nodes": local_sgd_system(
             {"kind": "qsparse", "every": every, "density": 0.03}, exchange=NODES
         )
         for every in (4, 8)
     },
-    "hpctrain gossip, one peer": replicas({"kind": "gossip"}),
+    "hpctrain gossip, one peer": local_sgd_system({"kind": "gossip"}),
     DDP_DENSE: System("ddp", SMALL, linear=True, wire_bits=32),
     "DDP float16, small buckets": System(
         "ddp", ("--float16", *SMALL), steps_of=DDP_DENSE, wire_bits=16
@@ -328,10 +331,10 @@ SYSTEMS = {
         "ddp", ("--local-sgd", "32"), dense_steps=100, every=32
     ),
     "torchft DiLoCo, every 32": System("torchft", steps_of="hpctrain DiLoCo, every 32", every=32),
-    "hpctrain dense float32": dense("float32", 32, DDP_DENSE),
-    "hpctrain dense bfloat16": dense("bfloat16", 16, DDP_DENSE),
-    "hpctrain dense bfloat16, buckets of 1 MiB": dense("bfloat16", 16, DDP_DENSE, 1.0),
-    "hpctrain dense int4": dense("int4", 4),
+    "hpctrain dense float32": dense_system("float32", 32, DDP_DENSE),
+    "hpctrain dense bfloat16": dense_system("bfloat16", 16, DDP_DENSE),
+    "hpctrain dense bfloat16, buckets of 1 MiB": dense_system("bfloat16", 16, DDP_DENSE, 1.0),
+    "hpctrain dense int4": dense_system("int4", 4),
     MUON: System(
         "hpctrain",
         tables={
@@ -342,19 +345,21 @@ SYSTEMS = {
         wire_bits=32,
     ),
     **{
-        f"hpctrain dense int4, buckets of {mib:g} MiB": dense("int4", 4, "hpctrain dense int4", mib)
+        f"hpctrain dense int4, buckets of {mib:g} MiB": dense_system(
+            "int4", 4, "hpctrain dense int4", mib
+        )
         for mib in (1.0, 4.0)
     },
-    "hpctrain dense int4, buckets of 25 MiB": dense("int4", 4, "", 25.0),
-    "hpctrain top-k 1 % of gradients, buckets of 25 MiB": topk(
+    "hpctrain dense int4, buckets of 25 MiB": dense_system("int4", 4, "", 25.0),
+    "hpctrain top-k 1 % of gradients, buckets of 25 MiB": topk_system(
         0.01, gives="gradient", bucket_mib=25.0
     ),
-    "hpctrain top-k 1 % of gradients": topk(0.01, gives="gradient", bucket_mib=BUCKET_MIB),
-    "hpctrain top-k 1 % of updates": topk(0.01, gives="update", bucket_mib=BUCKET_MIB),
+    "hpctrain top-k 1 % of gradients": topk_system(0.01, gives="gradient", bucket_mib=BUCKET_MIB),
+    "hpctrain top-k 1 % of updates": topk_system(0.01, gives="update", bucket_mib=BUCKET_MIB),
     "hpctrain DiLoCo, every 32": DILOCO,
-    "hpctrain dense int4, Muon": with_muon(dense("int4", 4)),
+    "hpctrain dense int4, Muon": with_muon(dense_system("int4", 4)),
     "hpctrain DiLoCo, every 32, Muon": with_muon(DILOCO),
-    "hpctrain SlowMo in int4, every 32": SLOWMO_IN_FEW_BITS,
-    "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_IN_FEW_BITS),
+    "hpctrain SlowMo in int4, every 32": SLOWMO_INT4,
+    "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_INT4),
 }
 """All systems by name. A logged run is only reused while its system's definition is unchanged."""

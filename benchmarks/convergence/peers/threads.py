@@ -12,10 +12,10 @@ import argparse
 import sys
 from pathlib import Path
 
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, NonFinite
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -26,11 +26,11 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--per-node", type=int, default=1, help="ranks on each emulated node")
     args = parser.parse_args()
-    loaded, options = load(args.config), Options(out=args.out)
+    loaded, options = load_config(args.config), StartOptions(out=args.out)
     try:
         outcomes = run_threads(
             args.ranks,
-            lambda comm: run_on(World(comm), loaded, options),
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),
             node_of=[rank // args.per_node for rank in range(args.ranks)],
             only_waits=True,
         )

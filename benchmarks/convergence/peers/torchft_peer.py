@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.convergence.peers.ddp_peer import allreduce_sum, init_gloo
-from benchmarks.convergence.peers.workload import Workload, arguments
+from benchmarks.convergence.peers.workload import Workload, parse_arguments
 
 LIMIT = timedelta(seconds=600)
 
@@ -27,7 +27,7 @@ def main() -> None:
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
-    args = arguments(
+    args = parse_arguments(
         every={"type": int, "default": 32, "help": "steps between two synchronization rounds"},
         address={"default": "127.0.0.1", "help": "address of rank 0's node"},
         port={"type": int, "default": 29513},
@@ -41,7 +41,7 @@ def main() -> None:
     dist.broadcast_object_list(lighthouse_url)
     store = dist.TCPStore("0.0.0.0", 0, is_master=True, wait_for_workers=False)
     work = Workload(args, rank, size)
-    inner = work.optimizer()
+    inner = work.build_optimizer()
     outer = torch.optim.SGD(work.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     manager = Manager(
         pg=ProcessGroupGloo(timeout=LIMIT),
@@ -64,7 +64,7 @@ def main() -> None:
         for inputs, targets in work.steps(inner, allreduce_sum, replicas=True):
             inner.zero_grad()
             work.loss(work.model(inputs), targets).backward()
-            work.clip()
+            work.clip_gradients()
             inner.step()
     dist.barrier()
     os._exit(0)  # servers and Gloo may wait for ever for others that are gone

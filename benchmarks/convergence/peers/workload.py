@@ -22,16 +22,16 @@ from torch import Tensor
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.convergence.peers.target import Target
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.data.loader import Loader
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser import AdamW, Sgd
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 
-def arguments(**extra: dict[str, Any]) -> argparse.Namespace:
+def parse_arguments(**extra: dict[str, Any]) -> argparse.Namespace:
     """Parse a baseline's command line; `extra` defines its additional options."""
     parser = argparse.ArgumentParser()
     parser.add_argument("config", help="a TOML file of hpctrain; its [exchange] is not read")
@@ -56,18 +56,18 @@ class Workload:
     """One rank's training loop, without the gradient exchange."""
 
     def __init__(self, args: argparse.Namespace, rank: int, size: int) -> None:
-        self.run = load(args.config).run
+        self.run = load_config(args.config).run
         self._args, self._rank, self._size = args, rank, size
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         self._data = run_threads(1, lambda comm: self.run.data.load(comm, self.run.seed))[0]
-        RandomState(self.run.seed, rank).seed_model()
+        RngState(self.run.seed, rank).seed_model()
         self.model = self.run.model.build(self._data.spec)
         self._curve: list[list[float]] = []
         self._curve_s: list[float] = []
         self._step_s: list[float] = []
         self._bytes: list[int] = []
 
-    def optimizer(self) -> torch.optim.Optimizer:
+    def build_optimizer(self) -> torch.optim.Optimizer:
         """Create the torch optimizer that matches the run's configuration."""
         config, lr = self.run.optimiser, self.run.lr.base
         if isinstance(config, AdamW):
@@ -93,7 +93,7 @@ class Workload:
             weight_decay=config.weight_decay,
         )
 
-    def clip(self) -> None:
+    def clip_gradients(self) -> None:
         """Clip the gradient norm if the run is configured to; call it after the all-reduce."""
         max_norm = self.run.optimiser.clip_norm
         if max_norm is not None:
@@ -125,35 +125,35 @@ class Workload:
         run, train = self.run, self._data.train
         assert run.train.steps is not None
         total_samples = run.train.steps * run.batch.batch_global
-        order = SampleOrder(len(train), run.seed, self._rank, self._size)
+        order = GlobalBatchSampler(len(train), run.seed, self._rank, self._size)
         self.model.train()
         with Loader(train, order, None, run.data.prefetch) as loader:
             for step in range(1, run.train.steps + 1):
                 sent, began = link_bytes(), time.perf_counter()
                 before = loader.samples_seen
-                batch = loader.next(run.batch.batch_global)
+                batch = loader.next_batch(run.batch.batch_global)
                 lr = run.lr.lr_at(before, total_samples, len(train), batch.batch_global)
                 for group in optimizer.param_groups:
                     group["lr"] = lr
                 yield next(iter(batch.micro_batches))
                 self._step_s.append(time.perf_counter() - began)
                 self._bytes.append(link_bytes() - sent)
-                if self._due(step):
-                    with self._average(total) if replicas else nullcontext():
+                if self._evaluation_due(step):
+                    with self._use_averaged_weights(total) if replicas else nullcontext():
                         self._evaluate(step, total)
-                    if self._over():
+                    if self._should_stop():
                         break
         if self._rank == 0:
-            self._write()
+            self._write_results()
 
-    def _due(self, step: int) -> bool:
+    def _evaluation_due(self, step: int) -> bool:
         every, last = self.run.evaluate.every_steps, self.run.train.steps
         return step == last or bool(
             every and step % every == 0 and step >= self._args.evaluate_from
         )
 
     @contextmanager
-    def _average(self, total: Callable[[Tensor], Tensor]) -> Iterator[None]:
+    def _use_averaged_weights(self, total: Callable[[Tensor], Tensor]) -> Iterator[None]:
         """Load the average of all ranks' parameters for the block, then restore the local ones."""
         parameters = list(self.model.parameters())
         local_P = parameters_to_vector(parameters).detach()
@@ -179,13 +179,13 @@ class Workload:
         self._curve.append([step, *(total(sums) / len(test)).tolist()])
         self._curve_s.append(sum(self._step_s[1:]))
 
-    def _over(self) -> bool:
+    def _should_stop(self) -> bool:
         if not math.isfinite(self._curve[-1][1]):
             return True
         target: Target | None = self._args.target
         return target is not None and target.reached_at(self._curve) is not None
 
-    def _write(self) -> None:
+    def _write_results(self) -> None:
         record = {
             "parameters": sum(p.numel() for p in self.model.parameters()),
             "steps": len(self._step_s),

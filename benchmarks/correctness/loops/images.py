@@ -12,7 +12,7 @@ from torch.optim.swa_utils import SWALR, AveragedModel, get_ema_multi_avg_fn, up
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 
-def pictures(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
+def make_stripe_images(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
     """Return images (count, 1, size, size) from 0 to 1, and which of three stripes each shows."""
     labels = torch.arange(count) % 3
     images = 0.4 * torch.rand(count, 1, size, size)
@@ -24,7 +24,10 @@ def pictures(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
 def mnist(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train a CNN as in pytorch/examples, mnist: dropout, a scheduler and per-epoch evaluation."""
     torch.manual_seed(1)
-    train_set, test_set = TensorDataset(*pictures(70)), TensorDataset(*pictures(30))
+    train_set, test_set = (
+        TensorDataset(*make_stripe_images(70)),
+        TensorDataset(*make_stripe_images(30)),
+    )
     train_loader = DataLoader(train_set, batch_size=16, shuffle=True)
     test_loader = DataLoader(test_set, batch_size=16)
     model = nn.Sequential(
@@ -84,7 +87,7 @@ class VAE(nn.Module):
 def vae(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train a VAE as in pytorch/examples, vae, whose loss is a sum over the batch."""
     torch.manual_seed(1)
-    loader = DataLoader(TensorDataset(pictures(70)[0]), batch_size=16, shuffle=True)
+    loader = DataLoader(TensorDataset(make_stripe_images(70)[0]), batch_size=16, shuffle=True)
     model = VAE(noise)
     optimizer = optim.Adam(model.parameters(), lr=1e-2)
     loader = hpctrain.share(loader)
@@ -104,7 +107,7 @@ def vae(hpctrain: Any, noise: float) -> list[nn.Module]:
     return [model]
 
 
-class Layer(nn.Linear):
+class ForwardForwardLayer(nn.Linear):
     """A layer with its own optimizer that learns large outputs for positive inputs only."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
@@ -126,11 +129,11 @@ class Layer(nn.Linear):
 def forward_forward(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train layer by layer on the full batch, as in pytorch/examples, mnist_forward_forward."""
     torch.manual_seed(1)
-    images, labels = pictures(36)
+    images, labels = make_stripe_images(36)
     images, wrong = images.flatten(1), (labels + torch.randint(1, 3, (36,))) % 3
     good = torch.cat([F.one_hot(labels, 3), images], 1)
     bad = torch.cat([F.one_hot(wrong, 3), images], 1)
-    layers = [Layer(39, 16), Layer(16, 16)]
+    layers = [ForwardForwardLayer(39, 16), ForwardForwardLayer(16, 16)]
     good, bad = (x[hpctrain.rank() :: hpctrain.size()] for x in (good, bad))
     syncs = [hpctrain.attach(layer, layer.optimizer) for layer in layers]
     syncs[0].track()
@@ -141,7 +144,7 @@ def forward_forward(hpctrain: Any, noise: float) -> list[nn.Module]:
     return layers
 
 
-class Pairs(Dataset[tuple[Tensor, Tensor, Tensor]]):
+class RandomPairs(Dataset[tuple[Tensor, Tensor, Tensor]]):
     """A dataset that pairs each image with a random one of the same or of another class."""
 
     def __init__(self, images: Tensor, labels: Tensor) -> None:
@@ -161,7 +164,7 @@ def siamese(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train as in pytorch/examples, siamese_network, whose dataset samples random pairs."""
     torch.manual_seed(1)
     random.seed(1)
-    loader = DataLoader(Pairs(*pictures(52)), batch_size=12, shuffle=True)
+    loader = DataLoader(RandomPairs(*make_stripe_images(52)), batch_size=12, shuffle=True)
     encoder = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(64, 8))
     head = nn.Sequential(nn.Linear(16, 8), nn.ReLU(), nn.Linear(8, 1), nn.Sigmoid())
     model = nn.ModuleDict({"encoder": encoder, "head": head})
@@ -182,7 +185,7 @@ def siamese(hpctrain: Any, noise: float) -> list[nn.Module]:
     return [model]
 
 
-def convolutions(inputs: int, outputs: int) -> nn.Sequential:
+def double_conv(inputs: int, outputs: int) -> nn.Sequential:
     layers = []
     for channels in (inputs, outputs):
         layers += [nn.Conv2d(channels, outputs, 3, padding=1, bias=False)]
@@ -193,8 +196,8 @@ def convolutions(inputs: int, outputs: int) -> nn.Sequential:
 class UNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.begin, self.down = convolutions(1, 4), convolutions(4, 8)
-        self.up, self.end = nn.ConvTranspose2d(8, 4, 2, stride=2), convolutions(8, 4)
+        self.begin, self.down = double_conv(1, 4), double_conv(4, 8)
+        self.up, self.end = nn.ConvTranspose2d(8, 4, 2, stride=2), double_conv(8, 4)
         self.out = nn.Conv2d(4, 2, 1)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -203,7 +206,7 @@ class UNet(nn.Module):
         return self.out(self.end(torch.cat([x, self.up(low)], 1)))
 
 
-def dice(logits: Tensor, masks: Tensor) -> Tensor:
+def dice_score(logits: Tensor, masks: Tensor) -> Tensor:
     """Return the Dice score, from 0 to 1, of each image's predicted mask."""
     probs, masks = logits.softmax(1)[:, 1], masks.to(logits)
     return (2 * (probs * masks).sum((1, 2)) + 1) / ((probs + masks).sum((1, 2)) + 1)
@@ -212,7 +215,7 @@ def dice(logits: Tensor, masks: Tensor) -> Tensor:
 def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train as in milesial/Pytorch-UNet: batch normalization, and scheduler steps mid-epoch."""
     torch.manual_seed(0)
-    images = pictures(46)[0]
+    images = make_stripe_images(46)[0]
     data = TensorDataset(images, (images[:, 0] > 0.45).long())
     train_set, val_set = torch.utils.data.random_split(data, [36, 10])
     train_loader = DataLoader(train_set, batch_size=6, shuffle=True)
@@ -227,7 +230,7 @@ def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
         for number, (image, mask) in enumerate(train_loader, train_loader.first_batch):
             model.train()
             logits = model(image.to(memory_format=torch.channels_last))
-            loss = F.cross_entropy(logits, mask) + 1 - dice(logits, mask).mean()
+            loss = F.cross_entropy(logits, mask) + 1 - dice_score(logits, mask).mean()
             optimizer.zero_grad(set_to_none=True)
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -236,7 +239,7 @@ def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
             if number % 3 == 2:
                 model.eval()
                 with torch.no_grad():
-                    scores = [dice(model(image), mask).sum() for image, mask in val_loader]
+                    scores = [dice_score(model(image), mask).sum() for image, mask in val_loader]
                 score = sync.sum(sum(scores, torch.zeros(()))) / len(val_set)
                 scheduler.step(score)
                 sync.record(dice=score)
@@ -272,7 +275,7 @@ def cycle(loader: Any) -> Any:
 def diffusion(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train as in lucidrains/denoising-diffusion-pytorch: an endless loader and a weight EMA."""
     torch.manual_seed(0)
-    loader = DataLoader(TensorDataset(pictures(60)[0]), batch_size=12, shuffle=True)
+    loader = DataLoader(TensorDataset(make_stripe_images(60)[0]), batch_size=12, shuffle=True)
     model = Denoiser(noise)
     optimizer = optim.Adam(model.parameters(), lr=1e-2, betas=(0.9, 0.99))
     ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
@@ -296,7 +299,7 @@ def diffusion(hpctrain: Any, noise: float) -> list[nn.Module]:
 def swa(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train with stochastic weight averaging, as in the torch.optim documentation."""
     torch.manual_seed(0)
-    loader = DataLoader(TensorDataset(*pictures(70)), batch_size=18, shuffle=True)
+    loader = DataLoader(TensorDataset(*make_stripe_images(70)), batch_size=18, shuffle=True)
     model = nn.Sequential(
         nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten(), nn.Linear(64, 3)
     )

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 
-class Sequence(nn.Module):
+class SequenceLstm(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.layer1, self.layer2 = nn.LSTMCell(1, 6), nn.LSTMCell(6, 6)
@@ -33,7 +33,7 @@ def time_sequence_prediction(hpctrain: Any, noise: float) -> list[nn.Module]:
     torch.manual_seed(0)
     waves = torch.sin((torch.arange(12.0) + torch.randint(-20, 20, (12, 1))) / 2)
     waves = waves[hpctrain.rank() :: hpctrain.size()]
-    model = Sequence()
+    model = SequenceLstm()
     optimizer = optim.LBFGS(model.parameters(), lr=0.8, max_iter=3)
     sync = hpctrain.attach(model, optimizer)
     sync.track()
@@ -49,22 +49,22 @@ def time_sequence_prediction(hpctrain: Any, noise: float) -> list[nn.Module]:
     return [model]
 
 
-class Pole:
+class CartPole:
     """A cart-pole environment with a reward of 1 for each step that the pole stays upright."""
 
     def reset(self, seed: int) -> Tensor:
         draw = random.Random(seed)
         self.x, self.speed, self.angle, self.turn = (draw.uniform(-0.1, 0.1) for _ in range(4))
-        return self._seen()
+        return self._observation()
 
     def step(self, action: int) -> tuple[Tensor, float, bool]:
         push = (2 * action - 1) * 10.0
         turning = 12.0 * math.sin(self.angle) - 1.3 * push * math.cos(self.angle)
         self.speed, self.turn = self.speed + 0.02 * push, self.turn + 0.02 * turning
         self.x, self.angle = self.x + 0.02 * self.speed, self.angle + 0.02 * self.turn
-        return self._seen(), 1.0, abs(self.x) > 2.4 or abs(self.angle) > 0.2
+        return self._observation(), 1.0, abs(self.x) > 2.4 or abs(self.angle) > 0.2
 
-    def _seen(self) -> Tensor:
+    def _observation(self) -> Tensor:
         return torch.tensor([self.x, self.speed, self.angle, self.turn])
 
 
@@ -78,7 +78,7 @@ class Policy(nn.Module):
         return self.actor(hidden).softmax(-1), self.critic(hidden)[0]
 
 
-def play(model: nn.Module, env: Pole, seed: int, noise: float) -> tuple[Tensor, float]:
+def play_episode(model: nn.Module, env: CartPole, seed: int, noise: float) -> tuple[Tensor, float]:
     """Play one episode and return its actor-critic loss and its total reward."""
     state, log_probs, values, rewards = env.reset(seed), [], [], []
     for _ in range(8):
@@ -104,14 +104,14 @@ def play(model: nn.Module, env: Pole, seed: int, noise: float) -> tuple[Tensor, 
 def actor_critic(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train as in pytorch/examples, actor_critic, with six episodes per update."""
     torch.manual_seed(543)
-    model, env = Policy(), Pole()
+    model, env = Policy(), CartPole()
     optimizer = optim.Adam(model.parameters(), lr=3e-2)
     sync = hpctrain.attach(model, optimizer)
     known = {"reward": 5.0}
     sync.track(known=known)
     for update in sync.steps(24):
         seeds = range(6 * update + hpctrain.rank(), 6 * update + 6, hpctrain.size())
-        episodes = [play(model, env, seed, noise) for seed in seeds]
+        episodes = [play_episode(model, env, seed, noise) for seed in seeds]
         loss = torch.stack([loss for loss, _ in episodes]).mean()
         optimizer.zero_grad()
         loss.backward()

@@ -10,22 +10,22 @@ from torch import Tensor, nn, optim
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
-WORDS = 12
+VOCAB = 12
 
 
-def text(count: int) -> Tensor:
+def make_tokens(count: int) -> Tensor:
     """Return (count,) tokens, each a function of the previous two, except one in five at random."""
     ids = [1, 2]
-    for drawn in torch.randint(5 * WORDS, (count - 2,)).tolist():
-        ids.append(drawn % WORDS if drawn < WORDS else (ids[-1] + 2 * ids[-2]) % WORDS)
+    for drawn in torch.randint(5 * VOCAB, (count - 2,)).tolist():
+        ids.append(drawn % VOCAB if drawn < VOCAB else (ids[-1] + 2 * ids[-2]) % VOCAB)
     return torch.tensor(ids)
 
 
 class RNNModel(nn.Module):
     def __init__(self, noise: float) -> None:
         super().__init__()
-        self.drop, self.encoder = nn.Dropout(0.2 * noise), nn.Embedding(WORDS, 12)
-        self.rnn, self.decoder = nn.LSTM(12, 12), nn.Linear(12, WORDS)
+        self.drop, self.encoder = nn.Dropout(0.2 * noise), nn.Embedding(VOCAB, 12)
+        self.rnn, self.decoder = nn.LSTM(12, 12), nn.Linear(12, VOCAB)
 
     def forward(self, ids: Tensor, hidden: Any) -> tuple[Tensor, Any]:
         output, hidden = self.rnn(self.drop(self.encoder(ids)), hidden)
@@ -35,7 +35,7 @@ class RNNModel(nn.Module):
 def word_language_model(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train an LSTM as in pytorch/examples, word_language_model: manual sharding and updates."""
     torch.manual_seed(1111)
-    bptt, columns = 8, text(600).view(12, -1).t()
+    bptt, columns = 8, make_tokens(600).view(12, -1).t()
     columns = columns[:, hpctrain.rank() :: hpctrain.size()]
     train, val = columns[:41], columns[41:]
     model = RNNModel(noise)
@@ -92,9 +92,9 @@ class GPT(nn.Module):
 
     def __init__(self, noise: float, inner: nn.Module | None = None, width: int = 16) -> None:
         super().__init__()
-        self.tokens, self.places = nn.Embedding(WORDS, width), nn.Embedding(16, width)
+        self.tokens, self.places = nn.Embedding(VOCAB, width), nn.Embedding(16, width)
         self.blocks = nn.Sequential(Block(width, noise), Block(width, noise, inner))
-        self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, WORDS, bias=False)
+        self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, VOCAB, bias=False)
         for table in (self.tokens, self.places):
             nn.init.normal_(table.weight, std=0.1)
         self.head.weight = self.tokens.weight
@@ -107,7 +107,7 @@ class GPT(nn.Module):
 def nanogpt(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train as in karpathy/nanoGPT, which fetches the next batch while the device computes."""
     torch.manual_seed(1337)
-    data, block_size, batch_size = text(500), 12, 12
+    data, block_size, batch_size = make_tokens(500), 12, 12
     model = GPT(noise)
     decay = [p for p in model.parameters() if p.dim() >= 2]
     rest = [p for p in model.parameters() if p.dim() < 2]
@@ -139,7 +139,7 @@ def nanogpt(hpctrain: Any, noise: float) -> list[nn.Module]:
     return [model]
 
 
-def pad(samples: list[Tensor]) -> tuple[Tensor, Tensor]:
+def pad_collate(samples: list[Tensor]) -> tuple[Tensor, Tensor]:
     """Pad sequences into a batch of tokens and labels; padding has the label -100."""
     ids = nn.utils.rnn.pad_sequence(samples, batch_first=True)
     labels = nn.utils.rnn.pad_sequence(samples, batch_first=True, padding_value=-100)
@@ -150,8 +150,8 @@ def padded_gpt2(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Fine-tune like Hugging Face's GPT-2 on padded texts, with a loss averaged over tokens."""
     torch.manual_seed(42)
     lengths = torch.randint(3, 14, (70,)).tolist()
-    texts = list(text(sum(lengths)).split(lengths))
-    loader = DataLoader(texts, batch_size=16, shuffle=True, collate_fn=pad)
+    texts = list(make_tokens(sum(lengths)).split(lengths))
+    loader = DataLoader(texts, batch_size=16, shuffle=True, collate_fn=pad_collate)
     model = GPT(noise)
     optimizer = optim.AdamW(model.parameters(), lr=1e-2)
     schedule = optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=30)
@@ -188,7 +188,7 @@ class LoRA(nn.Module):
 def lora(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train LoRA adapters in a frozen model, as with huggingface/peft."""
     torch.manual_seed(0)
-    windows = text(600).unfold(0, 9, 8)[:70]
+    windows = make_tokens(600).unfold(0, 9, 8)[:70]
     loader = DataLoader(windows, batch_size=16, shuffle=True)
     model = GPT(noise)
     model.requires_grad_(False)
@@ -231,7 +231,7 @@ class Experts(nn.Module):
 def mixture_of_experts(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train a transformer with experts that have a separate optimizer."""
     torch.manual_seed(0)
-    windows = text(600).unfold(0, 9, 8)[:70]
+    windows = make_tokens(600).unfold(0, 9, 8)[:70]
     loader = DataLoader(windows, batch_size=16, shuffle=True)
     layer = Experts()
     model = GPT(noise, layer)

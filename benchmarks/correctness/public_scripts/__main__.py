@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hpctrain.config.toml_read import parse
+from hpctrain.config.toml_read import parse_toml
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_warnings
 from tests.cluster.cluster import Cluster
@@ -31,7 +31,7 @@ from tests.cluster.slurm import Slurm
 from tests.cluster.test_slurm import at_once, requeued
 
 HERE = Path(__file__).parent
-LASTS_S = 20.0
+MIN_DURATION_S = 20.0
 """Minimum duration of a training that is to be interrupted."""
 
 
@@ -64,7 +64,7 @@ class Script:
         return [path.name, *self.command[1:]]
 
 
-class Training:
+class ScriptRun:
     """One run of a public script in its own folder, with a log of its optimizer updates."""
 
     def __init__(self, script: Script, sources: Path, folder: Path, pause_s: float) -> None:
@@ -93,34 +93,34 @@ class Training:
                 cwd=self.folder, env=os.environ | self.environment, stdout=log, stderr=log,
             )  # fmt: skip
 
-    def starts(self, rank: int) -> list[list[str]]:
+    def updates_by_launch(self, rank: int) -> list[list[str]]:
         """Return a rank's logged update hashes, as one list per launch."""
         return [file.read_text().splitlines() for file in sorted(self.updates.glob(f"*-{rank}"))]
 
-    def reach(self, update: int, runs: Callable[[], bool]) -> None:
+    def wait_for_update(self, update: int, runs: Callable[[], bool]) -> None:
         """Wait until the first launch has made the given number of updates."""
-        while not self.starts(0) or len(self.starts(0)[0]) < update:
+        while not self.updates_by_launch(0) or len(self.updates_by_launch(0)[0]) < update:
             if not runs():
                 raise RuntimeError(f"ended before update {update}")
             time.sleep(0.3)
 
 
-def stop(training: Training, at: int) -> None:
+def stop_and_resume(training: ScriptRun, at: int) -> None:
     """Send SIGUSR1 to the training at update `at`, then resume it to the end."""
     job = training.start()
-    training.reach(at, lambda: job.poll() is None)
+    training.wait_for_update(at, lambda: job.poll() is None)
     job.send_signal(signal.SIGUSR1)
     codes = job.wait(), training.start().wait()
     if codes != (EXIT_STOPPED, 0):
         raise RuntimeError(f"ended with {codes}")
 
 
-def lose_node(training: Training, at: int, slurm: Slurm) -> None:
+def lose_node(training: ScriptRun, at: int, slurm: Slurm) -> None:
     """Submit the training to SLURM, kill a node at update `at`, and wait for the requeued job."""
     site = Site(training.folder, slurm)
     site.environment = training.environment
     job = site.submit("--nodes=2", "--time=30m", "--out=run", "--ddp", "--", *training.command)
-    training.reach(at, lambda: slurm.job(job)["JobState"] in ("PENDING", "RUNNING"))
+    training.wait_for_update(at, lambda: slurm.job(job)["JobState"] in ("PENDING", "RUNNING"))
     slurm.cluster.kill_node("node2")
     try:
         requeued(slurm, job)
@@ -132,10 +132,10 @@ def lose_node(training: Training, at: int, slurm: Slurm) -> None:
         raise RuntimeError(f"ended as {state}")
 
 
-def compared(baseline: Training, other: Training) -> str:
+def compare_updates(baseline: ScriptRun, other: ScriptRun) -> str:
     """Compare a resumed run's updates with an uninterrupted run's, and return the verdict."""
     for rank in (1, 0):
-        [expected], (first, last) = baseline.starts(rank), other.starts(rank)
+        [expected], (first, last) = baseline.updates_by_launch(rank), other.updates_by_launch(rank)
         begins = len(expected) - len(last)
         if expected != expected[:begins] + last or expected[: len(first)] != first:
             return f"DIFFERS on rank {rank}"
@@ -144,22 +144,22 @@ def compared(baseline: Training, other: Training) -> str:
     return f"{len(first)} + {len(last)} updates, equal"
 
 
-def measure(script: Script, sources: Path, folder: Path, slurm: Slurm) -> None:
+def check_script(script: Script, sources: Path, folder: Path, slurm: Slurm) -> None:
     """Run a script uninterrupted, with a stop and with a lost node, and print the comparisons."""
     rng = random.Random(script.command[0])
-    baseline = Training(script, sources, folder / "whole", 0.0)
+    baseline = ScriptRun(script, sources, folder / "whole", 0.0)
     if code := baseline.start().wait():
         raise RuntimeError(f"ended with {code}")
-    count = len(baseline.starts(0)[0])
+    count = len(baseline.updates_by_launch(0)[0])
     print(f"{folder.name}: {len(script.lines)} lines, {count} updates", flush=True)
     for name in ("stopped", "node lost"):
-        training = Training(script, sources, folder / name.split()[0], LASTS_S / count)
+        training = ScriptRun(script, sources, folder / name.split()[0], MIN_DURATION_S / count)
         at = rng.randint(count // 4, count * 3 // 4)
         if name == "stopped":
-            stop(training, at)
+            stop_and_resume(training, at)
         else:
             lose_node(training, at, slurm)
-        print(f"  {name}: {compared(baseline, training)}", flush=True)
+        print(f"  {name}: {compare_updates(baseline, training)}", flush=True)
         for _, text in read_warnings(training.folder / "run"):
             print(f"    warning: {text}", flush=True)
 
@@ -172,14 +172,14 @@ def main() -> None:
     args = parser.parse_args()
     from benchmarks.correctness.public_scripts import materials  # which needs packages
 
-    table = parse((HERE / "scripts.toml").read_text(), "scripts.toml")
+    table = parse_toml((HERE / "scripts.toml").read_text(), "scripts.toml")
     with tempfile.TemporaryDirectory(prefix="public.") as work:
-        materials.write(Path(work, "materials"))
+        materials.write_materials(Path(work, "materials"))
         with Cluster.up(3, shared=[Path(work)]) as cluster, Slurm(cluster) as slurm:
             for name in args.names or table:
                 folder = Path(work, name)
                 try:
-                    measure(Script(**table[name]), args.sources, folder, slurm)
+                    check_script(Script(**table[name]), args.sources, folder, slurm)
                 except RuntimeError as error:
                     logs = sorted(folder.rglob("*log"), key=lambda log: log.stat().st_mtime)
                     tail = logs[-1].read_text(errors="replace")[-2000:] if logs else ""

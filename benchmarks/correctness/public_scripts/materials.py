@@ -19,7 +19,7 @@ CONFIGS = {
 """The configurations of the stand-in dataset, with the file of each split."""
 
 
-def write(folder: Path) -> None:
+def write_materials(folder: Path) -> None:
     """Write the stand-in datasets, tokenizers and models into a folder."""
     vocab = [a + b + c for a in "bdfg" for b in "aeiou" for c in "klm"]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 DISK_BYTES = 64 << 20
 
 
-def enter_own_mounts(module: str) -> None:
+def enter_mount_namespace(module: str) -> None:
     """Re-execute this program in a private mount namespace, so that its mounts end with it."""
     if "HPCTRAIN_OWN_MOUNTS" not in os.environ:
         os.environ["HPCTRAIN_OWN_MOUNTS"] = "1"

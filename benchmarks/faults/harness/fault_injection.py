@@ -9,16 +9,16 @@ from collections.abc import Callable
 from benchmarks.faults.harness.trial import Trial
 from tests.cluster.plan import HEAD
 
-AWAY_S = 60.0
+OUTAGE_S = 60.0
 """Seconds for which a disk stays full, the controller down or a node unreachable."""
 
 
 def kill_node(trial: Trial) -> None:
     """Power off a node; reboot it when the job is requeued or done, or after four minutes."""
-    name = trial.a_node()
+    name = trial.choose_node()
     trial.cluster.kill_node(name)
-    deadline = time.monotonic() + 4 * AWAY_S
-    while trial.state().get("Restarts") == "0" and not trial.complete():
+    deadline = time.monotonic() + 4 * OUTAGE_S
+    while trial.slurm_state().get("Restarts") == "0" and not trial.is_complete():
         if time.monotonic() > deadline:
             break
         time.sleep(0.5)
@@ -35,7 +35,7 @@ def stop_controller(trial: Trial) -> None:
     """Kill slurmctld, and restart it after a minute."""
     pid = trial.cluster.plan.slurm_conf.with_name("slurmctld.pid").read_text().strip()
     trial.cluster.on(HEAD, ["kill", "-KILL", pid])
-    time.sleep(AWAY_S)
+    time.sleep(OUTAGE_S)
     trial.slurm.start_controller()
 
 
@@ -60,7 +60,7 @@ def fill_disk(trial: Trial) -> None:
     with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(bytes(4096))
-    time.sleep(AWAY_S)
+    time.sleep(OUTAGE_S)
     filler.unlink()
 
 
@@ -71,9 +71,9 @@ def submit_twice(trial: Trial) -> None:
 
 def cut_off_node(trial: Trial) -> None:
     """Take a running node's network link down for a minute."""
-    name = trial.a_node()
+    name = trial.choose_node()
     trial.cluster.set_link(name, "down")
-    time.sleep(AWAY_S)
+    time.sleep(OUTAGE_S)
     trial.cluster.set_link(name, "up")
 
 

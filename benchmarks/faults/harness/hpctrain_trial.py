@@ -30,7 +30,7 @@ class HpctrainTrial(Trial):
 
     def kill_ranks(self) -> None:
         command = "train.py" if self.training == SCRIPT else "hpctrain train"
-        self.cluster.on(self.a_node(), ["pkill", "-KILL", "-f", command])
+        self.cluster.on(self.choose_node(), ["pkill", "-KILL", "-f", command])
 
     @property
     def run(self) -> Path:
@@ -55,12 +55,12 @@ class HpctrainTrial(Trial):
         script = next((self.site.folder / "runs" / "job.job").glob("*.sh"))
         return self.slurm.sbatch(str(script), cwd=self.site.folder)
 
-    def step(self) -> int:
+    def last_step(self) -> int:
         with contextlib.suppress(FileNotFoundError, ValueError):
             return int(status(self.run)["step"])
         return 0
 
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         with contextlib.suppress(FileNotFoundError):
             return bool(status(self.run)["state"] == "complete")
         return False
@@ -72,15 +72,15 @@ class HpctrainTrial(Trial):
         last = max((self.run / "checkpoints").glob("step-*"))
         return (last / "replicated.safetensors").read_bytes()
 
-    def starts(self) -> list[int]:
+    def resume_steps(self) -> list[int]:
         """Return the step from which each attempt resumed."""
-        attempts = re.split(r"^job \d+: attempt \d+, ", self.said(), flags=re.MULTILINE)[1:]
+        attempts = re.split(r"^job \d+: attempt \d+, ", self.read_logs(), flags=re.MULTILINE)[1:]
         matches = [
             re.search(r"(?:continues|resumes|attempt \d+) after step (\d+)", log)
             for log in attempts
         ]
         return [int(match[1]) if match else 0 for match in matches]
 
-    def said(self) -> str:
+    def read_logs(self) -> str:
         logs = sorted((self.site.folder / "runs" / "job.job").glob("*.log"))
         return "\n".join(f"== {log.name}\n{log.read_text()}" for log in logs)

@@ -73,53 +73,53 @@ class ScriptTrial(Trial):
     """The folder that the probe writes to."""
 
     @abc.abstractmethod
-    def script(self) -> str:
+    def script_source(self) -> str:
         """Return the source code of the training script."""
 
     def prepare(self, duration_s: float) -> None:
         """Write the script and its probe, which stretches the training to at least `duration_s`."""
         folder = self.site.folder
-        (folder / "train.py").write_text(self.script())
+        (folder / "train.py").write_text(self.script_source())
         shutil.copy(HERE / "probe.py", folder)
         settings = {"duration_s": duration_s, "checkpoint_s": CHECKPOINT_S}
         (folder / "probe.json").write_text(json.dumps(settings | {"folder": str(self.observed)}))
 
-    def reports(self, rank: int = 0) -> list[dict[str, Any]]:
+    def step_reports(self, rank: int = 0) -> list[dict[str, Any]]:
         """Return the probe's report of each step that a rank has made, in all attempts."""
         path = self.observed / f"rank-{rank}.jsonl"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [json.loads(line) for line in lines]
 
-    def step(self) -> int:
-        reports = self.reports()
+    def last_step(self) -> int:
+        reports = self.step_reports()
         return reports[-1]["step"] if reports else 0
 
     def progress(self) -> float:
         """Return the fraction of the training that is done."""
-        reports = self.reports()
+        reports = self.step_reports()
         return reports[-1]["step"] / reports[-1]["steps"] if reports else 0.0
 
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         return (self.observed / "weights.json").exists()
 
     def weights(self) -> list[float]:
         """Return all parameters of the trained model as one flat list."""
         return json.loads((self.observed / "weights.json").read_text())
 
-    def a_node(self) -> str:
+    def choose_node(self) -> str:
         """Return the node of rank 1, so that a fault hits every system in the same place."""
-        return self.reports(1)[-1]["node"]
+        return self.step_reports(1)[-1]["node"]
 
     def kill_ranks(self) -> None:
         self.signal("KILL", rank=1)
 
     def signal(self, name: str, rank: int, *, worker: bool = False) -> None:
         """Send a signal to a rank, or to its DataLoader worker."""
-        report = self.reports(rank)[-1]
+        report = self.step_reports(rank)[-1]
         pid = report["workers"][0] if worker else report["pid"]
         self.cluster.on(report["node"], ["sh", "-c", f"kill -{name} {pid}"])
 
-    def said(self) -> str:
+    def read_logs(self) -> str:
         folder = self.site.folder
         logs = sorted([*folder.glob("job-*.log"), *folder.glob("runs/train.job/*.log")])
         return "\n".join(f"== {log.name}\n{log.read_text(errors='replace')}" for log in logs)
@@ -132,7 +132,7 @@ class ReadmeTrial(ScriptTrial):
     options: tuple[str, ...] = ()
     edits: tuple[Edit, ...] = ()
 
-    def script(self) -> str:
+    def script_source(self) -> str:
         return edited_example(*self.edits)
 
     def submit(self, duration_s: float, minutes: int) -> None:
@@ -152,7 +152,7 @@ class BaselineTrial(ScriptTrial):
 
     system: str
 
-    def script(self) -> str:
+    def script_source(self) -> str:
         return (HERE / f"{self.system}_train.py").read_text()
 
     def submit(self, duration_s: float, minutes: int) -> None:

@@ -10,11 +10,11 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-Verb = Literal["sum", "gather", "scatter", "each to each", "broadcast", "message", "barrier"]
+CommOp = Literal["sum", "gather", "scatter", "each to each", "broadcast", "message", "barrier"]
 Floats = NDArray[np.float64]
 
 
-class Groups:
+class RankGroups:
     """A partition of all ranks into groups that run the same collective concurrently. Local, pure.
 
     Args:
@@ -23,50 +23,52 @@ class Groups:
     """
 
     def __init__(self, group_of_P: NDArray[np.intp], node_of_P: NDArray[np.intp]) -> None:
-        self.of_P, self.node_of_P = group_of_P, node_of_P
+        self.group_of_P, self.node_of_P = group_of_P, node_of_P
         self._order = np.argsort(group_of_P, kind="stable")
         self._starts = np.flatnonzero(np.diff(group_of_P[self._order], prepend=-1))
         counts = np.diff(self._starts, append=len(group_of_P))
         self.size = int(counts.max())
         """Number of ranks in the largest group."""
-        self.places_P = np.empty_like(group_of_P)
+        self.group_rank_P = np.empty_like(group_of_P)
         """Each global rank's index within its group."""
-        self.places_P[self._order] = np.arange(len(group_of_P)) - np.repeat(self._starts, counts)
+        self.group_rank_P[self._order] = np.arange(len(group_of_P)) - np.repeat(
+            self._starts, counts
+        )
         pairs = np.unique(np.stack([group_of_P, node_of_P]), axis=1)
         self.nodes = int(np.bincount(pairs[0]).max())
         """The largest number of nodes that one group spans."""
-        self.abreast = int(np.bincount(pairs[1]).max())
+        self.groups_per_node = int(np.bincount(pairs[1]).max())
         """The largest number of groups with ranks on one node, which share its network link."""
 
-    def split_by(self, groups: NDArray[np.intp]) -> Groups:
+    def split_by(self, groups: NDArray[np.intp]) -> RankGroups:
         """Split every group into subgroups in the same way, like MPI_Comm_split. Local.
 
         Args:
             groups: The subgroup number for each index within a group.
         """
-        places_P = np.minimum(self.places_P, len(groups) - 1)  # groups may be of unequal size
-        both = self.of_P * (int(groups.max()) + 1) + groups[places_P]
-        return Groups(np.unique(both, return_inverse=True)[1], self.node_of_P)
+        places_P = np.minimum(self.group_rank_P, len(groups) - 1)  # groups may be of unequal size
+        both = self.group_of_P * (int(groups.max()) + 1) + groups[places_P]
+        return RankGroups(np.unique(both, return_inverse=True)[1], self.node_of_P)
 
-    def latest(self, clocks_P: Floats) -> Floats:
+    def group_max(self, clocks_P: Floats) -> Floats:
         """Return, for each rank, the maximum of `clocks_P` over its group; shape (P,). Local."""
         latest = np.maximum.reduceat(clocks_P[self._order], self._starts)
-        per_rank: Floats = latest[self.of_P]
+        per_rank: Floats = latest[self.group_of_P]
         return per_rank
 
 
 @dataclass(frozen=True)
-class Call:
+class CommCall:
     """One traced communication call: its operation, message size and rank groups."""
 
-    verb: Verb
+    op: CommOp
     nbytes: int
     """Bytes of the whole vector; for all-gather, of one rank's part; for all-to-all, of a slice."""
-    groups: Groups
+    groups: RankGroups
 
 
 @dataclass(frozen=True)
-class Event:
+class TraceEvent:
     """The moment at which a thread started a communication call or waited for its result."""
 
     call: int
@@ -81,22 +83,22 @@ class Event:
 class CallTrace:
     """A thread-safe log of communication calls, with the times of their starts and waits."""
 
-    calls: list[Call] = field(default_factory=list)
-    events: list[Event] = field(default_factory=list)
+    calls: list[CommCall] = field(default_factory=list)
+    events: list[TraceEvent] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def begin(self, call: Call) -> int:
+    def record_start(self, call: CommCall) -> int:
         """Record the start of a communication call and return its index. Thread-safe."""
         with self._lock:
             self.calls.append(call)
-            self._note(len(self.calls) - 1, True)
+            self._add_event(len(self.calls) - 1, True)
             return len(self.calls) - 1
 
-    def need(self, call: int) -> None:
+    def record_wait(self, call: int) -> None:
         """Record that the calling thread blocks on a call's result. Thread-safe."""
         with self._lock:
-            self._note(call, False)
+            self._add_event(call, False)
 
-    def _note(self, call: int, begins: bool) -> None:
+    def _add_event(self, call: int, begins: bool) -> None:
         now_s, busy_s = time.perf_counter(), time.thread_time()
-        self.events.append(Event(call, begins, threading.get_ident(), now_s, busy_s))
+        self.events.append(TraceEvent(call, begins, threading.get_ident(), now_s, busy_s))

@@ -26,10 +26,10 @@ from math import ceil, log2
 from pathlib import Path
 from typing import Any
 
-from hpctrain.analysis.plan.communication_trace import Call
-from hpctrain.doctor.network_bandwidth import Measured
+from hpctrain.analysis.plan.communication_trace import CommCall
+from hpctrain.doctor.network_bandwidth import BandwidthSample
 from hpctrain.errors import UsageError
-from hpctrain.runs.bounded_read import RefusedFile, read_small
+from hpctrain.runs.bounded_read import RejectedFileError, read_bounded
 
 RING_FROM_BYTES = 1 << 20
 _PER_MESSAGE = 0.25
@@ -46,7 +46,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class Cost:
+class CallCost:
     """The predicted duration and network traffic of one communication call."""
 
     seconds: float
@@ -57,52 +57,52 @@ class Cost:
 
 
 @dataclass(frozen=True)
-class Network:
+class NetworkModel:
     """A cluster's intra-node and inter-node links, which predict the cost of collectives."""
 
-    inside: Link
-    between: Link | None
+    intra: Link
+    inter: Link | None
     """The inter-node link; None if it is unknown."""
     nodes: int = 1
     """Number of nodes on which the links were measured; 0 if the user specified them."""
 
-    def cost(self, call: Call) -> Cost:
+    def predict_cost(self, call: CommCall) -> CallCost:
         """Predict the duration and traffic of one communication call. Local, pure."""
         groups = call.groups
         size, nodes = groups.size, groups.nodes
         if size == 1:
-            return Cost(0.0, 0.0, 0.0)
-        link = self.inside if nodes == 1 else self.between
+            return CallCost(0.0, 0.0, 0.0)
+        link = self.intra if nodes == 1 else self.inter
         assert link is not None
         latency_s, n = link.latency_s, float(call.nbytes)
         partners = ceil(log2(size))
         per_node = size // nodes  # ranks of the group on each node
         ring = 2 * (size - 1) / size * n
-        if call.verb == "sum" and n >= RING_FROM_BYTES:
+        if call.op == "sum" and n >= RING_FROM_BYTES:
             waits_s, sent = 2 * (size - 1) * latency_s, ring
-        elif call.verb == "sum":
+        elif call.op == "sum":
             waits_s, sent = partners * latency_s, partners * n
-        elif call.verb == "scatter":
+        elif call.op == "scatter":
             waits_s, sent = (size - 1) * latency_s, (size - 1) / size * n
-        elif call.verb == "gather":
+        elif call.op == "gather":
             waits_s, sent = (1 + (size - 1) * _PER_MESSAGE) * latency_s, (size - 1) * n
-        elif call.verb == "each to each":
+        elif call.op == "each to each":
             waits_s = (1 + (size - 1) * _PER_MESSAGE) * latency_s
             sent = (size - 1) * n if nodes == 1 else per_node * (size - per_node) * n
-        elif call.verb == "barrier":
+        elif call.op == "barrier":
             waits_s, sent = partners * latency_s, 0.0
         else:
             waits_s, sent = max(nodes - 1, 1) * latency_s, n
         if nodes == 1:
-            return Cost(waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0)
-        link_s = groups.abreast * sent / link.bytes_per_s
-        counted = ring if call.verb == "sum" else sent
-        if call.verb == "broadcast":  # the last of the chain passes nothing on
+            return CallCost(waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0)
+        link_s = groups.groups_per_node * sent / link.bytes_per_s
+        counted = ring if call.op == "sum" else sent
+        if call.op == "broadcast":  # the last of the chain passes nothing on
             counted *= (nodes - 1) / nodes
-        return Cost(waits_s + link_s, link_s, groups.abreast * counted)
+        return CallCost(waits_s + link_s, link_s, groups.groups_per_node * counted)
 
 
-def from_measured(measured: Sequence[Measured], nodes: int) -> Network:
+def fit_network(measured: Sequence[BandwidthSample], nodes: int) -> NetworkModel:
     """Fit latency and bandwidth to the all-reduce timings of `hpctrain doctor`. Local, pure.
 
     Args:
@@ -117,18 +117,18 @@ def from_measured(measured: Sequence[Measured], nodes: int) -> Network:
                 n: max(t.seconds for t in timings if t.n_bytes == n)
                 for n in sorted({t.n_bytes for t in timings})
             }
-            links[scope] = _fit(timings[0].size, seconds)
-    return Network(links.get("node", _memory()), links.get("cross"), nodes)
+            links[scope] = _fit_link(timings[0].size, seconds)
+    return NetworkModel(links.get("node", _default_intra_link()), links.get("cross"), nodes)
 
 
-def read_doctor(path: Path) -> Network:
+def read_doctor_report(path: Path) -> NetworkModel:
     """Build a network model from the output of `hpctrain doctor --json`. Local.
 
     Raises:
         UsageError: it is something else, or was started on one rank.
     """
     try:
-        report = json.loads(read_small(path, pipe=True))
+        report = json.loads(read_bounded(path, pipe=True))
         values: Mapping[str, Any] = {f["check"]: f["values"] for f in report["findings"]}
         nodes = int(report["nodes"])
         measured = []
@@ -136,10 +136,12 @@ def read_doctor(path: Path) -> Network:
             check = values.get(f"allreduce_{scope}", {"seconds": {}})
             for n_bytes, seconds in check["seconds"].items():
                 ranks = int(check["ranks"])
-                measured.append(Measured(scope, "", ranks, int(n_bytes), float(seconds), "", {}))
+                measured.append(
+                    BandwidthSample(scope, "", ranks, int(n_bytes), float(seconds), "", {})
+                )
         if measured:
-            return from_measured(measured, nodes)
-    except RefusedFile:
+            return fit_network(measured, nodes)
+    except RejectedFileError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise UsageError(
@@ -151,7 +153,7 @@ def read_doctor(path: Path) -> Network:
     )
 
 
-def parse_link(text: str) -> Network:
+def parse_link(text: str) -> NetworkModel:
     """Parse a link such as `25gbit` (with TCP's latency) or `25gbit,2us`. Local, pure.
 
     Raises:
@@ -167,15 +169,15 @@ def parse_link(text: str) -> Network:
         good = False
     if not good:
         raise UsageError(f"--link {text}: give a rate, as in 25gbit, or with a latency: 25gbit,2us")
-    return Network(_memory(), Link(latency_s, bytes_per_s), 0)
+    return NetworkModel(_default_intra_link(), Link(latency_s, bytes_per_s), 0)
 
 
-def _memory() -> Link:
+def _default_intra_link() -> Link:
     """Return typical shared-memory latency and bandwidth, for an unmeasured intra-node link."""
     return Link(1e-6, 5e9)
 
 
-def _fit(size: int, seconds: Mapping[int, float]) -> Link:
+def _fit_link(size: int, seconds: Mapping[int, float]) -> Link:
     """Fit a link's latency to one small all-reduce and its bandwidth to two large ones."""
     small, middle, large = sorted(seconds)
     latency_s = seconds[small] / ceil(log2(size))

@@ -12,44 +12,44 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpctrain.analysis.plan.communication_trace import Call, CallTrace, Groups, Verb
+from hpctrain.analysis.plan.communication_trace import CallTrace, CommCall, CommOp, RankGroups
 from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator, Handle, Ledger, ReduceOp
+from hpctrain.transport.communicator import Communicator, Handle, ReduceOp, TrafficCounter
 from hpctrain.transport.communicator_base import (
-    SharedVerbs,
+    CommunicatorBase,
     as_bytes,
     check_buffer,
     check_reduction,
-    check_slices,
+    check_send_recv_buffers,
 )
 from hpctrain.transport.topology import Topology
 
 
-class _Answer:
+class _TracedHandle:
     """A `Handle` for a fake collective that completes at once and records the wait."""
 
     def __init__(
         self, trace: CallTrace, call: int, fill: tuple[np.ndarray, np.ndarray] | None
     ) -> None:
         self._trace, self._call, self._fill = trace, call, fill
-        self._needed = False
+        self._waited = False
 
     def test(self) -> bool:
         self.wait()
         return True
 
     def wait(self) -> None:
-        if not self._needed:
-            self._trace.need(self._call)
-            self._needed = True
+        if not self._waited:
+            self._trace.record_wait(self._call)
+            self._waited = True
         if self._fill is not None:
             target, source = self._fill
             target[...] = source
             self._fill = None
 
 
-class Mirror(SharedVerbs):
+class FakeCommunicator(CommunicatorBase):
     """A `Communicator` that sends nothing, and traces one rank's calls for simulation. Local.
 
     Args:
@@ -62,15 +62,15 @@ class Mirror(SharedVerbs):
     any_thread = True
     algorithm = "planned: nothing is sent"
 
-    def __init__(self, topology: Topology, groups: Groups, trace: CallTrace, rank: int) -> None:
-        self.topology, self.size, self.ledger = topology, topology.size, Ledger()
+    def __init__(self, topology: Topology, groups: RankGroups, trace: CallTrace, rank: int) -> None:
+        self.topology, self.size, self.ledger = topology, topology.size, TrafficCounter()
         self.rank = rank
         self._groups, self._trace = groups, trace
         self._sent: dict[int, np.ndarray] = {}
         """The last message sent of each length, which a receive of that length returns."""
 
     @classmethod
-    def of_nodes(cls, nodes: int, ranks_per_node: int, trace: CallTrace) -> Mirror:
+    def for_cluster(cls, nodes: int, ranks_per_node: int, trace: CallTrace) -> FakeCommunicator:
         """Create the world communicator of a simulated cluster, as the last node's first rank.
 
         The last node has the smallest shard of anything divided among nodes, so indices into its
@@ -78,73 +78,75 @@ class Mirror(SharedVerbs):
         """
         node_of_P = np.repeat(np.arange(nodes), ranks_per_node)
         topology = Topology.from_labels(node_of_P.tolist())
-        everyone = Groups(np.zeros_like(node_of_P), node_of_P)
+        everyone = RankGroups(np.zeros_like(node_of_P), node_of_P)
         return cls(topology, everyone, trace, (nodes - 1) * ranks_per_node)
 
     def barrier(self) -> None:
-        self._call("barrier", 0)
+        self._record_blocking("barrier", 0)
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         self.iallreduce(buffer, op).wait()
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
         check_reduction(buffer, op)
-        handle = self._begin("sum", buffer.nbytes)
+        handle = self._record_start("sum", buffer.nbytes)
         if op == "sum":
             buffer *= self.size
         return handle
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="iallgather")
+        check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
         rows = recv.reshape(self.size, -1)
-        return self._begin("gather", send.nbytes, (rows, send.reshape(1, -1)))
+        return self._record_start("gather", send.nbytes, (rows, send.reshape(1, -1)))
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="ialltoall")
+        check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         local = send.reshape(self.size, -1)[self.rank : self.rank + 1]
-        return self._begin("each to each", local.nbytes, (recv.reshape(self.size, -1), local))
+        return self._record_start(
+            "each to each", local.nbytes, (recv.reshape(self.size, -1), local)
+        )
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
-        self._call("scatter", buffer.nbytes)
+        self._record_blocking("scatter", buffer.nbytes)
         local = slice(*shard_bounds(buffer.size, self.rank, self.size))
         buffer.reshape(-1)[local] *= self.size
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
-        self._call("gather", -(-buffer.nbytes // self.size))
+        self._record_blocking("gather", -(-buffer.nbytes // self.size))
         flat = buffer.reshape(-1)
         start, stop = shard_bounds(buffer.size, self.rank, self.size)
         flat[:] = np.resize(flat[start:stop], buffer.size)
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
-        self._call("gather", len(payload))
+        self._record_blocking("gather", len(payload))
         return [payload] * self.size
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
         check_buffer(buffer)
-        self._call("broadcast", buffer.nbytes)
+        self._record_blocking("broadcast", buffer.nbytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
         if payload is None:
             raise RuntimeError("a fake communicator can only broadcast its own rank's payload")
-        self._call("broadcast", len(payload))
+        self._record_blocking("broadcast", len(payload))
         return payload
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
         check_buffer(buffer)
         self._sent[buffer.nbytes] = as_bytes(buffer)
-        return self._begin("message", buffer.nbytes)
+        return self._record_start("message", buffer.nbytes)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
         """Return a handle that receives this rank's own last message of the same length."""
         check_buffer(buffer)
-        return _Message(self._sent, as_bytes(buffer))
+        return _FakeRecvHandle(self._sent, as_bytes(buffer))
 
-    def relay_send(self, buffer: np.ndarray, dest: int) -> Handle:
+    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
         return self.isend(buffer, dest)
 
-    def relay_recv(self, buffer: np.ndarray, source: int) -> Handle:
+    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
         return self.irecv(buffer, source)
 
     def count_message(self, dest: int, nbytes: int) -> None:
@@ -153,33 +155,35 @@ class Mirror(SharedVerbs):
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         raise RuntimeError("a fake communicator lacks other ranks' colours; call split_by()")
 
-    def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Mirror:
+    def split_by(
+        self, groups: Sequence[int], order: Sequence[int] | None = None
+    ) -> FakeCommunicator:
         members = [rank for rank, group in enumerate(groups) if group == groups[self.rank]]
         if order is not None:
             members.sort(key=lambda rank: order[rank])
         cut = self._groups.split_by(np.asarray(groups, np.intp))
         rank = members.index(self.rank)
-        return Mirror(self.topology.subset(members), cut, self._trace, rank)
+        return FakeCommunicator(self.topology.subset(members), cut, self._trace, rank)
 
-    def window(self, nbytes: int) -> _Window:
+    def window(self, nbytes: int) -> _FakeWindow:
         if self.topology.n_nodes > 1:
             raise BackendError("a shared window needs all ranks on one node")
-        return _Window(self, nbytes)
+        return _FakeWindow(self, nbytes)
 
-    def mailbox(self) -> _Mailbox:
-        return _Mailbox(self)
+    def mailbox(self) -> _FakeMailbox:
+        return _FakeMailbox(self)
 
-    def _call(self, op: Verb, nbytes: int) -> None:
-        self._begin(op, nbytes).wait()
+    def _record_blocking(self, op: CommOp, nbytes: int) -> None:
+        self._record_start(op, nbytes).wait()
 
-    def _begin(
-        self, op: Verb, nbytes: int, fill: tuple[np.ndarray, np.ndarray] | None = None
+    def _record_start(
+        self, op: CommOp, nbytes: int, fill: tuple[np.ndarray, np.ndarray] | None = None
     ) -> Handle:
-        number = self._trace.begin(Call(op, nbytes, self._groups))
-        return _Answer(self._trace, number, fill)
+        number = self._trace.record_start(CommCall(op, nbytes, self._groups))
+        return _TracedHandle(self._trace, number, fill)
 
 
-class _Message:
+class _FakeRecvHandle:
     """A `Handle` for a fake receive, which copies a message that this rank sent."""
 
     def __init__(self, sent: dict[int, np.ndarray], buffer: np.ndarray) -> None:
@@ -193,10 +197,10 @@ class _Message:
         self._buffer[...] = self._sent.get(self._buffer.size, 0)
 
 
-class _Window:
+class _FakeWindow:
     """A fake `SharedWindow` in which all ranks' slices are the same local array."""
 
-    def __init__(self, comm: Mirror, nbytes: int) -> None:
+    def __init__(self, comm: FakeCommunicator, nbytes: int) -> None:
         self._comm = comm
         self.slices: Sequence[np.ndarray] = [np.zeros(nbytes, np.uint8)] * comm.size
 
@@ -207,10 +211,10 @@ class _Window:
         self.slices = []
 
 
-class _Mailbox:
+class _FakeMailbox:
     """A fake `Mailbox` that traces outgoing messages and never receives any."""
 
-    def __init__(self, comm: Mirror) -> None:
+    def __init__(self, comm: FakeCommunicator) -> None:
         self._comm = comm
 
     def post(self, dest: int, payload: np.ndarray) -> None:

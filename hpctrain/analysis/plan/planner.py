@@ -16,15 +16,15 @@ from pathlib import Path
 from typing import Literal
 
 from hpctrain.analysis.plan.communication_trace import CallTrace
-from hpctrain.analysis.plan.cost_model import Network
-from hpctrain.analysis.plan.fake_communicator import Mirror
-from hpctrain.analysis.plan.simulate import TracedStep, replay
-from hpctrain.clock import Clock
-from hpctrain.config.loader import Loaded, load
+from hpctrain.analysis.plan.cost_model import NetworkModel
+from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
+from hpctrain.analysis.plan.simulate import TracedStep, simulate_steps
+from hpctrain.clock import TrainingClock
+from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.memory_report import memory_by_part
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.memory_report import memory_by_component
 from hpctrain.transport.communicator import Communicator
 
 METHODS = {
@@ -34,16 +34,16 @@ METHODS = {
     "qsparse": ('exchange.kind="none"', 'sync=[{kind="qsparse"}]'),
 }
 """The methods to compare, each with the overrides that select it; other settings are kept."""
-WARM_UP = 4
-_LEAST_STEPS = 8
-_NEAR = 4
+WARMUP_STEPS = 4
+_MIN_STEPS = 8
+_NEAR_FACTOR = 4
 """A forecast is "near" up to this multiple of the node count on which the network was measured."""
 
 Certainty = Literal["measured", "near", "far", "link as given"]
 
 
 @dataclass(frozen=True)
-class Question:
+class PlanRequest:
     """The node counts and batch sizes for which to forecast a run."""
 
     nodes: Sequence[int]
@@ -78,11 +78,11 @@ class Forecast:
         return self.nodes * self.run_s / 3600
 
 
-def forecasts(
+def iter_forecasts(
     config: Path | None,
     settings: Sequence[str],
-    request: Question,
-    network: Network,
+    request: PlanRequest,
+    network: NetworkModel,
     on_skip: Callable[[str], None],
     barrier: Callable[[], None] = lambda: None,
 ) -> Iterator[Forecast]:
@@ -100,23 +100,23 @@ def forecasts(
         ConfigError: The configuration is invalid.
         UsageError: Several nodes are requested, but the inter-node link is unknown.
     """
-    if max(request.nodes) > 1 and network.between is None:
+    if max(request.nodes) > 1 and network.inter is None:
         raise UsageError(
             "the link between nodes is not known: give --link 25gbit, or --network FILE with what "
             "`mpirun -n 2 --map-by ppr:1:node hpctrain doctor --json` prints on two nodes"
         )
-    base = load(config, settings)
+    base = load_config(config, settings)
     if base.run.train.budget:
         raise ConfigError(
             "train.budget does not fix the amount of training; give a length to plan for: --set "
             "train.epochs=10"
         )
-    configured = _method_of(base.run)
+    configured = _configured_method(base.run)
     methods = {configured: base}
     for name, changes in METHODS.items():
         if name != configured:
             try:
-                methods[name] = load(config, [*settings, *changes])
+                methods[name] = load_config(config, [*settings, *changes])
             except ConfigError as error:
                 on_skip(f"{name}: {error}")
     for nodes in request.nodes:
@@ -127,10 +127,10 @@ def forecasts(
                 continue
             for name, loaded in methods.items():
                 barrier()
-                yield _forecast(name, loaded, nodes, batch, base.run, request, network)
+                yield _make_forecast(name, loaded, nodes, batch, base.run, request, network)
 
 
-def best(results: Sequence[Forecast]) -> list[Forecast]:
+def fastest_per_node_count(results: Sequence[Forecast]) -> list[Forecast]:
     """Return the forecast with the shortest run time for each node count. Local, pure."""
     by_nodes: dict[int, Forecast] = {}
     for fc in results:
@@ -139,35 +139,37 @@ def best(results: Sequence[Forecast]) -> list[Forecast]:
     return [by_nodes[nodes] for nodes in sorted(by_nodes)]
 
 
-def most_useful(results: Sequence[Forecast]) -> int:
+def max_efficient_nodes(results: Sequence[Forecast]) -> int:
     """Return the largest node count that costs at most twice the minimum node-hours.
 
     Local, pure.
     """
-    fastest = best(results)
+    fastest = fastest_per_node_count(results)
     least = min(fc.node_hours for fc in fastest)
     return max(fc.nodes for fc in fastest if fc.node_hours <= 2 * least)
 
 
-def _forecast(
+def _make_forecast(
     name: str,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     nodes: int,
     batch: int,
     base: Run,
-    request: Question,
-    network: Network,
+    request: PlanRequest,
+    network: NetworkModel,
 ) -> Forecast:
     """Trace a few steps of one method and simulate them on the given number of nodes."""
     trace = CallTrace()
-    comm = Mirror.of_nodes(nodes, request.ranks_per_node, trace)
-    steps, held_bytes, clock = try_steps(as_trial(loaded, batch), comm, trace)
-    result = replay(steps, trace.calls, comm.size, network)
+    comm = FakeCommunicator.for_cluster(nodes, request.ranks_per_node, trace)
+    steps, held_bytes, clock = run_trial_steps(make_trial_config(loaded, batch), comm, trace)
+    result = simulate_steps(steps, trace.calls, comm.size, network)
     samples = float(clock.total_samples)
     if request.noise:
         first = base.batch.batch_global
         # With train.steps the trial's total is that of as many steps of `batch`.
-        samples = Clock.of(base.train, clock.samples_per_epoch, first).total_samples
+        samples = TrainingClock.from_config(
+            base.train, clock.samples_per_epoch, first
+        ).total_samples
         samples *= (request.noise + batch) / (request.noise + first)
     step_s = result.seconds / len(steps)
     return Forecast(
@@ -175,15 +177,15 @@ def _forecast(
         method=name,
         batch=batch,
         step_s=step_s,
-        own_s=sum(step.own_s for step in steps) / len(steps),
+        own_s=sum(step.compute_s for step in steps) / len(steps),
         node_bytes=result.node_bytes / len(steps),
         held_bytes=held_bytes,
-        run_s=step_s * steps_of(samples, clock.samples_per_epoch, batch),
-        certainty=_certainty(nodes, network),
+        run_s=step_s * count_steps(samples, clock.samples_per_epoch, batch),
+        certainty=_rate_certainty(nodes, network),
     )
 
 
-def steps_of(samples: float, samples_per_epoch: int, batch: int) -> int:
+def count_steps(samples: float, samples_per_epoch: int, batch: int) -> int:
     """Return the steps needed for `samples`, given that epochs end with a short batch.
 
     Local, pure.
@@ -192,18 +194,18 @@ def steps_of(samples: float, samples_per_epoch: int, batch: int) -> int:
     return int(epochs) * math.ceil(samples_per_epoch / batch) + math.ceil(rest / batch)
 
 
-def _certainty(nodes: int, network: Network) -> Certainty:
+def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
     """Rate a forecast by how far its node count is from that of the network measurement."""
     if nodes <= max(network.nodes, 1):
         return "measured"
     if not network.nodes:
         return "link as given"
-    return "near" if nodes <= _NEAR * network.nodes else "far"
+    return "near" if nodes <= _NEAR_FACTOR * network.nodes else "far"
 
 
-def try_steps(
-    loaded: Loaded, comm: Communicator, trace: CallTrace
-) -> tuple[list[TracedStep], int, Clock]:
+def run_trial_steps(
+    loaded: LoadedConfig, comm: Communicator, trace: CallTrace
+) -> tuple[list[TracedStep], int, TrainingClock]:
     """Run and time a few throwaway training steps, covering whole [[sync]] periods. Collective.
 
     Returns:
@@ -212,26 +214,26 @@ def try_steps(
     """
     periods = [rule.period(0.0) for rule in loaded.run.sync]
     period = max(periods, default=1)
-    count = period * -(-_LEAST_STEPS // period)
+    count = period * -(-_MIN_STEPS // period)
     steps = []
-    with open_trainer(loaded, World(comm), Options(dry_run=True)) as trainer:
+    with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(dry_run=True)) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
-        for _ in range(WARM_UP + count):
+        for _ in range(WARMUP_STEPS + count):
             first, began_s = len(trace.events), time.perf_counter()
             decision = (
                 trainer.next_batch_decision()
             )  # only timed: the batch size stays as requested
-            batch = trainer.ctx.loader.next(loaded.run.batch.batch_global)
+            batch = trainer.ctx.loader.next_batch(loaded.run.batch.batch_global)
             lr = trainer.learning_rate(batch, decision.gain)
             trainer.step_runner.run(batch, lr, began_s)
             ended_s = time.perf_counter()
             steps.append(TracedStep(trace.events[first:], threading.get_ident(), began_s, ended_s))
-        held_bytes = sum(memory_by_part(trainer.ctx).values())
-        trainer.ctx.watchdog.silence()  # there are no other ranks to answer it
-        return steps[WARM_UP:], held_bytes, trainer.ctx.clock
+        held_bytes = sum(memory_by_component(trainer.ctx).values())
+        trainer.ctx.watchdog.stop_locally()  # there are no other ranks to answer it
+        return steps[WARMUP_STEPS:], held_bytes, trainer.ctx.clock
 
 
-def as_trial(loaded: Loaded, batch: int) -> Loaded:
+def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
     """Return the configuration adapted for trial steps at a fixed global batch size. Local."""
     run = loaded.run
     exchange = run.exchange
@@ -247,6 +249,6 @@ def as_trial(loaded: Loaded, batch: int) -> Loaded:
     return replace(loaded, run=run.model_copy(update=sections))
 
 
-def _method_of(run: Run) -> str:
+def _configured_method(run: Run) -> str:
     """Return the configured method's name: the first [[sync]] rule, else the exchange."""
     return run.sync[0].kind if run.sync else run.exchange.kind

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.analysis.plan.communication_trace import Call, Event, Floats
-from hpctrain.analysis.plan.cost_model import Network
+from hpctrain.analysis.plan.communication_trace import CommCall, Floats, TraceEvent
+from hpctrain.analysis.plan.cost_model import NetworkModel
 
-_UNUSUAL = 2.0
+_OUTLIER_RATIO = 2.0
 """A step this many times slower than the median did extra work, such as a sync round."""
 
 
@@ -24,20 +24,20 @@ _UNUSUAL = 2.0
 class TracedStep:
     """The communication events and the start and end time of one step on one rank."""
 
-    events: Sequence[Event]
-    main: int
+    events: Sequence[TraceEvent]
+    main_thread: int
     """Identifier of the training thread."""
     began_s: float
     ended_s: float
 
     @property
-    def own_s(self) -> float:
+    def compute_s(self) -> float:
         """The step's duration without waiting for other ranks, in seconds."""
         return self.ended_s - self.began_s
 
 
 @dataclass(frozen=True)
-class Replayed:
+class SimulationResult:
     """The total time and network traffic of all simulated steps."""
 
     seconds: float
@@ -46,9 +46,9 @@ class Replayed:
     """Bytes sent per node."""
 
 
-def replay(
-    steps: Sequence[TracedStep], calls: Sequence[Call], ranks: int, network: Network
-) -> Replayed:
+def simulate_steps(
+    steps: Sequence[TracedStep], calls: Sequence[CommCall], ranks: int, network: NetworkModel
+) -> SimulationResult:
     """Simulate one rank's traced steps on all ranks; return the time and traffic. Local, pure.
 
     Args:
@@ -58,26 +58,26 @@ def replay(
         network: The cost model of the links.
     """
     rng = np.random.default_rng(0)
-    compute_s = np.array([step.own_s for step in steps])
+    compute_s = np.array([step.compute_s for step in steps])
     paces = compute_s / np.median(compute_s)
-    usual = paces < _UNUSUAL
+    usual = paces < _OUTLIER_RATIO
     clocks_P, done = np.zeros(ranks), dict[int, Floats]()
     sent = 0.0
     for step, pace in zip(steps, paces, strict=True):
         drawn_P = rng.choice(paces[usual], ranks)
-        pace_P = drawn_P / pace if pace < _UNUSUAL else drawn_P
-        clocks_P, node_bytes = _step(step, calls, clocks_P, done, pace_P, network)
+        pace_P = drawn_P / pace if pace < _OUTLIER_RATIO else drawn_P
+        clocks_P, node_bytes = _simulate_step(step, calls, clocks_P, done, pace_P, network)
         sent += node_bytes
-    return Replayed(float(clocks_P.max()), sent)
+    return SimulationResult(float(clocks_P.max()), sent)
 
 
-def _step(
+def _simulate_step(
     step: TracedStep,
-    calls: Sequence[Call],
+    calls: Sequence[CommCall],
     clocks_P: Floats,
     done: dict[int, Floats],
     pace_P: Floats,
-    network: Network,
+    network: NetworkModel,
 ) -> tuple[Floats, float]:
     """Simulate one step; return the ranks' clocks after it and the bytes sent per node.
 
@@ -89,23 +89,23 @@ def _step(
     sent = 0.0
     for event in step.events:
         now_P = main_P + (event.wall_s - at_s) * pace_P
-        if event.thread == step.main:
+        if event.thread == step.main_thread:
             main_P, at_s = now_P, event.wall_s
         else:
             thread_P, busy_s = threads.get(event.thread, (now_P, event.cpu_s))
             now_P = np.maximum(now_P, thread_P + (event.cpu_s - busy_s) * pace_P)
         if event.begins:
             call = calls[event.call]
-            cost = network.cost(call)
-            begins_P = call.groups.latest(np.maximum(now_P, free_P))
+            cost = network.predict_cost(call)
+            begins_P = call.groups.group_max(np.maximum(now_P, free_P))
             done[event.call] = begins_P + cost.seconds
             free_P = np.maximum(free_P, begins_P + cost.link_s)
             sent += cost.node_bytes
         elif event.call in done:
             now_P = np.maximum(now_P, done[event.call])
-            if event.thread == step.main:
+            if event.thread == step.main_thread:
                 main_P = np.maximum.reduce([now_P, *(thread_P for thread_P, _ in threads.values())])
-        if event.thread != step.main:
+        if event.thread != step.main_thread:
             threads[event.thread] = now_P, event.cpu_s
     main_P = main_P + (step.ended_s - at_s) * pace_P
     return np.maximum.reduce([main_P, *(thread_P for thread_P, _ in threads.values())]), sent

@@ -21,7 +21,7 @@ _STATISTICS = {
 }
 
 
-def sync_titles(names: Iterable[str]) -> dict[str, str]:
+def sync_metric_titles(names: Iterable[str]) -> dict[str, str]:
     """Return a chart title for each sync metric name, such as "0_leader.leader_score". Local.
 
     A title names its rule if there are several.

@@ -16,17 +16,17 @@ from hpctrain.errors import BackendError
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-BUCKETS = 240
+MAX_POINTS = 240
 """Maximum number of points per line, which exceeds a small chart's resolution."""
 COLOURS = 8
 """Number of line colours; the page defines them as --line-0 and so on."""
 _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
 """Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
-_SMOOTHED = 15
+_SMOOTHING_PARTS = 15
 """The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
 _INK, _RULE = "#010101", "#020202"
 _LINES = [f"#0303{number:02x}" for number in range(COLOURS)]
-_PAGE = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
+_CSS_COLOURS = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
     colour: f"var(--line-{number})" for number, colour in enumerate(_LINES)
 }
 _ids = count()
@@ -57,7 +57,9 @@ class Curve:
     labels: bool = False
 
 
-def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+def downsample(
+    x: np.ndarray, y: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Reduce a line to (x, mean, min, max) over at most `MAX_POINTS` buckets. Local, pure.
 
     The minima and maxima preserve peaks.
@@ -66,9 +68,9 @@ def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.nd
         x: (n,) non-decreasing.
         y: (n,).
     """
-    if len(x) <= BUCKETS:
+    if len(x) <= MAX_POINTS:
         return x, y, y, y
-    edges = np.linspace(x[0], x[-1], BUCKETS + 1)[1:-1]
+    edges = np.linspace(x[0], x[-1], MAX_POINTS + 1)[1:-1]
     starts = np.unique(np.concatenate([[0], np.searchsorted(x, edges)]))
     starts = starts[starts < len(x)]
     sizes = np.diff(np.append(starts, len(x)))
@@ -76,13 +78,13 @@ def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.nd
     return parts[0], parts[1], np.minimum.reduceat(y, starts), np.maximum.reduceat(y, starts)
 
 
-def smoothed(y: np.ndarray) -> np.ndarray:
+def moving_average(y: np.ndarray) -> np.ndarray:
     """Return the centered moving average of `y` over a fifteenth of its length. Local, pure."""
-    weights = np.ones(2 * (len(y) // (2 * _SMOOTHED)) + 1)
+    weights = np.ones(2 * (len(y) // (2 * _SMOOTHING_PARTS)) + 1)
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
 
 
-def chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
+def render_chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
     """Render curves as an inline <svg> element that contains no user-supplied text. Local.
 
     Args:
@@ -105,7 +107,7 @@ def chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
         figure = Figure(figsize=(4.4, 2.3), layout="constrained")
         axes = figure.add_subplot()
         for curve in curves:
-            _draw(axes, curve)
+            _draw_curve(axes, curve)
         if any(curve.labels for curve in curves):
             axes.yaxis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
             axes.set_ylim(-0.5, max(np.nanmax(curve.y) for curve in curves) + 0.5)
@@ -125,10 +127,10 @@ def chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
         axes.margins(x=0.01)
         text = io.StringIO()
         figure.savefig(text, format="svg", transparent=True, metadata={"Date": None})
-    return _for_the_page(text.getvalue())
+    return _make_inline_svg(text.getvalue())
 
 
-def _draw(axes: Axes, curve: Curve) -> None:
+def _draw_curve(axes: Axes, curve: Curve) -> None:
     """Plot one curve with its band, marks and optional smoothed line."""
     finite = np.isfinite(curve.x) & np.isfinite(curve.y)
     x, y = curve.x[finite], curve.y[finite]
@@ -139,35 +141,35 @@ def _draw(axes: Axes, curve: Curve) -> None:
         axes.axvline(mark, color=colour, linewidth=1, linestyle=":")
     if curve.labels:
         # A mean of labels means nothing: keep each label once per part of the axis.
-        part = np.floor((x - x[0]) * BUCKETS / (np.ptp(x) or 1.0))
+        part = np.floor((x - x[0]) * MAX_POINTS / (np.ptp(x) or 1.0))
         rows = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
         axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=colour)
         return
-    at, mean, lower, upper = thinned(x, y)
+    at, mean, lower, upper = downsample(x, y)
     if curve.low is not None and curve.high is not None:
         low, high = curve.low[finite], curve.high[finite]
-        _, _, lower, _ = thinned(x, np.where(np.isfinite(low), low, y))
-        _, _, _, upper = thinned(x, np.where(np.isfinite(high), high, y))
+        _, _, lower, _ = downsample(x, np.where(np.isfinite(low), low, y))
+        _, _, _, upper = downsample(x, np.where(np.isfinite(high), high, y))
     if (lower < upper).any():
         axes.fill_between(at, lower, upper, color=colour, alpha=0.25, linewidth=0, gid="raw")
     marker = "o" if len(at) < 12 else None
     kind = "--" if curve.dashed else _DASHES[min(curve.colour // COLOURS, len(_DASHES) - 1)]
     style: dict[str, Any] = {"linestyle": kind, "color": colour, "linewidth": 1.5}
     axes.plot(at, mean, marker=marker, markersize=3.5, gid="raw", **style)
-    if curve.noisy and len(at) >= 2 * _SMOOTHED:
-        axes.plot(at, smoothed(mean), gid="smooth", **style)
+    if curve.noisy and len(at) >= 2 * _SMOOTHING_PARTS:
+        axes.plot(at, moving_average(mean), gid="smooth", **style)
 
 
-def _without(text: str, start: str, end: str) -> str:
+def _remove_between(text: str, start: str, end: str) -> str:
     """Remove every span from `start` to `end`, including both delimiters, from the text."""
     first, *parts = text.split(start)
     return first + "".join(part.partition(end)[2] for part in parts)
 
 
-def _for_the_page(svg: str) -> str:
+def _make_inline_svg(svg: str) -> str:
     """Minify matplotlib's SVG, make its ids unique, and map its colours to CSS variables."""
     svg = svg[svg.index("<svg") :]
-    svg = _without(_without(svg, "<metadata>", "</metadata>"), "<!--", "-->")
+    svg = _remove_between(_remove_between(svg, "<metadata>", "</metadata>"), "<!--", "-->")
     svg = re.sub(r'^<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1">', svg)
     svg = re.sub(r' id="(raw|smooth)"', r' class="\1"', svg)
     used = set(re.findall(r'(?:url\(#|href="#)([^)"]+)', svg))
@@ -175,6 +177,6 @@ def _for_the_page(svg: str) -> str:
     svg = re.sub(r' id="([^"]*)"', lambda m: f' id="s{number}-{m[1]}"' if m[1] in used else "", svg)
     svg = re.sub(r'(url\(#|href="#)', rf"\1s{number}-", svg)
     svg = re.sub(r' d="[^"]*"', lambda path: re.sub(r"(\.\d{2})\d+", r"\1", path[0]), svg)
-    for colour, variable in _PAGE.items():
+    for colour, variable in _CSS_COLOURS.items():
         svg = svg.replace(colour, variable)
     return svg.replace("xlink:href", "href").strip()

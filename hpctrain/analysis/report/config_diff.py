@@ -9,13 +9,13 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.diff import leaves, of_a_step, settings
-from hpctrain.config.resume_check import trained_with
-from hpctrain.config.toml_read import parse, text_of
-from hpctrain.config.toml_write import toml_value
-from hpctrain.config_base import PATTERN
+from hpctrain.config.diff import affects_training, flatten_config, iter_dotted_items
+from hpctrain.config.resume_check import load_checkpoint_config
+from hpctrain.config.toml_read import parse_toml, read_config_text
+from hpctrain.config.toml_write import format_toml_value
+from hpctrain.config_base import IMPORT_PATH_RE
 from hpctrain.errors import ConfigError
-from hpctrain.runs.file_formats import signed
+from hpctrain.runs.file_formats import add_version_header
 from hpctrain.units import UNKNOWN
 
 Settings = dict[str, Any]
@@ -23,7 +23,7 @@ _SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
 """Matches script options that may be secrets; reports are shared, so they omit these."""
 
 
-def settings_of(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
+def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
     """Return the settings with which each attempt of a run was trained. Local.
 
     These are its config keys, such as "lr.base", or for a custom training loop its command-line
@@ -34,32 +34,40 @@ def settings_of(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
         attempts: The attempt numbers to look up.
     """
     known = {
-        last: _configured(path, text) for last, path, text in _versions(run / "config.toml")
-    } or {last: _arguments(text) for last, _, text in _versions(run / "env.json")}
-    ranks = {last: _ranks(text) for last, _, text in _versions(run / "env.json")}
-    return {number: _at(number, known) | _at(number, ranks) for number in attempts}
+        last: _parse_config(path, text)
+        for last, path, text in _iter_file_versions(run / "config.toml")
+    } or {
+        last: _parse_script_options(text) for last, _, text in _iter_file_versions(run / "env.json")
+    }
+    ranks = {
+        last: _parse_world_size(text) for last, _, text in _iter_file_versions(run / "env.json")
+    }
+    return {
+        number: _settings_at_attempt(number, known) | _settings_at_attempt(number, ranks)
+        for number in attempts
+    }
 
 
-def differing(configs: Sequence[Settings]) -> list[str]:
+def differing_keys(configs: Sequence[Settings]) -> list[str]:
     """Return the keys whose values differ among the settings, in config order. Local, pure.
 
     A key that only some have counts only if its section has the same `kind` in the others;
     otherwise it belongs to another method.
     """
     keys = dict.fromkeys(key for config in configs for key in config)
-    return [key for key in keys if of_a_step(key) and _differs(key, configs)]
+    return [key for key in keys if affects_training(key) and _key_differs(key, configs)]
 
 
-def shown_setting(value: object) -> str:
+def format_setting(value: object) -> str:
     """Format a setting for a table cell: 6 for 6.0, and text without quotes. Local, pure."""
     if value is None or isinstance(value, str):
         return value or UNKNOWN
-    return toml_value(value).removesuffix(".0")
+    return format_toml_value(value).removesuffix(".0")
 
 
-def _differs(key: str, configs: Sequence[Settings]) -> bool:
+def _key_differs(key: str, configs: Sequence[Settings]) -> bool:
     """Return True if a key has different values, or is missing from a run of the same method."""
-    if len({shown_setting(config[key]) for config in configs if key in config}) > 1:
+    if len({format_setting(config[key]) for config in configs if key in config}) > 1:
         return True
     section, _, name = key.rpartition(".")
 
@@ -71,7 +79,7 @@ def _differs(key: str, configs: Sequence[Settings]) -> bool:
     return any(key not in config and method(config) in having for config in configs)
 
 
-def _versions(path: Path) -> Iterator[tuple[float, Path, str]]:
+def _iter_file_versions(path: Path) -> Iterator[tuple[float, Path, str]]:
     """Yield (last attempt it applies to, path, text) for each version of a file, oldest first."""
     archived = {
         int(number): other
@@ -80,32 +88,34 @@ def _versions(path: Path) -> Iterator[tuple[float, Path, str]]:
     }
     for last, file in [*sorted(archived.items()), (inf, path)]:
         try:
-            yield last, file, text_of(file)
+            yield last, file, read_config_text(file)
         except (FileNotFoundError, ConfigError):  # another user's env.json is not readable
             continue
 
 
-def _at(attempt: int, known: Mapping[float, Settings]) -> Settings:
+def _settings_at_attempt(attempt: int, known: Mapping[float, Settings]) -> Settings:
     return next((values for last, values in known.items() if attempt <= last), {})
 
 
-def _configured(path: Path, text: str) -> Settings:
+def _parse_config(path: Path, text: str) -> Settings:
     """Parse a run's config.toml into flat settings, with the defaults of its release.
 
     The folder may be another user's, so functions that the configuration names are not imported.
     """
     try:
-        flat = dict(leaves(parse(text, str(path))))
+        flat = dict(iter_dotted_items(parse_toml(text, str(path))))
     except ConfigError:
         return {}
-    calls = any(isinstance(value, str) and re.match(PATTERN, value) for value in flat.values())
-    if calls or text.startswith(signed("")):  # the latter has all keys
+    calls = any(
+        isinstance(value, str) and re.match(IMPORT_PATH_RE, value) for value in flat.values()
+    )
+    if calls or text.startswith(add_version_header("")):  # the latter has all keys
         return flat
-    run = trained_with(path.parent, "" if path.name == "config.toml" else text)
-    return flat if run is None else settings(run)
+    run = load_checkpoint_config(path.parent, "" if path.name == "config.toml" else text)
+    return flat if run is None else flatten_config(run)
 
 
-def _environment(text: str) -> Settings:
+def _parse_env_json(text: str) -> Settings:
     try:
         content = json.loads(text)
     except (ValueError, RecursionError):
@@ -113,17 +123,17 @@ def _environment(text: str) -> Settings:
     return content if isinstance(content, dict) else {}
 
 
-def _ranks(text: str) -> Settings:
-    ranks = _environment(text).get("ranks")
+def _parse_world_size(text: str) -> Settings:
+    ranks = _parse_env_json(text).get("ranks")
     return {"ranks": ranks} if isinstance(ranks, int) else {}
 
 
-def _arguments(text: str) -> Settings:
+def _parse_script_options(text: str) -> Settings:
     """Parse the script's command line: `--lr 0.1 --fast x` gives {"--lr": 0.1, "--fast": "x"}.
 
     Positional arguments are numbered.
     """
-    argv = _environment(text).get("command")
+    argv = _parse_env_json(text).get("command")
     parsed: Settings = {}
     name = ""
     for arg in map(str, argv[1:] if isinstance(argv, list) else ()):
@@ -135,14 +145,14 @@ def _arguments(text: str) -> Settings:
             parsed[name], name = arg, ""
         else:
             parsed[f"argument {sum(key.startswith('argument') for key in parsed) + 1}"] = arg
-    return {key: _typed(value) for key, value in parsed.items() if not _SECRET.search(key)}
+    return {key: _parse_number(value) for key, value in parsed.items() if not _SECRET.search(key)}
 
 
 def _is_number(arg: str) -> bool:
-    return isinstance(_typed(arg), float | int)
+    return isinstance(_parse_number(arg), float | int)
 
 
-def _typed(value: object) -> object:
+def _parse_number(value: object) -> object:
     """Convert a value to int or float if it parses as one; else return it unchanged."""
     for kind in (int, float):
         try:

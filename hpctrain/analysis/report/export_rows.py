@@ -13,22 +13,22 @@ from typing import Any, Literal, cast, get_args
 
 import numpy as np
 
-from hpctrain.analysis.report.config_diff import differing
-from hpctrain.analysis.report.run_history import Columns, History, load_histories
-from hpctrain.config.toml_write import toml_value
+from hpctrain.analysis.report.config_diff import differing_keys
+from hpctrain.analysis.report.run_history import Columns, RunHistory, load_histories
+from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import recorded_runs
-from hpctrain.runs.metrics.jsonl import MEASURED
-from hpctrain.runs.text_escaping import spreadsheet_text
+from hpctrain.runs.discovery import resolve_runs
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS
+from hpctrain.runs.text_escaping import escape_csv_cell
 
-Each = Literal["evaluation", "step"]
+RowUnit = Literal["evaluation", "step"]
 Row = dict[str, Any]
-_WHOLE = ("step", "samples", "batch_global")
-_PLACES = ("epoch", "samples", "seconds", "gigabytes")
+_INT_COLUMNS = ("step", "samples", "batch_global")
+_AXIS_COLUMNS = ("epoch", "samples", "seconds", "gigabytes")
 
 
 def read(
-    runs: str | os.PathLike[str] | Iterable[str | os.PathLike[str]], *, each: Each = "evaluation"
+    runs: str | os.PathLike[str] | Iterable[str | os.PathLike[str]], *, each: RowUnit = "evaluation"
 ) -> list[Row]:
     """Return the metrics of one or more runs as rows for pandas or plain Python. Local.
 
@@ -52,46 +52,46 @@ def read(
         UsageError: There is no such run; the message lists nearby runs.
         NewerFormat: A newer hpctrain wrote one of the runs.
     """
-    each = known_each(each)
+    each = parse_row_unit(each)
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs
-    return rows_of(load_histories(recorded_runs(paths)[0]), each)
+    return build_rows(load_histories(resolve_runs(paths)[0]), each)
 
 
-def known_each(text: str) -> Each:
+def parse_row_unit(text: str) -> RowUnit:
     """Validate the `each` option of `read`: "evaluation" or "step". Local, pure.
 
     Raises:
         UsageError: It is another word.
     """
-    if text in get_args(Each):
-        return cast(Each, text)
-    raise UsageError(f'each = "{text}": write {" or ".join(get_args(Each))}')
+    if text in get_args(RowUnit):
+        return cast(RowUnit, text)
+    raise UsageError(f'each = "{text}": write {" or ".join(get_args(RowUnit))}')
 
 
-def rows_of(histories: Sequence[History], each: Each) -> list[Row]:
+def build_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
     """Convert run histories to rows with common keys, one per evaluation or step. Local, pure."""
-    keys = differing([config for history in histories for config in history.settings.values()])
-    rows = [row for history in histories for row in _rows(history, keys, each)]
+    keys = differing_keys([config for history in histories for config in history.settings.values()])
+    rows = [row for history in histories for row in _build_run_rows(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
     names = [name for name in dict.fromkeys(name for row in rows for name in row) if name in known]
     return [{name: row.get(name) for name in names} for row in rows]
 
 
-def as_csv(rows: Sequence[Row]) -> str:
+def rows_to_csv(rows: Sequence[Row]) -> str:
     """Format rows as CSV with a header; None is empty, and formulas are escaped. Local."""
     text = StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for cells in (rows[0] if rows else (), *(row.values() for row in rows)):
-        writer.writerow(spreadsheet_text(c) if isinstance(c, str) else c for c in cells)
+        writer.writerow(escape_csv_cell(c) if isinstance(c, str) else c for c in cells)
     return text.getvalue()
 
 
-def as_json(rows: Sequence[Row]) -> str:
+def rows_to_json(rows: Sequence[Row]) -> str:
     """Format rows as a JSON array with one object per line. Local, pure."""
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
 
 
-def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
+def _build_run_rows(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:
     """Return one run's rows, with its metrics aligned to the evaluation or logged steps."""
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
@@ -102,40 +102,40 @@ def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
         at = np.union1d(at, steps["step"])
     if not len(at):
         return []
-    columns: Columns = {"step": at} | {name: np.full(len(at), np.nan) for name in _PLACES}
+    columns: Columns = {"step": at} | {name: np.full(len(at), np.nan) for name in _AXIS_COLUMNS}
     if len(steps["step"]):
         last = np.searchsorted(steps["step"], at, side="right").clip(1) - 1
-        columns |= {name: np.interp(at, steps["step"], steps[name]) for name in _PLACES}
+        columns |= {name: np.interp(at, steps["step"], steps[name]) for name in _AXIS_COLUMNS}
         columns |= {name: steps[name][last] for name in ("lr", "batch_global")}
         row_of = np.searchsorted(at, steps["step"])
         for name in ("loss", "accuracy"):
-            columns[f"training_{name}"] = _means(steps[name], row_of, len(at))
+            columns[f"training_{name}"] = _mean_per_row(steps[name], row_of, len(at))
     else:
         last = np.zeros(len(at), int)
     eval_rows = np.searchsorted(at, evaluations["step"])
-    for name in _PLACES:
+    for name in _AXIS_COLUMNS:
         known = np.isfinite(evaluations[name])
         columns[name][eval_rows[known]] = evaluations[name][known]
     for name in history.metrics:
         column = np.full(len(at), np.nan)
         column[eval_rows] = evaluations[name]
-        columns[f"held_out_{name}" if name in MEASURED else name] = column
+        columns[f"held_out_{name}" if name in EVAL_METRICS else name] = column
     for name, (recorded_at, values) in history.recorded.items():
         clashes = name in columns or name in ("run", *keys)
-        means = _means(values, np.searchsorted(at, recorded_at), len(at))
+        means = _mean_per_row(values, np.searchsorted(at, recorded_at), len(at))
         columns[f"metrics.{name}" if clashes else name] = means
     attempts = steps["attempt"][last] if len(steps["step"]) else last + 1
     configs = [history.settings.get(int(n) if isfinite(n) else 1, {}) for n in attempts]
-    lists = {name: _values(name, column) for name, column in columns.items()}
+    lists = {name: _column_to_list(name, column) for name, column in columns.items()}
     return [
         {"run": history.name}
-        | {key: _plain(configs[row].get(key)) for key in keys}
+        | {key: _to_scalar(configs[row].get(key)) for key in keys}
         | {name: values[row] for name, values in lists.items()}
         for row in range(len(at))
     ]
 
 
-def _means(values: np.ndarray, row_of: np.ndarray, n_rows: int) -> np.ndarray:
+def _mean_per_row(values: np.ndarray, row_of: np.ndarray, n_rows: int) -> np.ndarray:
     """Return the mean of the finite values assigned to each row, or NaN; shape (n_rows,).
 
     Values whose row index is n_rows or more are ignored.
@@ -146,11 +146,11 @@ def _means(values: np.ndarray, row_of: np.ndarray, n_rows: int) -> np.ndarray:
     return np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
 
 
-def _values(name: str, column: np.ndarray) -> list[Any]:
-    kind = int if name in _WHOLE else float
+def _column_to_list(name: str, column: np.ndarray) -> list[Any]:
+    kind = int if name in _INT_COLUMNS else float
     return [kind(value) if isfinite(value) else None for value in column.tolist()]
 
 
-def _plain(value: object) -> object:
+def _to_scalar(value: object) -> object:
     """Format lists and dicts as TOML text, because pandas cannot group by them."""
-    return toml_value(value) if isinstance(value, list | dict) else value
+    return format_toml_value(value) if isinstance(value, list | dict) else value

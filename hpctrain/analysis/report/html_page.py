@@ -13,29 +13,34 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.analysis.report.chart_titles import sync_titles
-from hpctrain.analysis.report.charts import COLOURS, Curve, chart
-from hpctrain.analysis.report.run_comparison import compare, differing_settings, figure, listed
-from hpctrain.analysis.report.run_history import AXES, Columns, History, Pair
-from hpctrain.errors import printable
-from hpctrain.runs.metrics.jsonl import MEASURED
-from hpctrain.runs.text_escaping import one_line
-from hpctrain.units import size_unit
+from hpctrain.analysis.report.chart_titles import sync_metric_titles
+from hpctrain.analysis.report.charts import COLOURS, Curve, render_chart
+from hpctrain.analysis.report.run_comparison import (
+    build_comparison_table,
+    differing_settings,
+    format_name_list,
+    format_number,
+)
+from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
+from hpctrain.errors import escape_controls
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS
+from hpctrain.runs.text_escaping import escape_line
+from hpctrain.units import choose_size_unit
 
 STYLE = Path(__file__).with_name("page.css")
-_SAMPLES = 12
+_TABLE_ROWS = 12
 """Number of rows in the data table under a chart."""
-_MOST_MEETINGS, _MOST_NOTES = 12, 40
+_MAX_SYNC_CHARTS, _MAX_NOTES = 12, 40
 MAX_CHARTED, _MAX_ON_ALL_AXES = 24, 4
 """Limits on custom metrics: how many get a chart, and how many get one for each x axis."""
 _LONG_HEAD = 9
-_NOTHING = np.empty(0)
-_OWN = "own"
+_EMPTY = np.empty(0)
+_CUSTOM = "own"
 
-Pick = Callable[[History], Pair]
+SeriesGetter = Callable[[RunHistory], Pair]
 
 
-def page(histories: Sequence[History], settings: Sequence[str], by: str = "") -> str:
+def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: str = "") -> str:
     """Render the complete HTML report of one or more runs. Local.
 
     Args:
@@ -47,26 +52,26 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
         BackendError: matplotlib is not installed.
     """
     runs = list(histories)
-    unit, n_bytes = size_unit(1e9 * max(_most(run, "gigabytes") for run in runs))
+    unit, n_bytes = choose_size_unit(1e9 * max(_axis_max(run, "gigabytes") for run in runs))
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     now = datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
-    custom = _own_metrics(runs, by)
-    sync = list(dict.fromkeys(name for run in runs for name in run.meetings))
+    custom = _list_custom_metrics(runs, by)
+    sync = list(dict.fromkeys(name for run in runs for name in run.sync_metrics))
     body = [
         f"<header><h1>{escape(title)}</h1><p>Written by hpctrain report, {now}</p></header>",
-        _comparison(runs, by),
-        *_differences(runs),
-        _axis_choice(runs, unit),
-        *_changes(runs),
+        _comparison_table(runs, by),
+        *_settings_diff_section(runs),
+        _render_controls(runs, unit),
+        *_render_setting_changes(runs),
         '<section class="charts" aria-label="Charts">',
-        *_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MOST_MEETINGS]),
+        *_render_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MAX_SYNC_CHARTS]),
         "</section>",
-        *_not_charted([name for name, _ in custom[MAX_CHARTED:]], sync[_MOST_MEETINGS:]),
-        *_times(runs),
-        *_notes(runs),
-        *(_settings(run, text) for run, text in zip(runs, settings, strict=True) if text),
+        *_render_omitted_note([name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]),
+        *_render_time_breakdown(runs),
+        *_render_notes(runs),
+        *(_render_config(run, text) for run, text in zip(runs, settings, strict=True) if text),
     ]
-    return printable(
+    return escape_controls(
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
@@ -75,13 +80,13 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
     )
 
 
-def _key(number: int) -> str:
+def _legend_swatch(number: int) -> str:
     """Return the HTML of a short line in a run's colour and dash style."""
     line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
+def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
     """Return an HTML table with row headers; the cells must already be escaped."""
     head = "".join(f'<th scope="col">{text}</th>' for text in heads)
     lines = [
@@ -94,27 +99,31 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) ->
     )
 
 
-def _comparison(runs: list[History], by: str) -> str:
-    heads, rows = compare(runs, by, settings=False)
+def _comparison_table(runs: list[RunHistory], by: str) -> str:
+    heads, rows = build_comparison_table(runs, by, settings=False)
     cells = [
-        [_key(number) + escape(row[0]), *map(escape, row[1:])] for number, row in enumerate(rows)
+        [_legend_swatch(number) + escape(row[0]), *map(escape, row[1:])]
+        for number, row in enumerate(rows)
     ]
-    return _table([_in_two_lines(text) for text in heads], cells, "Runs compared")
+    return _render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
-def _differences(runs: list[History]) -> Iterator[str]:
+def _settings_diff_section(runs: list[RunHistory]) -> Iterator[str]:
     """Yield a table of the settings that differ, if there are any."""
     if settings := differing_settings(runs):
-        heads = [_in_two_lines(one_line(key)) for key in ("run", *settings)]
+        heads = [_wrap_heading(escape_line(key)) for key in ("run", *settings)]
         rows = [
-            [_key(n) + escape(run.name), *(escape(values[n]) for values in settings.values())]
+            [
+                _legend_swatch(n) + escape(run.name),
+                *(escape(values[n]) for values in settings.values()),
+            ]
             for n, run in enumerate(runs)
         ]
         title = "Settings that differ"
-        yield f"<section><h2>{title}</h2>{_table(heads, rows, title)}</section>"
+        yield f"<section><h2>{title}</h2>{_render_table(heads, rows, title)}</section>"
 
 
-def _in_two_lines(head: str) -> str:
+def _wrap_heading(head: str) -> str:
     """Escape a table heading, and break a long one such as "steps to loss 0.1" in two lines."""
     for cut in (" to ", ".", " "):
         first, separator, rest = head.partition(cut)
@@ -123,18 +132,18 @@ def _in_two_lines(head: str) -> str:
     return escape(head)
 
 
-def _most(run: History, axis: str) -> float:
+def _axis_max(run: RunHistory, axis: str) -> float:
     """Return the largest value of a run's axis column, or 0 if it is unknown."""
     return float(np.nan_to_num(run.steps[axis]).max(initial=0.0))
 
 
-def _axis_choice(runs: list[History], unit: str) -> str:
+def _render_controls(runs: list[RunHistory], unit: str) -> str:
     """Return the HTML controls for the x axis, the log scale and smoothing, with the legend."""
     choices = [
         f'<label><input type="radio" name="axis" id="by-{axis}"'
         f"{' checked' if axis == 'step' else ''}> {title.replace('GB', unit)}</label>"
         for axis, title in AXES.items()
-        if axis == "step" or any(_most(run, axis) for run in runs)
+        if axis == "step" or any(_axis_max(run, axis) for run in runs)
     ]
     toggles = [
         f'<label><input type="checkbox" id="{name}"> {text}</label>'
@@ -142,103 +151,115 @@ def _axis_choice(runs: list[History], unit: str) -> str:
     ]
     return (
         f'<div class="choices"><fieldset><legend>Against</legend>{"".join(choices)}</fieldset>'
-        f'<fieldset aria-label="Lines">{"".join(toggles)}</fieldset>{_legend(runs)}</div>'
+        f'<fieldset aria-label="Lines">{"".join(toggles)}</fieldset>{_render_legend(runs)}</div>'
     )
 
 
-def _legend(runs: list[History]) -> str:
+def _render_legend(runs: list[RunHistory]) -> str:
     """Return the sticky legend of run names; "" for one run or for more runs than colours."""
     if not 1 < len(runs) <= COLOURS:
         return ""
-    names = "".join(f"<li>{_key(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
+    names = "".join(f"<li>{_legend_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
     return f'<ul class="legend">{names}</ul>'
 
 
-def _changes(runs: list[History]) -> Iterator[str]:
+def _render_setting_changes(runs: list[RunHistory]) -> Iterator[str]:
     """Yield an HTML paragraph for each change of settings, which charts mark with dotted lines."""
     for number, run in enumerate(runs):
         for _, text in run.changes:
-            yield f"<p>{_key(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
+            yield f"<p>{_legend_swatch(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
 
 
-def _own_metrics(runs: list[History], by: str) -> list[tuple[str, bool]]:
+def _list_custom_metrics(runs: list[RunHistory], by: str) -> list[tuple[str, bool]]:
     """Return the custom metrics as (name, is_held_out), with those that rank the runs first."""
     names = [(name, False) for run in runs for name in run.recorded]
-    names += [(name, True) for run in runs for name in run.metrics if name not in MEASURED]
+    names += [(name, True) for run in runs for name in run.metrics if name not in EVAL_METRICS]
     first = {name.removeprefix("-") for name in (by, *(run.keep_best for run in runs))}
     return sorted(dict.fromkeys(names), key=lambda metric: metric[0] not in first)
 
 
-def _not_charted(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
+def _render_omitted_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
     if custom:
         yield (
             f"<p>The first {MAX_CHARTED} of your metrics have a chart. Not drawn: "
-            f"{escape(listed(custom))}. <code>--by NAME</code> draws one of them, and "
+            f"{escape(format_name_list(custom))}. <code>--by NAME</code> draws one of them, and "
             "<code>--out FILE.csv</code> has all values.</p>"
         )
     if sync:
-        yield f"<p>Not drawn, but in metrics.jsonl: {escape(listed(sync))}.</p>"
+        yield f"<p>Not drawn, but in metrics.jsonl: {escape(format_name_list(sync))}.</p>"
 
 
-def _charts(
-    runs: list[History],
+def _render_charts(
+    runs: list[RunHistory],
     sent: tuple[str, float],
     custom: Sequence[tuple[str, bool]],
     sync: list[str],
 ) -> Iterator[str]:
     """Yield the HTML of all charts: losses, custom metrics, speed, traffic and sync metrics."""
     unit, factor = sent
-    yield from _by_axis(runs, "Training loss", "loss", lambda run: run.steps, sent)
+    yield from _render_per_axis(runs, "Training loss", "loss", lambda run: run.steps, sent)
     if not any("accuracy" in run.metrics for run in runs):
-        yield from _by_axis(runs, "Training accuracy", "accuracy", lambda run: run.steps, sent)
-    for name in MEASURED:
-        yield from _by_axis(runs, f"Held-out {name}", name, lambda run: run.evaluations, sent)
+        yield from _render_per_axis(
+            runs, "Training accuracy", "accuracy", lambda run: run.steps, sent
+        )
+    for name in EVAL_METRICS:
+        yield from _render_per_axis(
+            runs, f"Held-out {name}", name, lambda run: run.evaluations, sent
+        )
     for position, (name, is_held_out) in enumerate(custom):
         title = f"{'Held-out' if is_held_out else 'Recorded'} {name}"
-        source = partial(_own_columns, name, is_held_out)
+        source = partial(_custom_metric_columns, name, is_held_out)
         if position < _MAX_ON_ALL_AXES:
-            yield from _by_axis(runs, title, _OWN, source, sent)
+            yield from _render_per_axis(runs, title, _CUSTOM, source, sent)
         else:
-            yield from _figure(title, runs, partial(_against_steps, source), "steps", noisy=True)
-    yield from _figure("Learning rate", runs, _column("lr"), "steps")
-    yield from _batch(runs)
-    yield from _figure("Samples per second", runs, _column("samples_per_s"), "steps", noisy=True)
+            yield from _render_figure(
+                title, runs, partial(_series_by_step, source), "steps", noisy=True
+            )
+    yield from _render_figure("Learning rate", runs, _column_getter("lr"), "steps")
+    yield from _render_batch_size_chart(runs)
+    yield from _render_figure(
+        "Samples per second", runs, _column_getter("samples_per_s"), "steps", noisy=True
+    )
     for scope, name in (("inter", "between nodes"), ("intra", "inside nodes")):
         if any(len(run.steps[scope]) and run.steps[scope][-1] for run in runs):
-            yield from _figure(f"{unit} sent {name}", runs, _column(scope, factor), "steps")
+            yield from _render_figure(
+                f"{unit} sent {name}", runs, _column_getter(scope, factor), "steps"
+            )
     if any((run.steps["density"] < 1.0).any() for run in runs):
-        yield from _figure("Fraction of the gradient sent", runs, _column("density"), "steps")
-    for name, title in sync_titles(sync).items():
-        pick = partial(_sync_statistic, name)
-        yield from _figure(title, runs, pick, "steps", labels=name.endswith(".leader"))
+        yield from _render_figure(
+            "Fraction of the gradient sent", runs, _column_getter("density"), "steps"
+        )
+    for name, title in sync_metric_titles(sync).items():
+        pick = partial(_sync_metric_series, name)
+        yield from _render_figure(title, runs, pick, "steps", labels=name.endswith(".leader"))
 
 
-def _sync_statistic(name: str, run: History) -> Pair:
-    return run.meetings.get(name, (_NOTHING, _NOTHING))
+def _sync_metric_series(name: str, run: RunHistory) -> Pair:
+    return run.sync_metrics.get(name, (_EMPTY, _EMPTY))
 
 
-def _own_columns(name: str, is_held_out: bool, run: History) -> Columns:
+def _custom_metric_columns(name: str, is_held_out: bool, run: RunHistory) -> Columns:
     """Return a custom metric with its axes, under a key that no built-in column uses."""
     if is_held_out:
         unknown = np.full(len(run.evaluations["step"]), np.nan)
-        return run.evaluations | {_OWN: run.evaluations.get(name, unknown)}
-    return run.steps | {_OWN: run.recorded_column(name)}
+        return run.evaluations | {_CUSTOM: run.evaluations.get(name, unknown)}
+    return run.steps | {_CUSTOM: run.recorded_column(name)}
 
 
-def _against_steps(source: Callable[[History], Columns], run: History) -> Pair:
+def _series_by_step(source: Callable[[RunHistory], Columns], run: RunHistory) -> Pair:
     columns = source(run)
-    return columns["step"], columns[_OWN]
+    return columns["step"], columns[_CUSTOM]
 
 
-def _column(name: str, factor: float = 1.0) -> Pick:
+def _column_getter(name: str, factor: float = 1.0) -> SeriesGetter:
     return lambda run: (run.steps["step"], factor * run.steps[name])
 
 
-def _by_axis(
-    runs: list[History],
+def _render_per_axis(
+    runs: list[RunHistory],
     title: str,
     name: str,
-    source: Callable[[History], Columns],
+    source: Callable[[RunHistory], Columns],
     sent: tuple[str, float],
 ) -> Iterator[str]:
     """Yield one chart of a metric for each x axis; the page shows the selected one.
@@ -254,20 +275,20 @@ def _by_axis(
     for axis, x_label in AXES.items():
         scale = factor if axis == "gigabytes" else 1.0
 
-        def pick(run: History, axis: str = axis, scale: float = scale) -> Pair:
+        def pick(run: RunHistory, axis: str = axis, scale: float = scale) -> Pair:
             columns = source(run)
-            x, y = scale * columns[axis], columns.get(name, _NOTHING)
+            x, y = scale * columns[axis], columns.get(name, _EMPTY)
             known = axis == "step" or np.nan_to_num(x).any()
-            return (x, y) if len(y) and known else (_NOTHING, _NOTHING)
+            return (x, y) if len(y) and known else (_EMPTY, _EMPTY)
 
         unit_of_axis = x_label.replace("GB", unit)
-        yield from _figure(title, runs, pick, unit_of_axis, axis, scale, noisy=True)
+        yield from _render_figure(title, runs, pick, unit_of_axis, axis, scale, noisy=True)
 
 
-def _figure(
+def _render_figure(
     title: str,
-    runs: list[History],
-    pick: Pick,
+    runs: list[RunHistory],
+    pick: SeriesGetter,
     x_label: str,
     axis: str = "",
     scale: float = 1.0,
@@ -289,36 +310,36 @@ def _figure(
     """
     curves = []
     for number, run in enumerate(runs):
-        marks = [scale * at for at in run.changed_at(axis or "step")]
+        marks = [scale * at for at in run.setting_change_positions(axis or "step")]
         curves.append(Curve(*pick(run), number, marks=marks, noisy=noisy, labels=labels))
     shown = [curve for curve in curves if np.isfinite(curve.y).any()]
     if not shown:
         return
-    svg = chart(shown, x_label)
-    if axis and "accuracy" not in title and _spans_scales(shown):
-        log = chart(shown, x_label, log=10)
+    svg = render_chart(shown, x_label)
+    if axis and "accuracy" not in title and _suits_log_axis(shown):
+        log = render_chart(shown, x_label, log=10)
         svg = f'<div class="linear">{svg}</div><div class="log">{log}</div>'
-    numbers = _numbers([runs[curve.colour] for curve in shown], shown, x_label)
-    yield _framed(title, svg, _said(runs, shown), numbers, axis)
+    numbers = _chart_data_table([runs[curve.colour] for curve in shown], shown, x_label)
+    yield _wrap_in_figure(title, svg, _chart_alt_text(runs, shown), numbers, axis)
 
 
-def _spans_scales(curves: Sequence[Curve]) -> bool:
+def _suits_log_axis(curves: Sequence[Curve]) -> bool:
     """Return True if all values are positive and span at least a factor of 4."""
     y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
     return bool(y.min() > 0 and y.max() >= 4 * y.min())
 
 
-def _batch(runs: list[History]) -> Iterator[str]:
+def _render_batch_size_chart(runs: list[RunHistory]) -> Iterator[str]:
     """Yield a chart of the planned batch size, and of the measured gradient diversity."""
     curves, changes, noise = [], False, False
     for number, run in enumerate(runs):
         steps = run.steps
-        x, batch = steps["step"], run.planned_batch()
+        x, batch = steps["step"], run.planned_batch_sizes()
         known = batch[np.isfinite(batch)]
         if not len(known):  # a loop without a loader
             continue
         changes = changes or bool(known.max() > known.min())
-        curves.append(Curve(x, batch, number, marks=run.changed_at("step")))
+        curves.append(Curve(x, batch, number, marks=run.setting_change_positions("step")))
         if np.isfinite(steps["bs_bound"]).any():
             low, high = steps["bs_low"], steps["bs_high"]
             curves.append(Curve(x, steps["bs_bound"], number, low, high, dashed=True))
@@ -326,36 +347,38 @@ def _batch(runs: list[History]) -> Iterator[str]:
     if changes:
         title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
         solid = [curve for curve in curves if not curve.dashed]
-        numbers = _numbers([runs[curve.colour] for curve in solid], solid, "steps")
+        numbers = _chart_data_table([runs[curve.colour] for curve in solid], solid, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
         wide = bool(y.max() >= 4 * y.min())  # less has no tick on an axis of powers of 2
-        svg = chart(curves, "steps", log=2 if wide else 0)
-        yield _framed(title, svg, _said(runs, solid), numbers, "")
+        svg = render_chart(curves, "steps", log=2 if wide else 0)
+        yield _wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
 
 
-def _said(runs: list[History], curves: Sequence[Curve]) -> str:
+def _chart_alt_text(runs: list[RunHistory], curves: Sequence[Curve]) -> str:
     """Return a chart's text for screen readers: each run's first, last and extreme values."""
     parts = []
     for curve in curves:
         y = curve.y[np.isfinite(curve.y)]
         parts.append(
-            f"{runs[curve.colour].name}: from {figure(y[0])} to {figure(y[-1])}, "
-            f"least {figure(y.min())}, most {figure(y.max())}"
+            f"{runs[curve.colour].name}: from {format_number(y[0])} to {format_number(y[-1])}, "
+            f"least {format_number(y.min())}, most {format_number(y.max())}"
         )
     return "; ".join(parts)
 
 
-def _numbers(runs: Sequence[History], curves: Sequence[Curve], x_label: str) -> str:
+def _chart_data_table(runs: Sequence[RunHistory], curves: Sequence[Curve], x_label: str) -> str:
     """Return an HTML table of evenly spaced points from each curve."""
     rows = []
     for run, curve in zip(runs, curves, strict=True):
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
-        for row in finite[np.unique(np.linspace(0, len(finite) - 1, _SAMPLES).astype(int))]:
-            rows.append([escape(run.name), figure(curve.x[row]), figure(curve.y[row])])
-    return _table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
+        for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
+            rows.append(
+                [escape(run.name), format_number(curve.x[row]), format_number(curve.y[row])]
+            )
+    return _render_table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
 
 
-def _framed(title: str, svg: str, alt_text: str, numbers: str, axis: str) -> str:
+def _wrap_in_figure(title: str, svg: str, alt_text: str, numbers: str, axis: str) -> str:
     """Wrap a chart's SVG in a <figure> with a caption, alt text and a collapsible data table."""
     kind = f' class="by by-{axis}"' if axis else ""
     svg = svg.replace("<svg ", f'<svg role="img" aria-label="{escape(alt_text)}" ')
@@ -363,9 +386,9 @@ def _framed(title: str, svg: str, alt_text: str, numbers: str, axis: str) -> str
     return f"<figure{kind}><figcaption>{escape(title)}</figcaption>{svg}{details}</figure>"
 
 
-def _times(runs: list[History]) -> Iterator[str]:
+def _render_time_breakdown(runs: list[RunHistory]) -> Iterator[str]:
     """Yield an HTML section with a bar per run: its time in compute, exchange, sync and input."""
-    shares = [(number, run, run.shares()) for number, run in enumerate(runs)]
+    shares = [(number, run, run.time_fractions()) for number, run in enumerate(runs)]
     known = [entry for entry in shares if entry[2]]
     if not known:
         return
@@ -377,24 +400,24 @@ def _times(runs: list[History]) -> Iterator[str]:
             for part, share in fractions.items()
         )
         text = ", ".join(f"{part} {share:.0%}" for part, share in fractions.items())
-        yield f"<p>{_key(number)}{escape(run.name)}: {text}</p>"
+        yield f"<p>{_legend_swatch(number)}{escape(run.name)}: {text}</p>"
         yield f'<div class="bar" role="img" aria-label="{escape(text)}">{bar}</div>'
     legend = "".join(f'<li><i class="key part-{part}"></i>{part}</li>' for part in parts)
     yield f'<ul class="legend">{legend}</ul></section>'
 
 
-def _notes(runs: list[History]) -> Iterator[str]:
+def _render_notes(runs: list[RunHistory]) -> Iterator[str]:
     rows = [
         [escape(run.name), f"{step:,}", escape(text)]
         for run in runs
-        for step, text in run.notes[-_MOST_NOTES:]
+        for step, text in run.notes[-_MAX_NOTES:]
     ]
     if rows:
-        table = _table(["run", "step", "remark"], rows, "Remarks")
+        table = _render_table(["run", "step", "remark"], rows, "Remarks")
         yield f'<section class="remarks"><h2>Remarks</h2>{table}</section>'
 
 
-def _settings(run: History, text: str) -> str:
+def _render_config(run: RunHistory, text: str) -> str:
     return (
         f"<details><summary>Settings of {escape(run.name)}</summary>"
         f'<pre tabindex="0">{escape(text)}</pre></details>'

@@ -15,8 +15,8 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.runs.bounded_read import read_lines
-from hpctrain.runs.metrics.jsonl import Line, parse
-from hpctrain.runs.metrics.metrics_file import checked
+from hpctrain.runs.metrics.jsonl import Line, parse_line
+from hpctrain.runs.metrics.metrics_file import sanitize_line
 
 STEP_FIELDS = (
     "step", "samples", "epoch", "attempt", "time_s", "loss", "accuracy", "lr", "batch_global",
@@ -24,10 +24,10 @@ STEP_FIELDS = (
     "bytes_sent_inter", "density", "samples_per_s", "bs_bound", "bs_low", "bs_high",
 )  # fmt: skip
 _FIELDS_OF = itemgetter(*STEP_FIELDS)
-_AT_ONCE = 10_000
+_PACK_ROWS = 10_000
 _PART_BYTES = 64 << 20
 """Minimum bytes per process; below that, starting a process costs more than it saves."""
-_MOST_PROCESSES = 4
+_MAX_PROCESSES = 4
 """Upper limit on parser processes, because login nodes are shared."""
 
 
@@ -35,7 +35,7 @@ Series = dict[str, tuple["array[float]", "array[float]"]]
 
 
 @dataclass
-class Recorded:
+class ParsedMetrics:
     """The parsed contents of a metrics.jsonl, grouped by kind of row.
 
     Attributes:
@@ -49,52 +49,55 @@ class Recorded:
     """
 
     steps: list[np.ndarray] = field(default_factory=list)
-    meetings: Series = field(default_factory=dict)
+    sync_metrics: Series = field(default_factory=dict)
     metrics: Series = field(default_factory=dict)
     evaluations: list[Line] = field(default_factory=list)
     totals: list[Line] = field(default_factory=list)
     notes: list[tuple[int, str]] = field(default_factory=list)
     changes: list[tuple[int, str]] = field(default_factory=list)
 
-    def extend(self, later: Recorded) -> None:
+    def extend(self, later: ParsedMetrics) -> None:
         """Append the metrics parsed from the next part of the file. Local."""
         self.steps += later.steps
         self.evaluations += later.evaluations
         self.totals += later.totals
         self.notes += later.notes
         self.changes += later.changes
-        for ours, theirs in ((self.meetings, later.meetings), (self.metrics, later.metrics)):
+        for ours, theirs in (
+            (self.sync_metrics, later.sync_metrics),
+            (self.metrics, later.metrics),
+        ):
             for name, (steps, values) in theirs.items():
                 known = ours.setdefault(name, (array("d"), array("d")))
                 known[0].extend(steps)
                 known[1].extend(values)
 
 
-def read_record(path: Path) -> Recorded:
+def read_metrics_file(path: Path) -> ParsedMetrics:
     """Parse all complete lines of a metrics.jsonl, using several processes if it is large. Local.
 
     Raises:
         OSError: the file cannot be read.
     """
     size = path.stat().st_size
-    count = min(size // _PART_BYTES, len(os.sched_getaffinity(0)), _MOST_PROCESSES)
+    count = min(size // _PART_BYTES, len(os.sched_getaffinity(0)), _MAX_PROCESSES)
     if count < 2:
-        return _read_part(path, 0, size)
+        return _parse_byte_range(path, 0, size)
     cuts = [size * number // count for number in range(count + 1)]
-    with helpers(count) as pool:
-        parts = list(pool.map(_read_part, [path] * count, cuts[:-1], cuts[1:]))
+    with make_process_pool(count) as pool:
+        parts = list(pool.map(_parse_byte_range, [path] * count, cuts[:-1], cuts[1:]))
     for later in parts[1:]:
         parts[0].extend(later)
     return parts[0]
 
 
-def helpers(count: int) -> ProcessPoolExecutor:
+def make_process_pool(count: int) -> ProcessPoolExecutor:
     """Return a pool of spawned processes that exit whenever this process does. Local."""
     context = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(count, mp_context=context, initializer=_end_with_parent)
+    return ProcessPoolExecutor(count, mp_context=context, initializer=_exit_with_parent)
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     parent = multiprocessing.parent_process()
     assert parent
 
@@ -105,14 +108,14 @@ def _end_with_parent() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def number(value: object) -> float:
+def float_or_nan(value: object) -> float:
     """Convert a JSON value to float, or to NaN if it is not a usable number. Local, pure."""
     return float(value) if isinstance(value, int | float) and abs(value) < 1e300 else nan
 
 
-def _read_part(path: Path, start: int, stop: int) -> Recorded:
+def _parse_byte_range(path: Path, start: int, stop: int) -> ParsedMetrics:
     """Parse the metrics rows that begin in the byte range [start, stop)."""
-    parsed, rows = Recorded(), []
+    parsed, rows = ParsedMetrics(), []
     with open(path, "rb") as file:
         file.seek(max(start - 1, 0))
         lines = read_lines(file)
@@ -121,17 +124,17 @@ def _read_part(path: Path, start: int, stop: int) -> Recorded:
             if offset >= stop:
                 break
             offset += len(raw)
-            if (line := parse(raw)) is None:
+            if (line := parse_line(raw)) is None:
                 continue
             kind = line.get("kind")
             if kind == "step":
-                rows.append(_fields_of(line))
-                if len(rows) == _AT_ONCE:
-                    parsed.steps.append(_packed(rows))
+                rows.append(_step_values(line))
+                if len(rows) == _PACK_ROWS:
+                    parsed.steps.append(_rows_to_array(rows))
                     rows = []
-                _add(parsed.meetings, line, "sync")
-                _add(parsed.metrics, line, "metrics")
-            elif (line := checked(line)) is None:
+                _append_series(parsed.sync_metrics, line, "sync")
+                _append_series(parsed.metrics, line, "metrics")
+            elif (line := sanitize_line(line)) is None:
                 continue
             elif kind == "eval":
                 parsed.evaluations.append(line)
@@ -142,20 +145,20 @@ def _read_part(path: Path, start: int, stop: int) -> Recorded:
                 parsed.notes.append(note)
                 if line.get("settings"):
                     parsed.changes.append(note)
-    parsed.steps.append(_packed(rows))
+    parsed.steps.append(_rows_to_array(rows))
     return parsed
 
 
-def _add(series: Series, line: Line, name: str) -> None:
+def _append_series(series: Series, line: Line, name: str) -> None:
     """Append the step and value of each entry in the row's `name` dict to its series."""
     entries = line.get(name)
     for key, value in entries.items() if isinstance(entries, dict) else ():
         steps, values = series.setdefault(key, (array("d"), array("d")))
-        steps.append(number(line.get("step")))
-        values.append(number(value))
+        steps.append(float_or_nan(line.get("step")))
+        values.append(float_or_nan(value))
 
 
-def _fields_of(line: Line) -> tuple[object, ...]:
+def _step_values(line: Line) -> tuple[object, ...]:
     try:
         values: tuple[object, ...] = _FIELDS_OF(line)
     except KeyError:  # a custom training loop logs fewer fields
@@ -163,9 +166,9 @@ def _fields_of(line: Line) -> tuple[object, ...]:
     return values
 
 
-def _packed(rows: list[tuple[object, ...]]) -> np.ndarray:
+def _rows_to_array(rows: list[tuple[object, ...]]) -> np.ndarray:
     shape = (len(rows), len(STEP_FIELDS))
     try:
         return np.array(rows, float).reshape(shape)  # None becomes NaN
     except (TypeError, ValueError, OverflowError):
-        return np.array([[number(value) for value in row] for row in rows]).reshape(shape)
+        return np.array([[float_or_nan(value) for value in row] for row in rows]).reshape(shape)

@@ -9,33 +9,37 @@ from collections.abc import Sequence
 from itertools import groupby
 from math import isfinite, nan
 
-from hpctrain.analysis.report.config_diff import differing, shown_setting
-from hpctrain.analysis.report.run_history import History, common_target, last_known
+from hpctrain.analysis.report.config_diff import differing_keys, format_setting
+from hpctrain.analysis.report.run_history import RunHistory, best_common_value, last_finite
 from hpctrain.errors import UsageError
-from hpctrain.runs.metrics.metrics_file import shown
-from hpctrain.runs.text_escaping import one_line
-from hpctrain.units import UNKNOWN, size_text, time_text
+from hpctrain.runs.metrics.metrics_file import format_metric
+from hpctrain.runs.text_escaping import escape_line
+from hpctrain.units import UNKNOWN, format_duration, format_size
 
 
-def figure(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with four significant digits, or in full if it is an integer. Local, pure."""
     if not isfinite(value):
         return UNKNOWN
     return f"{value:,.0f}" if value == round(value) and abs(value) < 1e12 else f"{value:,.4g}"
 
 
-def measured(name: str, value: float) -> str:
+def format_measured_value(name: str, value: float) -> str:
     """Format a metric value for a table, with accuracy as a percentage. Local, pure."""
-    return shown(name, value) if name == "accuracy" and isfinite(value) else figure(value)
+    return (
+        format_metric(name, value)
+        if name == "accuracy" and isfinite(value)
+        else format_number(value)
+    )
 
 
-def listed(names: Sequence[str], limit: int = 20) -> str:
+def format_name_list(names: Sequence[str], limit: int = 20) -> str:
     """Join the first `limit` names with commas, and append how many more there are. Local."""
     suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(map(one_line, names[:limit])) + suffix
+    return ", ".join(map(escape_line, names[:limit])) + suffix
 
 
-def target_metric(histories: Sequence[History], by: str = "") -> str:
+def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> str:
     """Return the metric by which runs are compared. Local, pure.
 
     That is `by`; else the `evaluate.keep_best` that all runs share; else accuracy if all have one;
@@ -48,15 +52,17 @@ def target_metric(histories: Sequence[History], by: str = "") -> str:
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
-            raise UsageError(f"--by {by}: these runs have {listed(names) or 'no such numbers'}")
+            raise UsageError(
+                f"--by {by}: these runs have {format_name_list(names) or 'no such numbers'}"
+            )
         return by
     if len(best) == 1 and all(h.keep_best.removeprefix("-") in h.metrics for h in histories):
         return best.pop()
     return "accuracy" if all("accuracy" in h.metrics for h in histories) else "loss"
 
 
-def compare(
-    histories: Sequence[History], by: str = "", *, settings: bool = True
+def build_comparison_table(
+    histories: Sequence[RunHistory], by: str = "", *, settings: bool = True
 ) -> tuple[list[str], list[list[str]]]:
     """Return the headings and one row per run: name, results, totals and differing settings.
 
@@ -71,29 +77,29 @@ def compare(
     Raises:
         UsageError: No run has the metric `by`.
     """
-    parts = [_results(histories), _totals(histories)]
-    metric = target_metric(histories, by)
-    if isfinite(target := common_target(histories, metric)):
-        parts.append(_costs(histories, metric, target))
+    parts = [_result_columns(histories), _totals_columns(histories)]
+    metric = choose_comparison_metric(histories, by)
+    if isfinite(target := best_common_value(histories, metric)):
+        parts.append(_cost_to_target_columns(histories, metric, target))
     if settings:
         parts.append(differing_settings(histories))
     heads = ["run", *(head for part in parts for head in part)]
     columns = [[history.name for history in histories], *(c for p in parts for c in p.values())]
-    rows = [[one_line(cell) for cell in row] for row in zip(*columns, strict=True)]
-    return [one_line(head) for head in heads], rows
+    rows = [[escape_line(cell) for cell in row] for row in zip(*columns, strict=True)]
+    return [escape_line(head) for head in heads], rows
 
 
-Part = dict[str, list[str]]
+TableColumns = dict[str, list[str]]
 """Table columns: one cell per run, by heading."""
 
 
-def differing_settings(histories: Sequence[History]) -> Part:
+def differing_settings(histories: Sequence[RunHistory]) -> TableColumns:
     """Return a column for each setting that differs; "0.1 -> 0.01" if it changed mid-run. Local."""
     configs = [list(history.settings.values()) for history in histories]
-    keys = differing([cfg for attempts in configs for cfg in attempts])
+    keys = differing_keys([cfg for attempts in configs for cfg in attempts])
     return {
         key: [
-            " -> ".join(value for value, _ in groupby(shown_setting(cfg.get(key)) for cfg in run))
+            " -> ".join(value for value, _ in groupby(format_setting(cfg.get(key)) for cfg in run))
             or UNKNOWN
             for run in configs
         ]
@@ -101,19 +107,19 @@ def differing_settings(histories: Sequence[History]) -> Part:
     }
 
 
-def _totals(histories: Sequence[History]) -> Part:
+def _totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
     last = [history.totals for history in histories]
     rates = [totals["samples_per_s"] for totals in last]
     return {
-        "steps": [figure(total["step"]) for total in last],
-        "samples": [figure(total["samples"]) for total in last],
-        "training": [time_text(total["seconds"]) for total in last],
-        "samples/s": [figure(round(rate)) if isfinite(rate) else UNKNOWN for rate in rates],
-        "sent": [size_text(1e9 * total["gigabytes"]) for total in last],
+        "steps": [format_number(total["step"]) for total in last],
+        "samples": [format_number(total["samples"]) for total in last],
+        "training": [format_duration(total["seconds"]) for total in last],
+        "samples/s": [format_number(round(rate)) if isfinite(rate) else UNKNOWN for rate in rates],
+        "sent": [format_size(1e9 * total["gigabytes"]) for total in last],
     }
 
 
-def _results(histories: Sequence[History]) -> Part:
+def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """Return columns with each run's best validation metrics and last custom metrics."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
     ranked = ["-loss", "-rmse", "accuracy", *(history.keep_best for history in histories)]
@@ -121,30 +127,34 @@ def _results(histories: Sequence[History]) -> Part:
     for name in metrics:
         smallest = f"-{name}" in ranked
         head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
-        columns[head] = [measured(name, h.extreme(name, smallest=smallest)) for h in histories]
+        columns[head] = [
+            format_measured_value(name, h.best_value(name, smallest=smallest)) for h in histories
+        ]
     for name in [] if metrics else ["loss", "accuracy"]:  # only without validation metrics
-        last = [last_known(h.steps[name]) for h in histories]
+        last = [last_finite(h.steps[name]) for h in histories]
         if any(map(isfinite, last)):
-            columns[f"last {name}"] = [measured(name, value) for value in last]
+            columns[f"last {name}"] = [format_measured_value(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
-        last = [last_known(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
-        columns[f"last {name}"] = [measured(name, value) for value in last]
+        last = [last_finite(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
+        columns[f"last {name}"] = [format_measured_value(name, value) for value in last]
     return columns
 
 
-def _costs(histories: Sequence[History], metric: str, target: float) -> Part:
+def _cost_to_target_columns(
+    histories: Sequence[RunHistory], metric: str, target: float
+) -> TableColumns:
     """Return columns with the steps, time and traffic that each run needed to reach a target."""
     name = metric.removeprefix("-")
-    costs = [history.reached(metric, target) or {} for history in histories]
-    to = f"to {name} {measured(name, target)}"
+    costs = [history.cost_to_reach(metric, target) or {} for history in histories]
+    to = f"to {name} {format_measured_value(name, target)}"
     return {
-        f"steps {to}": [figure(cost.get("step", nan)) for cost in costs],
-        f"time {to}": [time_text(cost.get("seconds", nan)) for cost in costs],
-        f"sent {to}": [size_text(1e9 * cost.get("gigabytes", nan)) for cost in costs],
+        f"steps {to}": [format_number(cost.get("step", nan)) for cost in costs],
+        f"time {to}": [format_duration(cost.get("seconds", nan)) for cost in costs],
+        f"sent {to}": [format_size(1e9 * cost.get("gigabytes", nan)) for cost in costs],
     }
 
 
-def as_text(heads: list[str], rows: list[list[str]], width: int | None = None) -> str:
+def format_text_table(heads: list[str], rows: list[list[str]], width: int | None = None) -> str:
     """Format the comparison table for a terminal, transposed if that takes fewer lines. Local.
 
     Args:
@@ -153,21 +163,23 @@ def as_text(heads: list[str], rows: list[list[str]], width: int | None = None) -
         width: The line width in characters; None: that of the terminal.
     """
     width = width or shutil.get_terminal_size().columns
-    by_run = _blocks([heads, *rows], width)
+    by_run = _wrap_columns([heads, *rows], width)
     if "" not in by_run:
         return "\n".join(by_run)
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
     same = {head: cells[0] for head, cells in columns.items() if len(set(cells)) == 1}
     common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
-    titled = [_titled(head, cells) for head, cells in columns.items() if head not in same]
+    titled = [
+        _column_with_heading(head, cells) for head, cells in columns.items() if head not in same
+    ]
     height = max(map(len, titled))
-    by_line = _blocks([[""] * (height - len(column)) + column for column in titled], width)
+    by_line = _wrap_columns([[""] * (height - len(column)) + column for column in titled], width)
     if common:
         by_line += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
     return "\n".join(by_run if len(by_run) <= len(by_line) else by_line)
 
 
-def _titled(head: str, cells: Sequence[str]) -> list[str]:
+def _column_with_heading(head: str, cells: Sequence[str]) -> list[str]:
     """Return a column's cells under its heading, which is wrapped to the column's width."""
     tokens = re.sub(r"\.(?=[a-z])", ". ", head).split()
     width = max(map(len, [*tokens, *cells]))
@@ -181,14 +193,14 @@ def _titled(head: str, cells: Sequence[str]) -> list[str]:
     return [*lines, *cells]
 
 
-def _blocks(columns: Sequence[Sequence[str]], width: int) -> list[str]:
+def _wrap_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
     """Lay out columns in blocks that fit `width`, repeating the first column in each block."""
     first, *others = [[c.rjust(max(map(len, column))) for c in column] for column in columns]
     first = [cell.strip().ljust(len(cell)) for cell in first]
     lines: list[str] = []
     while others:
         count = 1
-        while count < len(others) and _wide([first, *others[: count + 1]]) <= width:
+        while count < len(others) and _total_width([first, *others[: count + 1]]) <= width:
             count += 1
         shown = ["  ".join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
         lines += [*([""] if lines else []), *(line for line in shown if line)]
@@ -196,5 +208,5 @@ def _blocks(columns: Sequence[Sequence[str]], width: int) -> list[str]:
     return lines
 
 
-def _wide(columns: Sequence[Sequence[str]]) -> int:
+def _total_width(columns: Sequence[Sequence[str]]) -> int:
     return sum(len(column[0]) + 2 for column in columns) - 2

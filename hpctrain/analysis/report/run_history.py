@@ -15,18 +15,23 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.analysis.report.config_diff import Settings, settings_of
-from hpctrain.analysis.report.metrics_reader import STEP_FIELDS, Series, number, read_record
+from hpctrain.analysis.report.config_diff import Settings, read_attempt_settings
+from hpctrain.analysis.report.metrics_reader import (
+    STEP_FIELDS,
+    Series,
+    float_or_nan,
+    read_metrics_file,
+)
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import names_of, nearby
-from hpctrain.runs.file_formats import require_known
-from hpctrain.runs.metrics.jsonl import MEASURED, Line, read
-from hpctrain.runs.metrics.run_totals import SUMMED
+from hpctrain.runs.discovery import suggest_runs, unique_run_names
+from hpctrain.runs.file_formats import check_file_format
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, read_jsonl
+from hpctrain.runs.metrics.run_totals import SUMMED_FIELDS
 
-PARTS = ("compute", "exchange", "sync", "input")
+STEP_PHASES = ("compute", "exchange", "sync", "input")
 AXES = {"step": "steps", "samples": "samples", "seconds": "seconds", "gigabytes": "GB sent"}
 """The columns that can serve as a chart's x axis, with their labels."""
-PLACES = (*AXES, "epoch")
+POSITION_COLUMNS = (*AXES, "epoch")
 """The columns that locate an evaluation within a run."""
 
 Columns = dict[str, np.ndarray]
@@ -34,7 +39,7 @@ Pair = tuple[np.ndarray, np.ndarray]
 
 
 @dataclass(frozen=True)
-class History:
+class RunHistory:
     """The logged metrics, notes and settings of one run, as columns.
 
     Attributes:
@@ -47,7 +52,7 @@ class History:
         notes: (step, text) of each note.
         changes: The notes that report changed settings.
         settings: The settings of each attempt that has rows, in order.
-        totals: The run's `AXES`, `SUMMED` fields and "samples_per_s"; NaN if unknown. They equal
+        totals: The run's `AXES`, `SUMMED_FIELDS` fields and "samples_per_s"; NaN if unknown. They equal
             the figures of the run's closing summary.
         plan: (steps done, batch size from then on) for each decision of the batch policy.
     """
@@ -55,7 +60,7 @@ class History:
     name: str
     steps: Columns
     evaluations: Columns
-    meetings: dict[str, Pair] = field(default_factory=dict)
+    sync_metrics: dict[str, Pair] = field(default_factory=dict)
     recorded: dict[str, Pair] = field(default_factory=dict)
     notes: list[tuple[int, str]] = field(default_factory=list)
     changes: list[tuple[int, str]] = field(default_factory=list)
@@ -72,17 +77,17 @@ class History:
     @property
     def metrics(self) -> list[str]:
         """The names of the run's validation metrics."""
-        return [name for name in self.evaluations if name not in PLACES]
+        return [name for name in self.evaluations if name not in POSITION_COLUMNS]
 
-    def extreme(self, metric: str, *, smallest: bool) -> float:
+    def best_value(self, metric: str, *, smallest: bool) -> float:
         """Return a metric's minimum or maximum over the run; NaN if it has no finite value."""
-        values = self._numbers(metric)[1]
+        values = self._metric_series(metric)[1]
         values = values[np.isfinite(values)]
         if not len(values):
             return nan
         return float(values.min() if smallest else values.max())
 
-    def reached(self, metric: str, target: float) -> dict[str, float] | None:
+    def cost_to_reach(self, metric: str, target: float) -> dict[str, float] | None:
         """Return the step, samples, time and traffic at which a metric first met `target`.
 
         Args:
@@ -92,14 +97,14 @@ class History:
         Returns:
             The value on each of the `AXES`, or None if the target was never reached.
         """
-        columns, values = self._numbers(metric)
-        hits = values <= target if least_is_best(metric) else values >= target
+        columns, values = self._metric_series(metric)
+        hits = values <= target if lower_is_better(metric) else values >= target
         if not hits.any():
             return None
         first = int(np.argmax(hits))
         return {axis: float(columns[axis][first]) for axis in AXES}
 
-    def _numbers(self, metric: str) -> tuple[Columns, np.ndarray]:
+    def _metric_series(self, metric: str) -> tuple[Columns, np.ndarray]:
         """Return a validation or custom metric's position columns and its values."""
         name = metric.removeprefix("-")
         if name in self.evaluations:
@@ -114,7 +119,7 @@ class History:
             column[np.searchsorted(self.steps["step"][:-1], at)] = values
         return column
 
-    def planned_batch(self) -> np.ndarray:
+    def planned_batch_sizes(self) -> np.ndarray:
         """Return the batch size of each step row, ignoring the short last step of an epoch. Local.
 
         A custom loop has no batch plan, so there a smaller batch that ends an epoch counts as the
@@ -132,23 +137,23 @@ class History:
             planned[row] = np.fmax(actual[row], planned[row - 1])
         return planned
 
-    def changed_at(self, axis: str) -> list[float]:
+    def setting_change_positions(self, axis: str) -> list[float]:
         """Return the positions on the given x axis at which the run's settings changed."""
         if not len(self.steps["step"]):
             return []
         at = [step for step, _ in self.changes]
         return [float(x) for x in np.interp(at, self.steps["step"], self.steps[axis])]
 
-    def shares(self) -> dict[str, float]:
+    def time_fractions(self) -> dict[str, float]:
         """Return the fraction of step time spent in compute, exchange, sync, input and other."""
-        total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in PARTS]
+        total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in STEP_PHASES]
         if not total > 0 or not any(map(isfinite, parts)):  # a custom loop logs only the total
             return {}
-        fractions = dict(zip(PARTS, (np.nan_to_num(parts) / total).tolist(), strict=True))
+        fractions = dict(zip(STEP_PHASES, (np.nan_to_num(parts) / total).tolist(), strict=True))
         return fractions | {"other": max(0.0, 1.0 - sum(fractions.values()))}
 
 
-def load_history(run: Path) -> History:
+def load_history(run: Path) -> RunHistory:
     """Load a run folder's metrics and settings. Local.
 
     Raises:
@@ -157,101 +162,106 @@ def load_history(run: Path) -> History:
     """
     path = run / "metrics.jsonl"
     if not path.is_file():
-        raise UsageError(f"{run}: no run with a metrics.jsonl; {nearby(run)}")
-    require_known(path, path.name)
-    parsed = read_record(path)
+        raise UsageError(f"{run}: no run with a metrics.jsonl; {suggest_runs(run)}")
+    check_file_format(path, path.name)
+    parsed = read_metrics_file(path)
     rows = np.concatenate(parsed.steps)
     steps = {name: rows[:, column] for column, name in enumerate(STEP_FIELDS)}
-    sums = _running_sums(steps, parsed.totals)
-    steps |= _axes(sums)
-    return History(
+    sums = _cumulative_sums(steps, parsed.totals)
+    steps |= _time_and_traffic_columns(sums)
+    return RunHistory(
         run.resolve().name,
         steps,
-        _evaluations(parsed.evaluations, steps),
-        _as_arrays(parsed.meetings),
-        _as_arrays(parsed.metrics),
+        _evaluation_columns(parsed.evaluations, steps),
+        _series_to_arrays(parsed.sync_metrics),
+        _series_to_arrays(parsed.metrics),
         parsed.notes,
         parsed.changes,
-        settings_of(run, _attempts(steps["attempt"])),
-        _totals(steps | sums, parsed.totals),
-        _read_plan(run / "batch_plan.jsonl"),
+        read_attempt_settings(run, _list_attempts(steps["attempt"])),
+        _compute_totals(steps | sums, parsed.totals),
+        _read_batch_plan(run / "batch_plan.jsonl"),
     )
 
 
-def load_histories(runs: Sequence[Path]) -> list[History]:
+def load_histories(runs: Sequence[Path]) -> list[RunHistory]:
     """Load the metrics of several run folders, and give the runs distinct names. Local.
 
     Raises:
         UsageError, NewerFormat: as `load_history`.
     """
-    named = zip(runs, names_of(runs), strict=True)
+    named = zip(runs, unique_run_names(runs), strict=True)
     return [replace(load_history(run), name=name) for run, name in named]
 
 
-def last_known(values: np.ndarray) -> float:
+def last_finite(values: np.ndarray) -> float:
     """Return the last finite value; NaN without one. Local."""
     values = values[np.isfinite(values)]
     return float(values[-1]) if len(values) else nan
 
 
-def _as_arrays(series: Series) -> dict[str, Pair]:
+def _series_to_arrays(series: Series) -> dict[str, Pair]:
     return {name: (np.array(at), np.array(values)) for name, (at, values) in series.items()}
 
 
-def _read_plan(path: Path) -> list[tuple[int, float]]:
+def _read_batch_plan(path: Path) -> list[tuple[int, float]]:
     with suppress(OSError):  # a script has none
-        plan = [(line.get("step", 0), number(line.get("batch_global"))) for line in read(path)]
-        return [(step, size) for step, size in plan if isfinite(size) and isfinite(number(step))]
+        plan = [
+            (line.get("step", 0), float_or_nan(line.get("batch_global")))
+            for line in read_jsonl(path)
+        ]
+        return [
+            (step, size) for step, size in plan if isfinite(size) and isfinite(float_or_nan(step))
+        ]
     return []
 
 
-def _attempts(column: np.ndarray) -> list[int]:
+def _list_attempts(column: np.ndarray) -> list[int]:
     """Return the attempt numbers that occur in the step rows, or [1] if there are none."""
     return [int(number) for number in np.unique(column[np.isfinite(column)])] or [1]
 
 
-def _new_steps(step: np.ndarray) -> np.ndarray:
+def _steps_per_row(step: np.ndarray) -> np.ndarray:
     """Return the number of training steps that each logged row covers; shape (n,)."""
     return np.diff(step, prepend=0.0).clip(min=0.0)
 
 
-def _running_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
-    """Return the cumulative sum of each `SUMMED` field at every step row.
+def _cumulative_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
+    """Return the cumulative sum of each `SUMMED_FIELDS` field at every step row.
 
     A row's means lag behind its step, so each attempt's rows are scaled to its exact totals.
     """
-    weights = _new_steps(steps["step"])
-    means = {name: steps[name] for name in SUMMED}
+    weights = _steps_per_row(steps["step"])
+    means = {name: steps[name] for name in SUMMED_FIELDS}
     if not np.isfinite(means["step_s"]).any():  # an older script has only the time of each line
         elapsed = np.diff(steps["time_s"], prepend=nan)
         same = np.diff(steps["attempt"], prepend=nan) == 0
         means["step_s"] = np.where(same, elapsed, nan) / np.maximum(weights, 1.0)
     sums = {}
-    for name in SUMMED:
+    for name in SUMMED_FIELDS:
         added, start, before = means[name] * weights, 0, 0.0
         for line in totals:
             stop = int(np.searchsorted(steps["step"], line["step"], side="right"))
-            if stop > start and isfinite(total := number(line.get(name))):
+            if stop > start and isfinite(total := float_or_nan(line.get(name))):
                 estimate = np.nan_to_num(added[start:stop])
                 if not estimate.any():
                     estimate[-1] = 1.0
                 added[start:stop] = estimate / estimate.sum() * (total - before)
                 start, before = stop, total
-        sums[name] = _sum_up_to(added)
+        sums[name] = _nan_cumsum(added)
     return sums
 
 
-def _axes(sums: Columns) -> Columns:
+def _time_and_traffic_columns(sums: Columns) -> Columns:
     intra, inter = (sums[f"bytes_sent_{scope}"] / 1e9 for scope in ("intra", "inter"))
     return {"seconds": sums["step_s"], "intra": intra, "inter": inter, "gigabytes": intra + inter}
 
 
-def _totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
+def _compute_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
     """Return the run's totals from its last totals row, or from later step rows if any."""
-    totals = {name: last_known(sums[name]) for name in ("step", "samples", *SUMMED)}
+    totals = {name: last_finite(sums[name]) for name in ("step", "samples", *SUMMED_FIELDS)}
     last = lines[-1] if lines else {}
     if last and not totals["step"] > last["step"]:
-        totals = {name: number(last.get(name)) for name in totals}
+        totals = {name: float_or_nan(last.get(name)) for name in totals}
     seconds, timed = totals["step_s"], totals["samples"] - (last.get("after_samples") or 0)
     return totals | {
         "seconds": seconds,
@@ -260,41 +270,41 @@ def _totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
     }
 
 
-def _sum_up_to(values: np.ndarray) -> np.ndarray:
+def _nan_cumsum(values: np.ndarray) -> np.ndarray:
     """Return the cumulative sum with NaN counted as 0; all NaN if no value is finite."""
     known = np.isfinite(values)
     return np.cumsum(np.where(known, values, 0.0)) if known.any() else np.full(len(values), nan)
 
 
-def _evaluations(lines: list[Line], steps: Columns) -> Columns:
+def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
     """Return the evaluation rows as columns, interpolating positions that they lack."""
-    at = np.array([number(line.get("step")) for line in lines])
+    at = np.array([float_or_nan(line.get("step")) for line in lines])
     columns: Columns = {"step": at}
-    for axis in PLACES[1:]:
-        logged = np.array([number(line.get(axis)) for line in lines])
+    for axis in POSITION_COLUMNS[1:]:
+        logged = np.array([float_or_nan(line.get(axis)) for line in lines])
         if len(steps["step"]):
             logged = np.where(
                 np.isfinite(logged), logged, np.interp(at, steps["step"], steps[axis])
             )
         columns[axis] = logged
-    named = [{name: line.get(name) for name in MEASURED} for line in lines]
+    named = [{name: line.get(name) for name in EVAL_METRICS} for line in lines]
     for numbers, line in zip(named, lines, strict=True):
         numbers |= line.get("metrics") or {}
     for name in dict.fromkeys(name for numbers in named for name in numbers):
-        values = np.array([number(numbers.get(name)) for numbers in named])
+        values = np.array([float_or_nan(numbers.get(name)) for numbers in named])
         if np.isfinite(values).any():
-            columns[f"metrics.{name}" if name in PLACES else str(name)] = values
+            columns[f"metrics.{name}" if name in POSITION_COLUMNS else str(name)] = values
     return columns
 
 
-def least_is_best(metric: str) -> bool:
+def lower_is_better(metric: str) -> bool:
     """Return True for metrics to minimize: loss, rmse, and names with a leading "-". Local."""
     return metric.startswith("-") or metric in ("loss", "rmse")
 
 
-def common_target(histories: Sequence[History], metric: str) -> float:
+def best_common_value(histories: Sequence[RunHistory], metric: str) -> float:
     """Return the best value of a metric that all runs with it reached; NaN for fewer than two."""
-    least = least_is_best(metric)
-    bests = [history.extreme(metric, smallest=least) for history in histories]
+    least = lower_is_better(metric)
+    bests = [history.best_value(metric, smallest=least) for history in histories]
     known = [best for best in bests if isfinite(best)]
     return (max(known) if least else min(known)) if len(known) > 1 else nan

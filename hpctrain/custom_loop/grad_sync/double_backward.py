@@ -19,13 +19,13 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.collectives import all_equal, summed
+from hpctrain.custom_loop.collectives import allreduce_tensor, equal_on_all_ranks
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import checksum
+from hpctrain.models.checksum import checksum_tensors
 from hpctrain.transport.communicator import Communicator
 
 
-def with_graph(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
+def accumulate_graph_grad(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
     """Add a gradient, with its graph, to its parameter's entry in `local_grads`. Local.
 
     Must be called from a hook of the parameter's `AccumulateGrad` node.
@@ -35,7 +35,7 @@ def with_graph(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> Non
     local_grads[node.variable] = gradient if before is None else before + gradient
 
 
-def differentiable(
+def make_grads_differentiable(
     local_grads: Mapping[nn.Parameter, Tensor],
     parameters: Sequence[nn.Parameter],
     divisor: int,
@@ -54,23 +54,27 @@ def differentiable(
 
     def averaged_hvp(directions: Sequence[Tensor | None]) -> list[Tensor]:
         rendezvous()
-        if not all_equal(comm, checksum(v for v in directions if v is not None)):
+        if not equal_on_all_ranks(comm, checksum_tensors(v for v in directions if v is not None)):
             raise UsageError(
                 "the ranks differentiate their gradients in different directions, which gives "
                 "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"
             )
-        products = _derivatives([local_grads.get(p) for p in parameters], parameters, directions)
-        total = summed(comm, torch.cat([product.flatten().cpu().double() for product in products]))
+        products = _hessian_vector_products(
+            [local_grads.get(p) for p in parameters], parameters, directions
+        )
+        total = allreduce_tensor(
+            comm, torch.cat([product.flatten().cpu().double() for product in products])
+        )
         parts = total.div_(divisor).split([parameter.numel() for parameter in parameters])
         return [part.view_as(p).to(p) for part, p in zip(parts, parameters, strict=True)]
 
     with torch.enable_grad():
-        gradients = _Derivable.apply(averaged_hvp, *parameters)
+        gradients = _DifferentiableGrads.apply(averaged_hvp, *parameters)
     for parameter, gradient in zip(parameters, gradients, strict=True):
         parameter.grad = gradient
 
 
-def _derivatives(
+def _hessian_vector_products(
     gradients: Sequence[Tensor | None],
     parameters: Sequence[nn.Parameter],
     directions: Sequence[Tensor | None],
@@ -90,7 +94,7 @@ def _derivatives(
     return [torch.zeros_like(p) if g is None else g for g, p in zip(hvps, parameters, strict=True)]
 
 
-class _Derivable(torch.autograd.Function):
+class _DifferentiableGrads(torch.autograd.Function):
     """Autograd function that returns the parameters' `.grad`, uncopied, as functions of them."""
 
     @staticmethod

@@ -20,29 +20,36 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.collectives import all_equal, from_root
-from hpctrain.custom_loop.grad_sync.backward_hooks import Passes, at_end_of_pass
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.data.nested_batch import tensors_of
+from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, queue_post_backward
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.dtensor import by_slot, is_spread, local_part, of_slot, reshard, spread_like
-from hpctrain.models.state_serialization import pack
+from hpctrain.models.dtensor import (
+    dtensor_like,
+    is_dtensor,
+    local_shard,
+    prefix_with_shard,
+    reshard,
+    select_shard_state,
+)
+from hpctrain.models.state_serialization import serialize
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class Spread:
+class ShardingLayout:
     """The two communicators of a sharded model: within one replica, and across the replicas."""
 
-    inside: Communicator
+    shard_comm: Communicator
     """The ranks that hold one copy of the model together with this rank."""
-    across: Communicator
+    replica_comm: Communicator
     """The ranks that hold the same shard as this rank."""
 
 
-def over_ranks(module: nn.Module, comm: Communicator) -> Spread:
+def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayout:
     """Split `comm` according to the model's FSDP2 mesh. Collective.
 
     In an unsharded model every rank is a replica by itself.
@@ -51,9 +58,9 @@ def over_ranks(module: nn.Module, comm: Communicator) -> Spread:
         UsageError: The model is partly sharded, or its mesh is not 1-D and of equal size
             everywhere.
     """
-    sharded: list[Any] = list(filter(is_spread, module.parameters()))
+    sharded: list[Any] = list(filter(is_dtensor, module.parameters()))
     if not sharded:
-        return Spread(comm.split_by(range(comm.size)), comm)
+        return ShardingLayout(comm.split_by(range(comm.size)), comm)
     if len(sharded) < len(list(module.parameters())):
         raise UsageError(
             "fully_shard has sharded some of the model's parameters and not others; call it on the "
@@ -76,10 +83,10 @@ def over_ranks(module: nn.Module, comm: Communicator) -> Spread:
             f"the ranks hold the model in groups of different sizes (this one in {shard_comm.size} "
             f"parts, of {comm.size} ranks); start as many ranks on every node"
         )
-    return Spread(shard_comm, replica_comm)
+    return ShardingLayout(shard_comm, replica_comm)
 
 
-class LocalParts:
+class LocalShards:
     """A plain module that mirrors this rank's shards of an FSDP2 model. All methods are local.
 
     For an unsharded model the mirror is the model itself, and the methods do nothing.
@@ -90,51 +97,55 @@ class LocalParts:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.held: dict[nn.Parameter, Any] = {}
-        self.module = self._whole = model
-        if not any(map(is_spread, model.parameters())):
+        self.sharded_params: dict[nn.Parameter, Any] = {}
+        self.module = self._model = model
+        if not any(map(is_dtensor, model.parameters())):
             return
         self.module = nn.Module()
         for name, sharded in model.named_parameters():
-            mirror = nn.Parameter(local_part(sharded).clone(), sharded.requires_grad)
-            _place(self.module, name).register_parameter(name.rpartition(".")[2], mirror)
-            self.held[mirror] = sharded
+            mirror = nn.Parameter(local_shard(sharded).clone(), sharded.requires_grad)
+            _get_or_create_parent(self.module, name).register_parameter(
+                name.rpartition(".")[2], mirror
+            )
+            self.sharded_params[mirror] = sharded
         for name, layer in model.named_modules():  # includes buffers assigned later
-            torch_compat.share_buffers(layer, _place(self.module, f"{name}.".lstrip(".")))
+            torch_compat.share_buffers(
+                layer, _get_or_create_parent(self.module, f"{name}.".lstrip("."))
+            )
 
     @torch.no_grad()
-    def refresh(self) -> None:
+    def copy_from_model(self) -> None:
         """Copy the model's parameter shards into the mirror module."""
-        for mirror, sharded in self.held.items():
+        for mirror, sharded in self.sharded_params.items():
             mirror.copy_(sharded.to_local())
 
     @torch.no_grad()
-    def write_back(self) -> None:
+    def copy_to_model(self) -> None:
         """Copy the mirror's parameters into the model's shards, and reshard the model."""
-        if self.held:
-            reshard(self._whole)
-        for mirror, sharded in self.held.items():
+        if self.sharded_params:
+            reshard(self._model)
+        for mirror, sharded in self.sharded_params.items():
             sharded.to_local().copy_(mirror)
 
     @torch.no_grad()
-    def take_gradients(self) -> None:
+    def grads_from_model(self) -> None:
         """Point the mirror's `.grad` tensors at the local shards of the model's gradients."""
-        for mirror, sharded in self.held.items():
+        for mirror, sharded in self.sharded_params.items():
             mirror.requires_grad_(sharded.requires_grad)  # the loop may freeze and unfreeze
             mirror.grad = None if sharded.grad is None else sharded.grad.to_local()
 
-    def give_gradients(self) -> None:
+    def grads_to_model(self) -> None:
         """Set the model's gradients to the mirror's, wrapped as DTensors."""
-        for mirror, sharded in self.held.items():
-            sharded.grad = None if mirror.grad is None else spread_like(sharded, mirror.grad)
+        for mirror, sharded in self.sharded_params.items():
+            sharded.grad = None if mirror.grad is None else dtensor_like(sharded, mirror.grad)
 
-    def drop_gradients(self) -> None:
+    def clear_model_grads(self) -> None:
         """Set the sharded parameters' `.grad` to None, even while FSDP has the model unsharded."""
-        for sharded in self.held.values():
+        for sharded in self.sharded_params.values():
             sharded.grad = None
 
 
-class ShardedModel(AttachedModel):
+class FsdpGradientReducer(GradientReducer):
     """Averages an FSDP2 model's gradients over the ranks that hold the same shard.
 
     Args:
@@ -144,53 +155,55 @@ class ShardedModel(AttachedModel):
         optimizer, config, scale: See `GradientReducer`.
     """
 
-    inside: Communicator
+    shard_comm: Communicator
 
     def __init__(
         self,
         module: nn.Module,
-        layout: Spread,
-        coordinator: Passes,
+        layout: ShardingLayout,
+        coordinator: BackwardCoordinator,
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         scale: Callable[[], float] | None = None,
     ) -> None:
-        self._parts = LocalParts(module)
-        self.inside = layout.inside
-        super().__init__(self._parts.module, optimizer, config, layout.across, coordinator, scale)
-        self.given = module
-        self._hooks.append(module.register_forward_hook(self._watch_output))
+        self._shards = LocalShards(module)
+        self.shard_comm = layout.shard_comm
+        super().__init__(
+            self._shards.module, optimizer, config, layout.replica_comm, coordinator, scale
+        )
+        self.user_model = module
+        self._hooks.append(module.register_forward_hook(self._hook_outputs))
 
-    def trained(self) -> list[Tensor]:
+    def trainable_tensors(self) -> list[Tensor]:
         """Return the current values of this rank's trainable shards. Local."""
-        self._parts.refresh()
-        return super().trained()
+        self._shards.copy_from_model()
+        return super().trainable_tensors()
 
     @torch.no_grad()
-    def take_from(self, root: int) -> None:
+    def broadcast_from(self, root: int) -> None:
         """Broadcast parameter shards, buffers and optimizer state from rank `root`. Collective."""
-        self._parts.refresh()
+        self._shards.copy_from_model()
         self.flat.broadcast(self.comm, root)
-        self._parts.write_back()
-        text, tensors = pack(self.optimizer.state_dict(), "the optimizer's state")
-        if not all_equal(self.comm, text.encode()):
+        self._shards.copy_to_model()
+        text, tensors = serialize(self.optimizer.state_dict(), "the optimizer's state")
+        if not equal_on_all_ranks(self.comm, text.encode()):
             raise UsageError(
                 "the optimizers of the nodes differ in their learning rate or their state; load "
                 "the same checkpoint on all ranks before hpctrain.attach"
             )
         for tensor in tensors:
-            tensor.copy_(from_root(self.comm, tensor, "the optimizer's state", root))
+            tensor.copy_(broadcast_object(self.comm, tensor, "the optimizer's state", root))
 
-    def _owed(self) -> State:
+    def _residual_state(self) -> State:
         """Return the error-feedback residual, keyed by this rank's shard index. Local."""
-        return by_slot(super()._owed(), self.inside.rank)
+        return prefix_with_shard(super()._residual_state(), self.shard_comm.rank)
 
-    def _owe(self, state: State) -> None:
+    def _load_residual_state(self, state: State) -> None:
         """Restore this shard's residual; it is dropped if the sharding has changed. Local."""
-        self._parts.refresh()
-        super()._owe(of_slot(state, self.inside.rank))
+        self._shards.copy_from_model()
+        super()._load_residual_state(select_shard_state(state, self.shard_comm.rank))
 
-    def add(self, parameters: list[nn.Parameter], factor: float) -> None:
+    def add_parameters(self, parameters: list[nn.Parameter], factor: float) -> None:
         """Raise `UsageError`: parameters cannot be added to a sharded model after `attach`.
 
         Local.
@@ -200,24 +213,24 @@ class ShardedModel(AttachedModel):
             "hpctrain.attach; make them before fully_shard"
         )
 
-    def average(
+    def reduce_gradients(
         self, totals: tuple[int, int], local_counts: tuple[int, int], rank_counts: list[int]
     ) -> None:
         """Average the gradient shards across replicas and hand them back to the model.
 
         Collective.
         """
-        super().average(totals, local_counts, rank_counts)
-        self._parts.give_gradients()
+        super().reduce_gradients(totals, local_counts, rank_counts)
+        self._shards.grads_to_model()
 
-    def _watch_output(self, module: nn.Module, inputs: Any, output: Any) -> Any:
+    def _hook_outputs(self, module: nn.Module, inputs: Any, output: Any) -> Any:
         """Register backward hooks on the model's outputs, where its backward pass begins."""
-        for tensor in tensors_of(output):
+        for tensor in iter_leaves(output):
             if isinstance(tensor, Tensor) and tensor.requires_grad:
-                tensor.register_hook(self._begin)
-        return torch_compat.tree_map_only(Tensor, self._weighted, output)
+                tensor.register_hook(self._on_output_gradient)
+        return torch_compat.tree_map_only(Tensor, self._scale_output_grad, output)
 
-    def _weighted(self, output: Tensor) -> Tensor:
+    def _scale_output_grad(self, output: Tensor) -> Tensor:
         """Wrap an output so that its gradient is scaled by the loss weight on entering the model.
 
         The wrapper is a new tensor because other outputs may depend on this one, as a loss does on
@@ -225,31 +238,31 @@ class ShardedModel(AttachedModel):
         """
         if not output.requires_grad:
             return output
-        wrapped: Tensor = _Weighted.apply(output, self._passes)
+        wrapped: Tensor = _ScaleGradient.apply(output, self._coordinator)
         return wrapped
 
-    def _begin(self, gradient: Tensor) -> None:
+    def _on_output_gradient(self, gradient: Tensor) -> None:
         """Start the reducer's backward pass; may run before or after FSDP's own output hook."""
-        if not self._passes.unfinished and not self._passes.accumulating:
-            at_end_of_pass(self._parts.take_gradients)
+        if not self._coordinator.in_backward and not self._coordinator.accumulating:
+            queue_post_backward(self._shards.grads_from_model)
         with torch.no_grad():
-            self._reached((gradient,))
+            self._accumulate_grad_pre_hook((gradient,))
 
-    def _set_aside(self) -> None:
+    def _stash_gradients(self) -> None:
         """Stash the sharded model's existing gradients and clear them for the new pass. Local."""
-        self._parts.take_gradients()
-        super()._set_aside()
-        self._parts.drop_gradients()
+        self._shards.grads_from_model()
+        super()._stash_gradients()
+        self._shards.clear_model_grads()
 
 
-class _Weighted(torch.autograd.Function):
+class _ScaleGradient(torch.autograd.Function):
     """Identity function whose backward pass multiplies by `BackwardCoordinator.grad_scale`.
 
     A view with a hook would not do: it loses the hook if the loop modifies it in place.
     """
 
     @staticmethod
-    def forward(ctx: Any, output: Tensor, passes: Passes) -> Tensor:
+    def forward(ctx: Any, output: Tensor, passes: BackwardCoordinator) -> Tensor:
         ctx.passes = passes
         return output.detach()
 
@@ -258,7 +271,7 @@ class _Weighted(torch.autograd.Function):
         return gradient * ctx.passes.pending, None
 
 
-def _place(root: nn.Module, name: str) -> nn.Module:
+def _get_or_create_parent(root: nn.Module, name: str) -> nn.Module:
     """Return the submodule that owns a dotted parameter name, creating missing modules."""
     for part in name.split(".")[:-1]:
         if part not in torch_compat.child_dict(root):

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.grad_sync.backward_hooks import at_end_of_pass
+from hpctrain.custom_loop.grad_sync.backward_hooks import queue_post_backward
 from hpctrain.models import vector_ops
-from hpctrain.models.dtensor import local_part
+from hpctrain.models.dtensor import local_shard
 
 
-class GradientNorm:
+class GradientNormTracker:
     """Measures the norm of this rank's gradient after every backward pass. All methods are local.
 
     Args:
@@ -22,43 +22,45 @@ class GradientNorm:
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         self._parameters = list(parameters)
-        self._squared: Tensor | None = None
+        self._squared_norm: Tensor | None = None
         """Squared norm after the last backward pass since `reset`, on the gradient's device."""
-        self._task: int | None = None
+        self._queued_pass_id: int | None = None
         """Autograd's id of the backward pass for which a measurement is queued."""
-        self._hooks = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(self._queue_measurement) for p in self._parameters
+        ]
 
-    def squared(self) -> float:
+    def squared_norm(self) -> float:
         """Return the squared gradient norm as measured after the last backward pass.
 
         If no backward pass produced the gradients, their current values are measured.
         """
         if all(parameter.grad is None for parameter in self._parameters):
             return 0.0
-        self._measure()
-        assert self._squared is not None
-        return float(self._squared)
+        self._measure_norm()
+        assert self._squared_norm is not None
+        return float(self._squared_norm)
 
     def reset(self) -> None:
         """Discard the measured norm after an optimizer step."""
-        self._squared = None
+        self._squared_norm = None
 
     def close(self) -> None:
         """Remove the gradient hooks from the parameters."""
         for hook in self._hooks:
             hook.remove()
 
-    def _queue(self, parameter: Tensor) -> None:
+    def _queue_measurement(self, parameter: Tensor) -> None:
         """Queue one norm measurement at the end of the running backward pass."""
-        self._squared = None
-        if (task := torch_compat.backward_pass_id()) != self._task:
-            self._task = task
-            at_end_of_pass(self._measure)
+        self._squared_norm = None
+        if (task := torch_compat.backward_pass_id()) != self._queued_pass_id:
+            self._queued_pass_id = task
+            queue_post_backward(self._measure_norm)
 
     @torch.no_grad()
-    def _measure(self) -> None:
-        gradients = [local_part(p.grad) for p in self._parameters if p.grad is not None]
-        if self._squared is None and gradients:
+    def _measure_norm(self) -> None:
+        gradients = [local_shard(p.grad) for p in self._parameters if p.grad is not None]
+        if self._squared_norm is None and gradients:
             values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
             norms = [vector_ops.norm(g.flatten()) for g in values]
-            self._squared = torch.stack(norms).square().sum()
+            self._squared_norm = torch.stack(norms).square().sum()

@@ -12,23 +12,27 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.collectives import all_equal, from_root, summed
-from hpctrain.custom_loop.ddp_guard import refuse_ddp_wrappers
-from hpctrain.custom_loop.grad_sync.backward_hooks import At, Passes
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.custom_loop.grad_sync.step_checks import FiniteOnly, require_own, require_ready
-from hpctrain.custom_loop.handle import Door
-from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
-from hpctrain.custom_loop.rng import take_new
+from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.ddp_guard import install_ddp_guard
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.step_checks import (
+    NonFiniteGuard,
+    check_grads_synced,
+    check_model_and_optimizer,
+)
+from hpctrain.custom_loop.handle import LoopHandle
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.rng import broadcast_new_parameters
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import checksum
+from hpctrain.models.checksum import checksum_tensors
 from hpctrain.transport.communicator import Communicator
 
-_CHECK_AT_MOST_EVERY = 1024
+_MAX_CHECK_INTERVAL = 1024
 """Most updates between two cross-rank parameter checks; the interval doubles up to this."""
 
 
-class Attached(Door):
+class GradSyncHandle(LoopHandle):
     """Handle returned by `attach`, for a model whose gradients are averaged in `backward()`.
 
     A loop can keep calling `loss.backward()` and `optimizer.step()`. The methods here cover what
@@ -37,26 +41,33 @@ class Attached(Door):
     (`gather`). See `LoopHandle` for collectives, checkpointing and `join`.
     """
 
-    def __init__(self, comm: Communicator, coordinator: Passes, reducer: AttachedModel) -> None:
+    def __init__(
+        self, comm: Communicator, coordinator: BackwardCoordinator, reducer: GradientReducer
+    ) -> None:
         super().__init__(comm, reducer)
-        self._passes, self._model, self._optimizer = coordinator, reducer, reducer.optimizer
+        self._coordinator, self._reducer, self._optimizer = coordinator, reducer, reducer.optimizer
         self._updates = 0
-        self._optimizers = each(reducer.optimizer)
-        self._known = WeakKeyDictionary({o: _by_id(optimizer_params(o)) for o in self._optimizers})
+        self._optimizers = unwrap_optimizers(reducer.optimizer)
+        self._known_params = WeakKeyDictionary(
+            {o: _index_by_id(optimizer_params(o)) for o in self._optimizers}
+        )
         """The parameters that each optimizer had at its last step, by id."""
-        self._held = _by_id(reducer.given.parameters())
+        self._synced_params = _index_by_id(reducer.user_model.parameters())
         """The model's parameters whose gradients are averaged, by id."""
-        self._finite_only = FiniteOnly(reducer)
-        self.undo = ExitStack()
+        self._non_finite_guard = NonFiniteGuard(reducer)
+        self.cleanup = ExitStack()
         """Removes the hooks from the model and its optimizers when closed."""
         for hook in (
-            register_optimizer_step_pre_hook(self._take_in_new),
-            *(member.register_step_pre_hook(self._before_update) for member in self._optimizers),
-            *(member.register_step_post_hook(self._finite_only.end) for member in self._optimizers),
-            self._optimizers[-1].register_step_post_hook(self._after_update),
+            register_optimizer_step_pre_hook(self._register_new_parameters),
+            *(member.register_step_pre_hook(self._step_pre_hook) for member in self._optimizers),
+            *(
+                member.register_step_post_hook(self._non_finite_guard.after_step)
+                for member in self._optimizers
+            ),
+            self._optimizers[-1].register_step_post_hook(self._check_params_in_sync),
         ):
-            self.undo.callback(hook.remove)
-        self.undo.enter_context(refuse_ddp_wrappers(reducer.given, self._optimizers[-1]))
+            self.cleanup.callback(hook.remove)
+        self.cleanup.enter_context(install_ddp_guard(reducer.user_model, self._optimizers[-1]))
 
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
@@ -73,22 +84,26 @@ class Attached(Door):
             UsageError: `loss` is None for a sharded model, which every rank must run; or the model
                 was attached with `loss="sum"`.
         """
-        if self._passes.factor == 0.0:
+        if self._coordinator.loss_weight == 0.0:
             samples = 0  # this rank's batch from hpctrain.share is only padding
-        reductions, weight, shard_comm = self._passes.rounds, samples, self._model.inside
+        reductions, weight, shard_comm = (
+            self._coordinator.num_reductions,
+            samples,
+            self._reducer.shard_comm,
+        )
         if shard_comm is not None:
             if loss is None:
                 raise UsageError(
                     "every rank passes through a model of fully_shard at every step; give a rank "
                     "without samples the loss of any sample, and samples=0"
                 )
-            samples = int(summed(shard_comm, torch.tensor(samples, device="cpu")))
+            samples = int(allreduce_tensor(shard_comm, torch.tensor(samples, device="cpu")))
             weight *= shard_comm.size  # FSDP averages over these ranks
-        self._passes.weigh(samples)
+        self._coordinator.add_samples(samples)
         if loss is not None:
             (loss * weight).backward()
-        if self._passes.rounds == reductions and not self._passes.accumulating:
-            self._passes.meet(At.BACKWARD)  # the loss reached no parameter
+        if self._coordinator.num_reductions == reductions and not self._coordinator.accumulating:
+            self._coordinator.rendezvous(SyncPoint.BACKWARD)  # the loss reached no parameter
 
     @contextmanager
     def accumulate(self) -> Iterator[None]:
@@ -96,23 +111,23 @@ class Attached(Door):
 
         The next backward pass outside the block, or `step`, averages the accumulated sum.
         """
-        self._passes.accumulate(True)
+        self._coordinator.set_accumulating(True)
         try:
             yield
         finally:
-            self._passes.accumulate(False)
+            self._coordinator.set_accumulating(False)
 
     def average_gradients(self) -> None:
         """Average gradients that the loop assigned to `.grad` without `backward()`. Collective.
 
         Call it before `optimizer.step()`, for example after `torch.autograd.grad`.
         """
-        if (factor := self._passes.pending) != 1.0:
-            for parameter in self._model.given.parameters():
+        if (factor := self._coordinator.grad_scale) != 1.0:
+            for parameter in self._reducer.user_model.parameters():
                 if parameter.grad is not None:
                     parameter.grad = parameter.grad * factor
-        self._model.open = True
-        self._passes.meet(At.BACKWARD)
+        self._reducer.is_accumulating = True
+        self._coordinator.rendezvous(SyncPoint.BACKWARD)
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:
         """Run the optimizer step and clear the gradients. Collective.
@@ -129,7 +144,7 @@ class Attached(Door):
                 skips the update, and the next step raises.
             UsageError: The optimizer needs a closure, or has already applied these gradients.
         """
-        self._passes.finish_step()
+        self._coordinator.finish_step()
         closure_arg = inspect.signature(self._optimizer.step).parameters.get("closure")
         if (
             closure is None
@@ -141,7 +156,11 @@ class Attached(Door):
                 "that clears the gradients, calls backward and returns the loss, as "
                 "optimizer.step(closure) or sync.step(closure)"
             )
-        if closure is None and not self._model.averaged and self._model.has_gradients():
+        if (
+            closure is None
+            and not self._reducer.grads_averaged
+            and self._reducer.has_reduced_grads()
+        ):
             raise UsageError(
                 "the optimizer has used these gradients already; call either optimizer.step() (or "
                 "scaler.step(optimizer)) or sync.step(), not both"
@@ -149,7 +168,7 @@ class Attached(Door):
         try:
             self._optimizer.step(closure) if closure else self._optimizer.step()
         finally:
-            self._model.clear()
+            self._reducer.zero_grad()
 
     def gather(self, rows: torch.Tensor) -> torch.Tensor:
         """Concatenate a tensor of all ranks along dimension 0, differentiably. Collective.
@@ -163,14 +182,14 @@ class Attached(Door):
         Returns:
             (samples of all ranks, ...), the same on all ranks.
         """
-        from hpctrain.custom_loop.all_gather import gather_rows
+        from hpctrain.custom_loop.all_gather import all_gather_rows
 
-        return gather_rows(self._comm, rows, self._passes)
+        return all_gather_rows(self._comm, rows, self._coordinator)
 
-    def _come(self, point: At) -> None:
-        self._passes.meet(point)
+    def _rendezvous(self, point: SyncPoint) -> None:
+        self._coordinator.rendezvous(point)
 
-    def _wait_for_all(self) -> None:
+    def _wait_for_all_ranks(self) -> None:
         """Wait until all ranks have left their training loops. Collective.
 
         A rank that left early takes part in the others' passes with zero gradients, and then takes
@@ -179,57 +198,62 @@ class Attached(Door):
         Raises:
             NonFinite: a GPU has skipped the last update.
         """
-        missed = self._passes.leave()
-        behind = [int(text) for text in self._model.comm.allgather_bytes(str(missed).encode())]
+        missed = self._coordinator.join()
+        behind = [int(text) for text in self._reducer.comm.allgather_bytes(str(missed).encode())]
         if any(behind):
-            self._model.take_from(behind.index(min(behind)))
-        self._finite_only.require_last()
+            self._reducer.broadcast_from(behind.index(min(behind)))
+        self._non_finite_guard.check_previous_step()
 
-    def _end(self, *, together: bool) -> None:
+    def _detach_model(self, *, collective: bool) -> None:
         """Remove the hooks and, with `collective`, make the buffers equal on all ranks.
 
         Floating-point buffers are averaged, and the others are broadcast from rank 0.
         """
-        self._passes.models.remove(self._model)
-        self.undo.close()
-        if together:
-            for name, buffer in self._model.flat.buffers.items():
+        self._coordinator.reducers.remove(self._reducer)
+        self.cleanup.close()
+        if collective:
+            for name, buffer in self._reducer.flat.buffers.items():
                 if buffer.is_floating_point() or buffer.is_complex():
-                    buffer.copy_(summed(self._comm, buffer) / self.size)
+                    buffer.copy_(allreduce_tensor(self._comm, buffer) / self.size)
                 else:  # a count, a table or a mask
-                    buffer.copy_(from_root(self._comm, buffer, name))
-        super()._end(together=together)
-        if not self._passes.models:
-            self._passes.close(together=together)
+                    buffer.copy_(broadcast_object(self._comm, buffer, name))
+        super()._detach_model(collective=collective)
+        if not self._coordinator.reducers:
+            self._coordinator.close(collective=collective)
 
-    def _before_update(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Reject an optimizer step that would make the ranks diverge, or wrap its closure."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
-            return (args[0],), {"closure": lambda: self._closure(optimizer, closure)}
-        require_ready(self._model, self._passes)
-        self._finite_only.begin(optimizer)
-        self._model.mark_used(optimizer)
+            return (args[0],), {"closure": lambda: self._run_closure(optimizer, closure)}
+        check_grads_synced(self._reducer, self._coordinator)
+        self._non_finite_guard.before_step(optimizer)
+        self._reducer.mark_grads_applied(optimizer)
         return None
 
-    def _closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
+    def _run_closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
         """Run an optimizer's closure and return the global loss, so that line searches agree."""
         with torch.enable_grad():
             loss = closure()
-        self._model.mark_used(optimizer)
-        if self._passes.sums:
-            return self.sum(loss.detach() * (self._passes.weight > 0))
-        return self.mean(loss.detach(), self._passes.weight)
+        self._reducer.mark_grads_applied(optimizer)
+        if self._coordinator.sums_grads:
+            return self.sum(loss.detach() * (self._coordinator.last_weight > 0))
+        return self.mean(loss.detach(), self._coordinator.last_weight)
 
-    def _after_update(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _check_params_in_sync(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Compare the ranks' parameter checksums after updates 1, 2, 4, ..., then periodically."""
         self._updates += 1
-        periodic = self._updates % _CHECK_AT_MOST_EVERY == 0
-        if not periodic and (self._updates > _CHECK_AT_MOST_EVERY or self._updates.bit_count() > 1):
+        periodic = self._updates % _MAX_CHECK_INTERVAL == 0
+        if not periodic and (self._updates > _MAX_CHECK_INTERVAL or self._updates.bit_count() > 1):
             return
-        if self._passes.meet(At.CHECK)[At.CHECK] < self._model.comm.size:
+        if (
+            self._coordinator.rendezvous(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK]
+            < self._reducer.comm.size
+        ):
             return  # some have left their loop
-        if not all_equal(self._model.comm, checksum(self._model.trained())):
+        if not equal_on_all_ranks(
+            self._reducer.comm, checksum_tensors(self._reducer.trainable_tensors())
+        ):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
                 f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "
@@ -237,35 +261,47 @@ class Attached(Door):
                 "numbers that are not the same on all ranks"
             )
 
-    def _take_in_new(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+    def _register_new_parameters(
+        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
+    ) -> None:
         """Start averaging parameters that were added to the model and to an optimizer.
 
         Runs before every optimizer's step, and is collective only if there are such parameters.
         Also rejects a step inside `backward()`.
         """
-        params, previous = _by_id(optimizer_params(optimizer)), self._known.get(optimizer, {})
-        if torch_compat.backward_pass_id() is not None and params.keys() & self._held.keys():
+        params, previous = (
+            _index_by_id(optimizer_params(optimizer)),
+            self._known_params.get(optimizer, {}),
+        )
+        if (
+            torch_compat.backward_pass_id() is not None
+            and params.keys() & self._synced_params.keys()
+        ):
             raise UsageError(
                 "an optimizer steps inside backward(), where the gradients are still local: "
                 "they are averaged at its end. Call optimizer.step() after it"
             )
-        if optimizer not in self._optimizers and params.keys() & self._held.keys():
-            self._model.by_hand |= self._model.averaged  # it may replace the attached one
+        if optimizer not in self._optimizers and params.keys() & self._synced_params.keys():
+            self._reducer.manual_updates |= (
+                self._reducer.grads_averaged
+            )  # it may replace the attached one
         if previous.keys() == params.keys():
             return
-        self._known[optimizer] = params
+        self._known_params[optimizer] = params
         if optimizer in self._optimizers:
-            require_own(self._model.given, optimizer)
-        present = _by_id(self._model.given.parameters())
-        new = [p for key, p in params.items() if key in present.keys() - self._held.keys()]
+            check_model_and_optimizer(self._reducer.user_model, optimizer)
+        present = _index_by_id(self._reducer.user_model.parameters())
+        new = [p for key, p in params.items() if key in present.keys() - self._synced_params.keys()]
         if not new:
             return
-        take_new(self._comm, new)
-        self._model.add(new, self._passes.pending)
-        self._held = {n: p for n, p in present.items() if n in self._held or n in params}
+        broadcast_new_parameters(self._comm, new)
+        self._reducer.add_parameters(new, self._coordinator.grad_scale)
+        self._synced_params = {
+            n: p for n, p in present.items() if n in self._synced_params or n in params
+        }
 
 
-def _by_id(parameters: Iterable[torch.nn.Parameter]) -> dict[int, torch.nn.Parameter]:
+def _index_by_id(parameters: Iterable[torch.nn.Parameter]) -> dict[int, torch.nn.Parameter]:
     """Map `id(parameter)` to each parameter, in order; the references keep the ids unique.
 
     Local.

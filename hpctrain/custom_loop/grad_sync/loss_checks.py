@@ -15,28 +15,33 @@ from torch import Tensor
 from hpctrain import torch_compat
 from hpctrain.transport.thread_stacks import thread_stacks
 
-_AS_IT_IS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
+_SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
 """Operations after which a sum is still a sum."""
-_NO_SAMPLES = frozenset({"StackBackward0", "CatBackward0", "MulBackward0", "DivBackward0"})
+_TERM_COMBINING_OPS = frozenset({"StackBackward0", "CatBackward0", "MulBackward0", "DivBackward0"})
 """Operations whose elements may be loss terms, or weighted by numbers that add up to 1."""
-_TURNED = frozenset({"TBackward0", "TransposeBackward0", "PermuteBackward0"})
-_SCALED = _TURNED | {"MulBackward0", "DivBackward0", "ToCopyBackward0"}
-_MOST_NODES = 100
+_TRANSPOSE_OPS = frozenset({"TBackward0", "TransposeBackward0", "PermuteBackward0"})
+_TRANSPOSE_OR_SCALE_OPS = _TRANSPOSE_OPS | {"MulBackward0", "DivBackward0", "ToCopyBackward0"}
+_MAX_NODES = 100
 
 
-def remark_on_loss(thread: int, ranks: int) -> str | None:
+def loss_reduction_warning(thread: int, ranks: int) -> str | None:
     """Return a warning if the loss looks summed over the batch or contrastive, else None. Local.
 
     This is a heuristic. `thread` identifies the thread that has called `backward()` on the loss.
     """
-    losses = [loss.grad_fn for loss in _losses(thread)]
-    if any(map(_sums, _reached(losses, _AS_IT_IS))):
+    losses = [loss.grad_fn for loss in _find_backward_roots(thread)]
+    if any(map(_is_sum_node, _walk_graph(losses, _SUM_PRESERVING_OPS))):
         return (
             "the loss seems to be a sum over the batch, and gradients are averaged: they are "
             f'1/{ranks} of what one process has. hpctrain.attach(..., loss="sum") adds them up; or '
             "divide the loss by the number of samples"
         )
-    if any(map(_compares, _reached(losses, _AS_IT_IS | _NO_SAMPLES | {"NllLossBackward0"}))):
+    if any(
+        map(
+            _is_contrastive_node,
+            _walk_graph(losses, _SUM_PRESERVING_OPS | _TERM_COMBINING_OPS | {"NllLossBackward0"}),
+        )
+    ):
         return (
             "the loss seems to compare the samples of a batch with each other, and each rank sees "
             "only its own samples. x = sync.gather(x) gives it the rows of all ranks"
@@ -44,17 +49,17 @@ def remark_on_loss(thread: int, ranks: int) -> str | None:
     return None
 
 
-def sums_over_batch(loss: Tensor) -> bool:
+def is_sum_over_batch(loss: Tensor) -> bool:
     """Return True if every term of the loss appears to be a sum over the batch. Local."""
-    through = _AS_IT_IS | {"MulBackward0"}  # multiplication by a scalar
-    terms = [node for node in _reached([loss.grad_fn], through) if node.name() not in through]
-    return bool(terms) and all(map(_sums, terms))
+    through = _SUM_PRESERVING_OPS | {"MulBackward0"}  # multiplication by a scalar
+    terms = [node for node in _walk_graph([loss.grad_fn], through) if node.name() not in through]
+    return bool(terms) and all(map(_is_sum_node, terms))
 
 
-def _reached(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
+def _walk_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
     """Yield the autograd nodes and their inputs, descending only through the named operations."""
     nodes = list(nodes)
-    for _ in range(_MOST_NODES):
+    for _ in range(_MAX_NODES):
         if not nodes:
             return
         if (node := nodes.pop()) is not None:
@@ -63,33 +68,36 @@ def _reached(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
                 nodes += [parent for parent, _ in node.next_functions]
 
 
-def _sums(node: Any) -> bool:
+def _is_sum_node(node: Any) -> bool:
     """Return True if the autograd node appears to sum a per-sample value over the batch."""
-    adds = node.name() == "SumBackward0" and node.next_functions[0][0].name() not in _NO_SAMPLES
+    adds = (
+        node.name() == "SumBackward0"
+        and node.next_functions[0][0].name() not in _TERM_COMBINING_OPS
+    )
     return adds or torch_compat.is_sum_reduction(node)
 
 
-def _compares(node: Any) -> bool:
+def _is_contrastive_node(node: Any) -> bool:
     """Return True if the node is a log-softmax over a square product of two activations."""
     if node.name() != "LogSoftmaxBackward0" or len(set(torch_compat.node_output_shape(node))) != 1:
         return False
-    product = _before(node.next_functions[0][0], _SCALED)
+    product = _skip_ops(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
     if product is None or product.name() != "MmBackward0":
         return False
-    factors = [_before(factor, _TURNED) for factor, _ in product.next_functions]
+    factors = [_skip_ops(factor, _TRANSPOSE_OPS) for factor, _ in product.next_functions]
     return all(
         factor is not None and factor.next_functions for factor in factors
     )  # both are activations
 
 
-def _before(node: Any, names: frozenset[str]) -> Any:
+def _skip_ops(node: Any, names: frozenset[str]) -> Any:
     """Follow first inputs back through the named operations, and return the first other node."""
     while node is not None and node.name() in names:
         node = node.next_functions[0][0]
     return node
 
 
-def _losses(thread: int) -> Iterator[Tensor]:
+def _find_backward_roots(thread: int) -> Iterator[Tensor]:
     """Yield the tensors on which `thread` has called `backward()`, found on its stack.
 
     On a GPU, hooks run in autograd's own threads while the loop's thread waits in torch.autograd.

@@ -13,23 +13,23 @@ from torch import Tensor, nn
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel
-from hpctrain.state import Span
+from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import Communicator
 
 
-def by_parameter(
+def residuals_by_parameter(
     exchange: Exchange, flat: FlatModel, comm: Communicator
 ) -> dict[nn.Parameter, Tensor]:
     """Return each parameter's error-feedback residual, summed over all ranks. Collective."""
     total_P = torch.zeros(flat.n_params, device="cpu")
     for placed in exchange.state().tensors.values():
         if placed.pieces:
-            total_P.index_add_(0, _entries(placed.pieces.spans), placed.tensor.cpu())
+            total_P.index_add_(0, _span_indices(placed.pieces.spans), placed.tensor.cpu())
     comm.allreduce(total_P.numpy())
     return dict(zip(flat.parameters, flat.views(total_P), strict=True))
 
 
-def take_over(
+def load_residuals(
     exchange: Exchange, flat: FlatModel, residuals: Mapping[nn.Parameter, Tensor]
 ) -> None:
     """Load per-parameter residuals into an exchange, split equally among its senders. Local."""
@@ -41,14 +41,14 @@ def take_over(
         if placed.pieces:
             spans = placed.pieces.spans
             values = torch.zeros(placed.tensor.shape, device="cpu")
-            share = total_P[_entries(spans[: len(spans) - placed.pieces.spare])]
+            share = total_P[_span_indices(spans[: len(spans) - placed.pieces.spare])]
             share /= placed.pieces.parties
             values[: len(share)] = share
             state.tensors[name] = replace(placed, tensor=values)
     exchange.load_state(state)
 
 
-def _entries(spans: Sequence[Span]) -> Tensor:
+def _span_indices(spans: Sequence[StridedRange]) -> Tensor:
     """Return the flat indices that the spans cover, as (N,) int64. Local.
 
     The result is empty on a rank that only reads the result of its node's exchange.

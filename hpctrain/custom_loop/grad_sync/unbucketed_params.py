@@ -10,25 +10,25 @@ from hpctrain.custom_loop.collectives import as_real
 from hpctrain.transport.communicator import Communicator
 
 
-def mean_gradient(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
+def allreduce_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
     """Return a parameter's `.grad` summed over ranks and divided by `divisor`. Collective.
 
     A gradient of None counts as zero.
     """
-    total = torch.zeros(parameter.shape, dtype=_summable(parameter), device="cpu")
+    total = torch.zeros(parameter.shape, dtype=_reduction_dtype(parameter), device="cpu")
     if parameter.grad is not None:
         total.copy_(parameter.grad.detach())
     comm.allreduce(as_real(total).view(-1).numpy())
     return total.div_(divisor).to(parameter)
 
 
-def mean_rows(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
+def allreduce_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
     """Return a sparse `.grad` summed over ranks and divided by `divisor`. Collective.
 
     The rows are all-gathered, so the result has the union of all ranks' rows.
     """
     rows = torch.empty(0, dtype=torch.int64, device="cpu")
-    values = torch.empty(0, *parameter.shape[1:], dtype=_summable(parameter), device="cpu")
+    values = torch.empty(0, *parameter.shape[1:], dtype=_reduction_dtype(parameter), device="cpu")
     if parameter.grad is not None:
         local = parameter.grad.detach().coalesce().cpu()
         rows, values = local.indices()[0], local.values().to(values.dtype)
@@ -45,7 +45,7 @@ def mean_rows(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tens
     return mean.coalesce().to(parameter)
 
 
-def entries(gradient: Tensor) -> Tensor:
+def stored_values(gradient: Tensor) -> Tensor:
     """Return a gradient's stored values as a dense real tensor. Local.
 
     A sparse gradient gives its nonzero rows, and a complex one gives (..., 2) pairs.
@@ -53,6 +53,6 @@ def entries(gradient: Tensor) -> Tensor:
     return as_real(gradient.coalesce().values() if gradient.is_sparse else gradient)
 
 
-def _summable(parameter: nn.Parameter) -> torch.dtype:
+def _reduction_dtype(parameter: nn.Parameter) -> torch.dtype:
     """Return the dtype to reduce in, at least float32: NumPy lacks bfloat16 and MPI both halves."""
     return torch.promote_types(parameter.dtype, torch.float32)

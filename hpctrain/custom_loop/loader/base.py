@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from hpctrain.custom_loop.loader.fingerprint import LoaderFingerprint
-from hpctrain.custom_loop.loader.sampler_epochs import SamplerEpochs
-from hpctrain.custom_loop.resume.loop_source_analysis import LoopSource
+from hpctrain.custom_loop.loader.sampler_epochs import SamplerEpochTracker
+from hpctrain.custom_loop.resume.loop_source_analysis import LoaderLoopChecker
 
 
 class TrackedLoader(ABC):
@@ -26,62 +26,62 @@ class TrackedLoader(ABC):
     the saved batch.
     """
 
-    _together = 1
+    _batches_per_step = 1
     """Number of the wrapped loader's batches that make up one batch of this loader."""
 
     _name = "the loader"
     """The loader's name in warnings."""
 
     def __init__(self) -> None:
-        self.passes = 0
+        self.num_passes = 0
         """Number of completed passes over the loader, including those before a resume."""
-        self._taken = 0
+        self._consumed = 0
         """Number of the wrapped loader's batches that were consumed in the current pass."""
         self.batches = self.samples = 0
         """Batches consumed in all passes, and their samples summed over all ranks."""
-        self.between: Callable[[], None] | None = None
+        self.on_batch_boundary: Callable[[], None] | None = None
         """Called before each batch, when all work on the previous one is done."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
         """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
-        self.skip = 0
+        self.passes_to_skip = 0
         """Passes that were completed before the resume; they now yield nothing."""
         self.is_finished = False
         """True if training ended early in a previous attempt, so that all passes are empty."""
-        self.done = 0
+        self.passes_in_iteration = 0
         """Passes completed in the current iteration of the `epochs` or `steps` loop."""
-        self._looks: list[int] = []
+        self._peek_ranges: list[int] = []
         """Alternating start and stop indices of the passes that were left after one batch.
 
         Such a pass is a peek, as by `next(iter(loader))`.
         """
-        self.counts = True
+        self.counts_in_iteration = True
         """True if the current pass began in the current iteration, and so counts for it."""
-        self.in_use = False
+        self.batch_in_use = False
         """True if the loop still needs its last batch, which is then repeated after a resume."""
-        self.ahead = 0
+        self.num_prefetched = 0
         """Batches that the loop has fetched but not trained on whenever it requests another."""
-        self._goes_on = False
+        self._is_resuming = False
         """True if the next pass resumes at `batch` instead of starting from the beginning."""
-        self._began: Any = None
+        self._pass_start_state: Any = None
         """The state at the start of the current pass, from which a resume replays its order."""
-        self._reader: object | None = None
+        self._active_reader: object | None = None
         """Token that identifies the running training iterator; None between passes."""
         self._endless = False
         """True if an endless iterator, which outlives the loop's iterations, reads the passes."""
         # A reference cycle would keep the loader's worker processes alive.
-        self._warn = partial(TrackedLoader._warn_by_name, weakref.proxy(self))
-        self._loop_source = LoopSource(self._warn)
+        self._warn = partial(TrackedLoader._warn_with_name, weakref.proxy(self))
+        self._loop_source = LoaderLoopChecker(self._warn)
 
-    def _watch(self, loader: Any, ranks: int) -> None:
+    def _init_resume_checks(self, loader: Any, ranks: int) -> None:
         """Set up the fingerprint and `set_epoch` tracking; subclasses call it in `__init__`."""
-        self._fingerprint = LoaderFingerprint(loader, self._given_length(), ranks, self._warn)
-        self._epochs = SamplerEpochs(loader, self._warn)
+        self._fingerprint = LoaderFingerprint(loader, self._wrapped_length(), ranks, self._warn)
+        self._epochs = SamplerEpochTracker(loader, self._warn)
 
-    def _given_length(self) -> int | None:
+    def _wrapped_length(self) -> int | None:
         """Return the length of the wrapped `DataLoader`, or None if it has none."""
         return self.length
 
-    def _warn_by_name(self, category: str, text: str) -> None:
+    def _warn_with_name(self, category: str, text: str) -> None:
         """Emit a resume warning that starts with the loader's name."""
         self.warn(category, f"{self._name} {text}")
 
@@ -90,7 +90,7 @@ class TrackedLoader(ABC):
         """Return the number of batches in one pass."""
 
     @abstractmethod
-    def _batches(self, start: int) -> Iterator[tuple[Any, int]]:
+    def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
         """Yield (batch, global sample count) for one pass, skipping `start` wrapped batches."""
 
     @property
@@ -99,7 +99,7 @@ class TrackedLoader(ABC):
 
         Local.
         """
-        return -(-self._taken // self._together)
+        return -(-self._consumed // self._batches_per_step)
 
     @property
     def first_batch(self) -> int:
@@ -108,7 +108,11 @@ class TrackedLoader(ABC):
         It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
         uninterrupted run does.
         """
-        return self.batch if self._goes_on and not self.skip and torch.is_grad_enabled() else 0
+        return (
+            self.batch
+            if self._is_resuming and not self.passes_to_skip and torch.is_grad_enabled()
+            else 0
+        )
 
     @property
     def length(self) -> int | None:
@@ -119,92 +123,92 @@ class TrackedLoader(ABC):
             return None
 
     @property
-    def at_end(self) -> bool:
+    def is_exhausted(self) -> bool:
         """True if the current pass is known to have yielded its last batch. Local."""
         return self.length is not None and self.batch >= self.length
 
     @property
-    def is_read(self) -> bool:
+    def is_iterating(self) -> bool:
         """True while a training loop is in the middle of a pass over the loader. Local."""
-        return self._reader is not None
+        return self._active_reader is not None
 
-    def begin_number(self) -> None:
+    def on_loop_iteration(self) -> None:
         """Record that a loop over `epochs` or `steps` starts its next iteration. Local."""
-        if not self._goes_on:
-            self._endless = self.is_read
+        if not self._is_resuming:
+            self._endless = self.is_iterating
 
-    def _note_iter(self, loader: object) -> None:
+    def _on_iter_called(self, loader: object) -> None:
         """Inspect the script's call of `iter(loader)`; must be called directly by `__iter__`."""
-        if self.between is None or not torch.is_grad_enabled():
+        if self.on_batch_boundary is None or not torch.is_grad_enabled():
             return
-        self._loop_source.check_iter(sys._getframe(2), loader)
+        self._loop_source.warn_on_cycle(sys._getframe(2), loader)
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
-            self._endless, self.skip = True, 0
+            self._endless, self.passes_to_skip = True, 0
 
-    def _train(self) -> Iterator[Any]:
+    def _iter_training_batches(self) -> Iterator[Any]:
         """Yield the batches of the next pass that have not been trained on yet."""
         if self.is_finished:
             return
-        if self.skip:
-            was_peek = bisect(self._looks, self.passes - self.skip) % 2
-            self.skip -= 1
+        if self.passes_to_skip:
+            was_peek = bisect(self._peek_ranges, self.num_passes - self.passes_to_skip) % 2
+            self.passes_to_skip -= 1
             if (
                 was_peek
             ):  # the script needs that batch again; the restore undoes what it does with it
-                yield from self._look()
+                yield from self._peek_batch()
             return
-        self.leave()
-        if self._goes_on:
+        self.abandon_pass()
+        if self._is_resuming:
             self._epochs.resume_pass(endless=self._endless)
         else:
             self._epochs.begin_pass(endless=self._endless)
-        self._goes_on = False
-        reader = self._reader = object()
+        self._is_resuming = False
+        reader = self._active_reader = object()
         try:
-            yield from self._pass()
+            yield from self._iter_and_count()
         finally:
-            if self._reader is reader:
-                self._reader = None
+            if self._active_reader is reader:
+                self._active_reader = None
 
-    def follow(self, callback: Callable[[], None] | None) -> None:
+    def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Start tracking, with `callback` called before each batch; None stops tracking. Local."""
-        self.between = callback
+        self.on_batch_boundary = callback
 
-    def _look(self) -> Iterator[Any]:
+    def _peek_batch(self) -> Iterator[Any]:
         """Yield the first batch of a pass without advancing the loader's position."""
-        return (batch for batch, _ in islice(self._batches(0), 1))
+        return (batch for batch, _ in islice(self._iter_batches(0), 1))
 
-    def leave(self) -> None:
+    def abandon_pass(self) -> None:
         """End the current pass early, even though its iterator may still exist. Local."""
-        self._reader = None
-        self.end_left_pass()
+        self._active_reader = None
+        self.end_abandoned_pass()
 
-    def end_left_pass(self) -> None:
+    def end_abandoned_pass(self) -> None:
         """Count a pass that the loop broke out of as finished, so the next starts afresh. Local."""
-        if self._taken and not self.is_read and not self._goes_on:
+        if self._consumed and not self.is_iterating and not self._is_resuming:
             if self.batch == 1:
-                if self._looks[-1:] == [self.passes]:
-                    self._looks.pop()
+                if self._peek_ranges[-1:] == [self.num_passes]:
+                    self._peek_ranges.pop()
                 else:
-                    self._looks.append(self.passes)
-                self._looks.append(self.passes + 1)
+                    self._peek_ranges.append(self.num_passes)
+                self._peek_ranges.append(self.num_passes + 1)
             self._end_pass()
 
-    def _pass(self) -> Iterator[Any]:
+    def _iter_and_count(self) -> Iterator[Any]:
         """Yield the rest of the current pass, with the callback before each batch, and count it."""
-        batches, is_first = self._batches(self._taken), True
+        batches, is_first = self._iter_batches(self._consumed), True
         while True:
-            if self.between is not None:
-                self.between()
+            if self.on_batch_boundary is not None:
+                self.on_batch_boundary()
                 if is_first:
-                    self._loop_source.check_next(sys._getframe())
+                    self._loop_source.warn_on_restarting_counter(sys._getframe())
             is_first = False
             item = next(batches, None)
             if item is None:
                 break
             batch, samples = item
-            self._taken += self._together
+            self._consumed += self._batches_per_step
             self.batches += 1
             self.samples += samples
             yield batch
@@ -212,35 +216,42 @@ class TrackedLoader(ABC):
 
     def _end_pass(self) -> None:
         """Count the current pass as completed and reset the position within it."""
-        self.passes, self._taken = self.passes + 1, 0
-        self.done += self.counts
-        self._endless |= not self.counts
-        self.counts, self._began = True, None
+        self.num_passes, self._consumed = self.num_passes + 1, 0
+        self.passes_in_iteration += self.counts_in_iteration
+        self._endless |= not self.counts_in_iteration
+        self.counts_in_iteration, self._pass_start_state = True, None
         self._fingerprint.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loader's position (pass and batch) for a checkpoint. Local."""
         return {
-            "passes": self.passes,
-            "done": self.done,
-            "taken": max(self._taken - (self.in_use + self.ahead) * self._together, 0),
-            "looks": self._looks,
+            "passes": self.num_passes,
+            "done": self.passes_in_iteration,
+            "taken": max(
+                self._consumed - (self.batch_in_use + self.num_prefetched) * self._batches_per_step,
+                0,
+            ),
+            "looks": self._peek_ranges,
             "batches": self.batches,
             "samples": self.samples,
             "fingerprint": self._fingerprint.state(),
-            "epochs": self._epochs.current if self.is_read or self._goes_on else {},
+            "epochs": self._epochs.current_epochs if self.is_iterating or self._is_resuming else {},
             "endless": self._endless,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
-        self.passes, self.done, self._looks = state["passes"], state["done"], state["looks"]
+        self.num_passes, self.passes_in_iteration, self._peek_ranges = (
+            state["passes"],
+            state["done"],
+            state["looks"],
+        )
         self.batches, self.samples = state["batches"], state["samples"]
-        self._taken, self._goes_on = state["taken"], True
+        self._consumed, self._is_resuming = state["taken"], True
         self._endless = state.get("endless", False)
         self._epochs.load(state.get("epochs", {}))
 
-    def _compare(self, state: dict[str, Any]) -> None:
+    def _compare_with_checkpoint(self, state: dict[str, Any]) -> None:
         """Warn if the loader has changed, and convert the position to a new batch size."""
         if "fingerprint" in state:  # older checkpoints have none
-            self._taken = self._fingerprint.resume(state["fingerprint"], self._taken)
+            self._consumed = self._fingerprint.compare_sizes(state["fingerprint"], self._consumed)

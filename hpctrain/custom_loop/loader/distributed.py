@@ -28,44 +28,44 @@ from torch import nn
 from torch.optim.swa_utils import update_bn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
 
-from hpctrain.custom_loop.collectives import all_equal, from_root
+from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.loader import rank_reader
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.fingerprint import KEPT_INDICES
-from hpctrain.custom_loop.loader.sampler_state import in_blocks
-from hpctrain.data.stateless_rng import Purpose, sample_bits
+from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
+from hpctrain.custom_loop.loader.sampler_state import draw_in_seeded_blocks
+from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.worker_sockets import require_short_tmpdir
+from hpctrain.transport.worker_sockets import check_tmpdir_length
 
-_CODE = inspect.unwrap(update_bn).__code__
+_UPDATE_BN_CODE = inspect.unwrap(update_bn).__code__
 
 
 @dataclass
-class SampleCount:
+class BatchNormWeights:
     """This rank's weight in synchronized batch normalization during `update_bn`."""
 
-    factor: float = 0.0
-    pending: float = 1.0
+    loss_weight: float = 0.0
+    grad_scale: float = 1.0
     """Always 1, because `update_bn` runs no backward pass."""
 
 
-def normalised_model() -> nn.Module | None:
+def find_update_bn_model() -> nn.Module | None:
     """Return the model of a running `torch.optim.swa_utils.update_bn` call, or None. Local."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code is not _CODE:
+    while frame is not None and frame.f_code is not _UPDATE_BN_CODE:
         frame = frame.f_back
     return None if frame is None else frame.f_locals["model"]
 
 
-_AHEAD = 64
+_BATCHES_PER_BROADCAST = 64
 """Number of training batches whose indices rank 0 draws and broadcasts at a time."""
-_Counts = tuple[int, int, tuple[int, list[Any]]]
+_BatchInfo = tuple[int, int, tuple[int, list[Any]]]
 """A batch's local and global sample counts, and its entry for the loader fingerprint."""
 
 
-class SharedLoader(TrackedLoader):
+class DistributedLoader(TrackedLoader):
     """A `DataLoader` wrapper that yields this rank's part of every batch; returned by `share`.
 
     Attributes that it does not have, such as `dataset` or `sampler`, come from the wrapped loader.
@@ -86,34 +86,34 @@ class SharedLoader(TrackedLoader):
         comm: Communicator,
         *,
         per_rank: bool,
-        weigh: Callable[[float], None],
-        begin: Callable[[bool], None],
+        set_weight: Callable[[float], None],
+        on_start: Callable[[bool], None],
     ) -> None:
         super().__init__()
-        _require_divisible(loader)
+        _check_splittable(loader)
         if loader.num_workers:
-            require_short_tmpdir()
-        _require_same_split(loader.dataset, comm)
-        self._wrapped, self._comm, self._weigh = loader, comm.duplicate(), weigh
-        self._begins, self._factor = begin, 1.0
-        self._together = comm.size if per_rank else 1
-        self._seed = int(from_root(comm, torch.initial_seed() % 2**63, "the seed"))
-        self._asked = rank_reader.Asked()
-        self._own_way = rank_reader.goes_its_own_way(loader)
-        if self._own_way and self.length is None:
+            check_tmpdir_length()
+        _check_same_subset(loader.dataset, comm)
+        self._wrapped, self._comm, self._set_weight = loader, comm.duplicate(), set_weight
+        self._on_start, self._loss_weight = on_start, 1.0
+        self._batches_per_step = comm.size if per_rank else 1
+        self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
+        self._rank_sampler = rank_reader.RankBatchSampler()
+        self._overrides_iter = rank_reader.overrides_iteration(loader)
+        if self._overrides_iter and self.length is None:
             raise UsageError(
                 f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = rank_reader.reading_part(loader, self._asked, self._seed)
-        self._watch(loader, comm.size)
+        self._loader = rank_reader.make_rank_loader(loader, self._rank_sampler, self._seed)
+        self._init_resume_checks(loader, comm.size)
 
     def __len__(self) -> int:
         """Return the number of global batches in an epoch."""
         assert self._wrapped.batch_sampler is not None
-        return -(-len(self._wrapped.batch_sampler) // self._together)  # type: ignore[arg-type]
+        return -(-len(self._wrapped.batch_sampler) // self._batches_per_step)  # type: ignore[arg-type]
 
-    def _given_length(self) -> int | None:
+    def _wrapped_length(self) -> int | None:
         return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
@@ -126,73 +126,75 @@ class SharedLoader(TrackedLoader):
         may get different numbers of batches. Such a pass does not advance the loader's position,
         even inside a training pass.
         """
-        self._note_iter(self)
-        return self._read(trains=torch.is_grad_enabled())
+        self._on_iter_called(self)
+        return self._iter_pass(training=torch.is_grad_enabled())
 
-    def _read(self, *, trains: bool) -> Iterator[Any]:
+    def _iter_pass(self, *, training: bool) -> Iterator[Any]:
         """Yield the batches of a training pass, a validation pass or an `update_bn` pass."""
-        if self._comm.size > 1 and (model := normalised_model()) is not None:
-            yield from self._normalise(model)
+        if self._comm.size > 1 and (model := find_update_bn_model()) is not None:
+            yield from self._iter_for_update_bn(model)
             return
-        self._begins(trains)
-        evaluated = (batch for batch, _ in self._batches(0, trains=False))
-        yield from self._train() if trains else evaluated
+        self._on_start(training)
+        evaluated = (batch for batch, _ in self._iter_batches(0, training=False))
+        yield from self._iter_training_batches() if training else evaluated
 
-    def _normalise(self, model: nn.Module) -> Iterator[Any]:
+    def _iter_for_update_bn(self, model: nn.Module) -> Iterator[Any]:
         """Yield the batches of an `update_bn` pass, with batch normalization synchronized.
 
         All ranks get the running statistics of a single process. The loader's position is
         unchanged.
         """
-        from hpctrain.models.sync_batchnorm import sync_batch_norms
+        from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
-        before, weights = self._factor, SampleCount()
-        undo = sync_batch_norms(model, self._comm, weights)
+        before, weights = self._loss_weight, BatchNormWeights()
+        undo = convert_to_sync_batchnorm(model, self._comm, weights)
         try:
-            for batch, _ in self._batches(0):  # which also updates layers that were synced before
-                weights.factor = self._factor
+            for batch, _ in self._iter_batches(
+                0
+            ):  # which also updates layers that were synced before
+                weights.loss_weight = self._loss_weight
                 yield batch
         finally:
             undo()
-            self._tell(before)
+            self._publish_loss_weight(before)
 
-    def _tell(self, weight: float) -> None:
+    def _publish_loss_weight(self, weight: float) -> None:
         """Store this rank's loss weight for the next batch, and pass it to `set_weight`."""
-        self._factor = weight
-        self._weigh(weight)
+        self._loss_weight = weight
+        self._set_weight(weight)
 
-    def _batches(self, start: int, *, trains: bool = True) -> Iterator[tuple[Any, int]]:
+    def _iter_batches(self, start: int, *, training: bool = True) -> Iterator[tuple[Any, int]]:
         """Yield (local batch, global sample count), skipping `start` wrapped batches.
 
         Collective.
         """
-        infos: deque[_Counts] = deque()
-        requests: Iterable[Any] = self._mine(start, trains, infos)
-        is_tracked = trains and self.is_read and start == self._taken
-        if self._own_way:
+        infos: deque[_BatchInfo] = deque()
+        requests: Iterable[Any] = self._iter_local_indices(start, training, infos)
+        is_tracked = training and self.is_iterating and start == self._consumed
+        if self._overrides_iter:
             requests = list(requests)  # broadcast now: the loader may fetch in another thread
-        self._asked.batches = requests
-        self._asked.thread = None if self._wrapped.num_workers else get_ident()
-        for batch in rank_reader.batches_of(self._loader):
-            self._require_as_asked(bool(infos))
+        self._rank_sampler.batches = requests
+        self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
+        for batch in rank_reader.iter_loader(self._loader):
+            self._check_subclass_batches(bool(infos))
             num_local, num_global, last = infos.popleft()
             if is_tracked:
-                self._fingerprint.last = last
-            if trains:
-                self._tell(num_local * self._comm.size / num_global)
+                self._fingerprint.last_batch = last
+            if training:
+                self._publish_loss_weight(num_local * self._comm.size / num_global)
             yield batch, num_global
-        self._require_as_asked(not infos)
-        if trains:
-            self._tell(1.0)
+        self._check_subclass_batches(not infos)
+        if training:
+            self._publish_loss_weight(1.0)
 
-    def _require_as_asked(self, counts_match: bool) -> None:
+    def _check_subclass_batches(self, counts_match: bool) -> None:
         """Check that a `DataLoader` subclass has yielded exactly the requested batches. Local.
 
         Raises:
             UsageError: It read them in another thread, or the batch counts do not match.
         """
         name = type(self._wrapped).__name__
-        if self._asked.refused:
+        if self._rank_sampler.wrong_thread:
             raise UsageError(
                 f"{name} reads its data in a thread, whose random transforms would disturb the "
                 "loop's RNG; give it num_workers=1 or more"
@@ -206,33 +208,37 @@ class SharedLoader(TrackedLoader):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position and the sampler's RNG state, valid for any world size. Local."""
-        rng = self._own_generator()
-        rng_state = rng.get_state() if rng is not None and self._began is None else self._began
+        rng = self._find_sampler_generator()
+        rng_state = (
+            rng.get_state()
+            if rng is not None and self._pass_start_state is None
+            else self._pass_start_state
+        )
         return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
         # Older checkpoints count global batches of their world size.
-        older = {"done": state["passes"], "taken": state.get("batch", 0) * self._together}
+        older = {"done": state["passes"], "taken": state.get("batch", 0) * self._batches_per_step}
         # They store only the number of peeks before the first loop.
         peeks = state.get("looks", 0)
         peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
         super().load_state_dict(older | state | {"looks": peeks})
-        self._seed, self._began = state["seed"], state["sampler"]
-        self._compare(state)
+        self._seed, self._pass_start_state = state["seed"], state["sampler"]
+        self._compare_with_checkpoint(state)
 
-    def _mine(
-        self, consumed: int, training: bool, infos: deque[_Counts]
+    def _iter_local_indices(
+        self, consumed: int, training: bool, infos: deque[_BatchInfo]
     ) -> Iterator[list[tuple[Any, int]]]:
         """Yield this rank's (sample index, transform seed) pairs for each batch. Collective.
 
         Also appends each batch's `_BatchInfo` to `infos`.
         """
-        batches = self._drawn(training)
+        batches = self._broadcast_batches(training)
         if consumed:
-            batches = self._fingerprint.checked(batches)
+            batches = self._fingerprint.verify_order(batches)
         offset = sum(len(batch) for batch in islice(batches, consumed))
-        while group := list(islice(batches, self._together)):
+        while group := list(islice(batches, self._batches_per_step)):
             batch = [index for indices in group for index in indices]
             positions = np.arange(offset, offset + len(batch))
             offset += len(batch)
@@ -240,35 +246,46 @@ class SharedLoader(TrackedLoader):
             start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
             if start == stop and not training:
                 continue
-            infos.append((stop - start, len(batch), (consumed, group[-1][:KEPT_INDICES])))
+            infos.append((stop - start, len(batch), (consumed, group[-1][:FINGERPRINT_INDICES])))
             # A rank without samples gets one padding sample of weight 0, to join all collectives.
             local = slice(start, stop) if start < stop else slice(0, 1)
-            bits = sample_bits(Purpose.AUGMENT, self._seed, self.passes, positions[local])
+            bits = per_sample_seeds(
+                RngStream.AUGMENT, self._seed, self.num_passes, positions[local]
+            )
             yield list(zip(batch[local], bits.tolist(), strict=True))
 
-    def _drawn(self, training: bool) -> Iterator[list[Any]]:
+    def _broadcast_batches(self, training: bool) -> Iterator[list[Any]]:
         """Yield the index batches that rank 0's sampler draws, on all ranks. Collective.
 
         A validation pass is broadcast all at once: ranks consume different numbers of its batches,
         and one that leaves early would miss a later broadcast.
         """
-        size = self._together * (_AHEAD if training else max(_AHEAD, (self.length or 0) + 1))
-        blocks, is_last = in_blocks(self._order(), size, self._seed, self.passes), False
+        size = self._batches_per_step * (
+            _BATCHES_PER_BROADCAST
+            if training
+            else max(_BATCHES_PER_BROADCAST, (self.length or 0) + 1)
+        )
+        blocks, is_last = (
+            draw_in_seeded_blocks(self._draw_batches(), size, self._seed, self.num_passes),
+            False,
+        )
         while not is_last:
             block = [] if self._comm.rank else next(blocks)
-            is_last, block = from_root(self._comm, [len(block) < size, block], "a sampler's index")
+            is_last, block = broadcast_object(
+                self._comm, [len(block) < size, block], "a sampler's index"
+            )
             yield from block
 
-    def _order(self) -> Iterator[list[Any]]:
+    def _draw_batches(self) -> Iterator[list[Any]]:
         """Yield the sampler's index batches on rank 0, from the RNG state of the pass's start."""
-        if (generator := self._own_generator()) is not None:
-            if self._began is None:
-                self._began = generator.get_state()
-            generator.set_state(self._began)
+        if (generator := self._find_sampler_generator()) is not None:
+            if self._pass_start_state is None:
+                self._pass_start_state = generator.get_state()
+            generator.set_state(self._pass_start_state)
         assert self._wrapped.batch_sampler is not None
         yield from map(list, self._wrapped.batch_sampler)
 
-    def _own_generator(self) -> torch.Generator | None:
+    def _find_sampler_generator(self) -> torch.Generator | None:
         """Return the sampler's `torch.Generator`, or None if it uses the global RNG. Local."""
         batches = self._wrapped.batch_sampler
         for owner in (batches, getattr(batches, "sampler", None), self._wrapped):
@@ -277,7 +294,7 @@ class SharedLoader(TrackedLoader):
         return None
 
 
-def _require_divisible(loader: DataLoader[Any]) -> None:
+def _check_splittable(loader: DataLoader[Any]) -> None:
     """Check that the loader's batches can be split across ranks. Local.
 
     Raises:
@@ -300,7 +317,7 @@ def _require_divisible(loader: DataLoader[Any]) -> None:
         raise UsageError("a loader with batch_size=None has no batches to divide; give it a size")
 
 
-def _require_same_split(dataset: Dataset[Any], comm: Communicator) -> None:
+def _check_same_subset(dataset: Dataset[Any], comm: Communicator) -> None:
     """Check that a `Subset`, as from `random_split`, has the same indices on all ranks. Collective.
 
     Raises:
@@ -310,7 +327,7 @@ def _require_same_split(dataset: Dataset[Any], comm: Communicator) -> None:
     while isinstance(dataset, Subset):
         digest.update(np.asarray(dataset.indices).tobytes())
         dataset = dataset.dataset
-    if not all_equal(comm, digest.digest()):
+    if not equal_on_all_ranks(comm, digest.digest()):
         raise UsageError(
             "the ranks split the data set differently, and would train on each other's validation "
             "samples; call torch.manual_seed with the same number before random_split"

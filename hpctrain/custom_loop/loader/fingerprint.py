@@ -10,12 +10,16 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from hpctrain.custom_loop.collectives import fingerprint
-from hpctrain.data.nested_batch import tensors_of
+from hpctrain.custom_loop.collectives import hash_tensors
+from hpctrain.data.nested_batch import iter_leaves
 
-KEPT_INDICES = 8
+FINGERPRINT_INDICES = 8
 """Number of leading sample indices of a batch that the fingerprint stores."""
-_WORDS = {"batch size": "batch size", "samples": "data set length", "batches": "number of batches"}
+_SIZE_LABELS = {
+    "batch size": "batch size",
+    "samples": "data set length",
+    "batches": "number of batches",
+}
 
 
 class LoaderFingerprint:
@@ -41,19 +45,19 @@ class LoaderFingerprint:
         size = size if isinstance(size, int) else None
         self._sizes = {"batch size": size, "samples": samples, "batches": batches}
         self._ranks, self._warn = ranks, warn
-        self.last: tuple[int, Sequence[Any]] | None = None
+        self.last_batch: tuple[int, Sequence[Any]] | None = None
         """The 1-based number of the latest batch of this pass, and its first sample indices."""
-        self._first: str | None = None
+        self._first_batch_hash: str | None = None
         """Hash of the first batch of this pass, for an `IterableDataset`."""
 
     def state(self) -> dict[str, Any]:
         """Return the loader's sizes and order samples, for a checkpoint."""
         last = None
-        if self.last is not None and (indices := _integers(self.last[1])):
-            last = [self.last[0], indices]
-        return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first}
+        if self.last_batch is not None and (indices := _leading_indices(self.last_batch[1])):
+            last = [self.last_batch[0], indices]
+        return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first_batch_hash}
 
-    def resume(self, saved: dict[str, Any], consumed: int) -> int:
+    def compare_sizes(self, saved: dict[str, Any], consumed: int) -> int:
         """Warn about changed sizes, and return the number of batches to skip in the resumed pass.
 
         Args:
@@ -63,7 +67,7 @@ class LoaderFingerprint:
         now = self._sizes
         changed = [key for key in now if saved[key] and now[key] and saved[key] != now[key]]
         if not changed:
-            self.last, self._first = saved["last"], saved["first"]
+            self.last_batch, self._first_batch_hash = saved["last"], saved["first"]
             return consumed
         if "batch size" in changed:
             at_end = consumed == saved["batches"] and now["batches"]
@@ -81,40 +85,48 @@ class LoaderFingerprint:
                 "some samples and leave out others"
             )
         if saved["ranks"] == self._ranks or "samples" in changed:
-            values = [f"the {_WORDS[key]} was {saved[key]} and is {now[key]}" for key in changed]
+            values = [
+                f"the {_SIZE_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed
+            ]
             changes = "; ".join(values)
             self._warn("changed", f"has changed since the checkpoint: {changes}. {action}")
         return consumed
 
-    def checked(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def verify_order(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Wrap a sampler's batches so that a resumed pass checks the last consumed batch."""
-        return batches if self.last is None else self._compared(batches, *self.last)
+        return (
+            batches
+            if self.last_batch is None
+            else self._iter_and_compare(batches, *self.last_batch)
+        )
 
-    def _compared(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
+    def _iter_and_compare(
+        self, batches: Iterator[Any], at: int, saved: Sequence[Any]
+    ) -> Iterator[Any]:
         """Yield the batches, and warn if batch number `at` lacks the saved first indices."""
         for number, batch in enumerate(batches, 1):
             if number == at:
-                indices = _integers(batch if isinstance(batch, (list, tuple)) else [batch])
-                if indices != _integers(saved):
-                    self._warn_of_order(
-                        f"batch {at} of the epoch began with the samples {_integers(saved)} and "
+                indices = _leading_indices(batch if isinstance(batch, (list, tuple)) else [batch])
+                if indices != _leading_indices(saved):
+                    self._warn_order_changed(
+                        f"batch {at} of the epoch began with the samples {_leading_indices(saved)} and "
                         f"now begins with {indices}"
                     )
             yield batch
 
-    def begin_stream(self, batch: Any) -> None:
+    def check_first_batch(self, batch: Any) -> None:
         """Hash the first batch of an `IterableDataset`, and warn if it differs after a resume."""
-        dense = [t for t in tensors_of(batch) if type(t) is Tensor and not t.is_nested]
-        digest = fingerprint([t.detach() for t in dense if not t.is_sparse]).hex()
-        if self._first not in (None, digest):
-            self._warn_of_order("the stream begins with another batch than before the stop")
-        self._first = digest
+        dense = [t for t in iter_leaves(batch) if type(t) is Tensor and not t.is_nested]
+        digest = hash_tensors([t.detach() for t in dense if not t.is_sparse]).hex()
+        if self._first_batch_hash not in (None, digest):
+            self._warn_order_changed("the stream begins with another batch than before the stop")
+        self._first_batch_hash = digest
 
     def end_pass(self) -> None:
         """Reset the recorded sample order at the end of a pass."""
-        self.last = self._first = None
+        self.last_batch = self._first_batch_hash = None
 
-    def _warn_of_order(self, difference: str) -> None:
+    def _warn_order_changed(self, difference: str) -> None:
         self._warn(
             "data",
             f"does not repeat its order after the resume: {difference}. The epoch continues in the "
@@ -123,9 +135,9 @@ class LoaderFingerprint:
         )
 
 
-def _integers(indices: Sequence[Any]) -> list[int]:
+def _leading_indices(indices: Sequence[Any]) -> list[int]:
     """Return a batch's first sample indices as integers; empty if the keys are not integers."""
     try:
-        return [operator.index(index) for index in indices[:KEPT_INDICES]]
+        return [operator.index(index) for index in indices[:FINGERPRINT_INDICES]]
     except TypeError:
         return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.errors import UsageError, say
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 
 _REMEDY = (
@@ -14,7 +14,7 @@ _REMEDY = (
 )
 
 
-class UnevenLoaders:
+class LoaderLengthCheck:
     """Compares the lengths of the tracked loaders over the ranks. Collective to create.
 
     Unequal lengths are a warning at first, because a script may only evaluate on such a loader, or
@@ -40,9 +40,11 @@ class UnevenLoaders:
             )
             self._uneven[loader] = lengths[comm.rank], shortest, text
             if comm.rank == 0:
-                say(f"warning: {text}. Training ends with an error after {shortest}. {_REMEDY}")
+                warn_user(
+                    f"warning: {text}. Training ends with an error after {shortest}. {_REMEDY}"
+                )
 
-    def require_batch(self, loader: TrackedLoader) -> None:
+    def check_next_batch(self, loader: TrackedLoader) -> None:
         """Check that all ranks have a next batch in this loader. Local.
 
         Raises:

@@ -15,32 +15,32 @@ import torch
 from torch.utils.data import DataLoader, Dataset, StackDataset, Subset, TensorDataset
 
 from hpctrain import torch_compat
-from hpctrain.data.per_sample_seeding import seeded
-from hpctrain.data.worker_signals import LeftAlone, starting_workers
+from hpctrain.data.per_sample_seeding import temporary_seed
+from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
 
 _END = object()
-_PLAIN = frozenset({"torch", "torchdata"})
+_STANDARD_LOADER_PACKAGES = frozenset({"torch", "torchdata"})
 """Packages whose loaders read batches on demand and yield every one of them."""
 
 
-class Asked:
+class RankBatchSampler:
     """Batch sampler that yields the index batches assigned to this rank, set anew for each pass."""
 
     batches: Iterable[Any] = ()
-    thread: int | None = None
+    allowed_thread: int | None = None
     """The only thread that may iterate if there are no worker processes; otherwise None."""
-    refused = False
+    wrong_thread = False
     """True if another thread has tried to iterate."""
 
     def __iter__(self) -> Iterator[Any]:
-        self.refused = self.thread not in (None, get_ident())
-        if not self.refused:
+        self.wrong_thread = self.allowed_thread not in (None, get_ident())
+        if not self.wrong_thread:
             yield from self.batches
 
 
-def batches_of(loader: DataLoader[Any]) -> Iterator[Any]:
+def iter_loader(loader: DataLoader[Any]) -> Iterator[Any]:
     """Yield a loader's batches, from worker processes that ignore the job's stop signals. Local."""
-    with starting_workers():
+    with shield_new_workers():
         iterator = iter(loader)
         # A generator starts the workers only when its first batch is requested.
         first = [next(iterator, _END)] if isinstance(iterator, Generator) else []
@@ -48,21 +48,26 @@ def batches_of(loader: DataLoader[Any]) -> Iterator[Any]:
         yield batch
 
 
-def goes_its_own_way(loader: DataLoader[Any]) -> bool:
+def overrides_iteration(loader: DataLoader[Any]) -> bool:
     """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`. Local."""
     methods = [
         getattr(type(loader), name, None) for name in ("__iter__", torch_compat.GET_ITERATOR)
     ]
-    return any(method and method.__module__.partition(".")[0] not in _PLAIN for method in methods)
+    return any(
+        method and method.__module__.partition(".")[0] not in _STANDARD_LOADER_PACKAGES
+        for method in methods
+    )
 
 
-def reading_part(loader: DataLoader[Any], sampler: Asked, seed: int) -> DataLoader[Any]:
+def make_rank_loader(
+    loader: DataLoader[Any], sampler: RankBatchSampler, seed: int
+) -> DataLoader[Any]:
     """Return a copy of the loader that reads the batches of `sampler`, seeded per sample. Local."""
     clone = copy.copy(loader)
     overrides = {
-        "dataset": _Repeatable(loader.dataset),
+        "dataset": _SeededDataset(loader.dataset),
         "batch_sampler": sampler,
-        "worker_init_fn": LeftAlone(loader.worker_init_fn),
+        "worker_init_fn": IgnoreStopSignals(loader.worker_init_fn),
         "generator": torch.Generator().manual_seed(seed),
         "in_order": True,  # batches are matched to their counts by position
         "_iterator": None,  # of persistent workers
@@ -71,7 +76,7 @@ def reading_part(loader: DataLoader[Any], sampler: Asked, seed: int) -> DataLoad
     return clone
 
 
-class _Repeatable(Dataset[Any]):
+class _SeededDataset(Dataset[Any]):
     """Data set wrapper that seeds random transforms per sample, whichever process loads it.
 
     A data set that loads whole batches with `__getitems__` is seeded once per batch.
@@ -81,9 +86,9 @@ class _Repeatable(Dataset[Any]):
         self._dataset = dataset
         while isinstance(dataset, Subset):  # a Subset reads like the data set inside it
             dataset = dataset.dataset
-        self._draws = type(dataset) is not TensorDataset
+        self._may_use_rng = type(dataset) is not TensorDataset
         at_once = getattr(dataset, "__getitems__", None) is not None
-        self._together = at_once and not isinstance(dataset, StackDataset)
+        self._loads_batches = at_once and not isinstance(dataset, StackDataset)
 
     def __len__(self) -> int:
         return len(self._dataset)  # type: ignore[arg-type] # subclasses may use it
@@ -95,18 +100,18 @@ class _Repeatable(Dataset[Any]):
 
     def __getitems__(self, requests: Sequence[tuple[Any, int]]) -> Any:
         """Load the samples of a batch of (index, seed) pairs."""
-        if not self._draws:
-            return self._read([index for index, _ in requests])
-        if self._together:
-            with seeded(requests[0][1]):
-                return self._read([index for index, _ in requests])
+        if not self._may_use_rng:
+            return self._load_samples([index for index, _ in requests])
+        if self._loads_batches:
+            with temporary_seed(requests[0][1]):
+                return self._load_samples([index for index, _ in requests])
         samples = []
-        with seeded(0) as seed:
+        with temporary_seed(0) as seed:
             for index, bits in requests:
                 seed(bits)
-                samples += self._read([index])
+                samples += self._load_samples([index])
         return samples
 
-    def _read(self, indices: list[Any]) -> Any:
+    def _load_samples(self, indices: list[Any]) -> Any:
         getitems = getattr(self._dataset, "__getitems__", None)
         return getitems(indices) if getitems else [self._dataset[index] for index in indices]

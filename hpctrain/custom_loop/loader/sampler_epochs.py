@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-class SamplerEpochs:
+class SamplerEpochTracker:
     """Restores `set_epoch` values after a resume, and offsets a count that has restarted. Local.
 
     Args:
@@ -24,20 +24,20 @@ class SamplerEpochs:
             "batch_sampler": batches,
             "dataset": loader.dataset,
         }
-        self._holders = {name: obj for name, obj in candidates.items() if hasattr(obj, "set_epoch")}
+        self._owners = {name: obj for name, obj in candidates.items() if hasattr(obj, "set_epoch")}
         self._warn = warn
-        self._initial = self._read()
-        self.current: dict[str, int] = {}
+        self._initial = self._read_epochs()
+        self.current_epochs: dict[str, int] = {}
         """The epoch of the current pass, for each object that has `set_epoch`."""
-        self._counted: dict[str, int] = {}
+        self._script_epochs: dict[str, int] = {}
         """The script's own epoch count, for objects where it lags behind the true epoch."""
 
     def load(self, saved: dict[str, int]) -> None:
         """Restore the epochs of the interrupted pass, before the script sets its own."""
-        self.current = saved
-        for name, epoch in self._read().items():
+        self.current_epochs = saved
+        for name, epoch in self._read_epochs().items():
             if saved.get(name, epoch) != epoch:
-                self._holders[name].set_epoch(saved[name])
+                self._owners[name].set_epoch(saved[name])
 
     def begin_pass(self, *, endless: bool) -> None:
         """Record the epochs of a new pass, and correct those of a script whose count lags.
@@ -45,25 +45,27 @@ class SamplerEpochs:
         Args:
             endless: Whether an endless iterator begins this pass after the previous one.
         """
-        epochs = self._read()
-        for name, counted in list(self._counted.items()):
+        epochs = self._read_epochs()
+        for name, counted in list(self._script_epochs.items()):
             if endless and epochs.get(name) == counted + 1:
-                self._counted[name] += 1
-                epochs[name] = self.current[name] + 1
-                self._holders[name].set_epoch(epochs[name])
+                self._script_epochs[name] += 1
+                epochs[name] = self.current_epochs[name] + 1
+                self._owners[name].set_epoch(epochs[name])
             else:  # the script derives the epoch from something that was restored
-                del self._counted[name]
-        self.current = epochs
+                del self._script_epochs[name]
+        self.current_epochs = epochs
 
     def resume_pass(self, *, endless: bool) -> None:
         """Call `set_epoch` with the saved epochs, with which the interrupted pass began."""
-        epochs = self._read()
-        self.current = epochs | {name: at for name, at in self.current.items() if name in epochs}
-        for name, saved in self.current.items():
+        epochs = self._read_epochs()
+        self.current_epochs = epochs | {
+            name: at for name, at in self.current_epochs.items() if name in epochs
+        }
+        for name, saved in self.current_epochs.items():
             # An equal value may be the restored one, which the script has not touched yet.
             counted = self._initial.get(name, saved) if epochs[name] == saved else epochs[name]
             if endless and counted < saved:
-                self._counted[name] = counted
+                self._script_epochs[name] = counted
             elif not endless and epochs[name] != saved:
                 self._warn(
                     "data",
@@ -72,10 +74,10 @@ class SamplerEpochs:
                     "use what the script sets. Give set_epoch the number from track.epochs(n)",
                 )
             if epochs[name] != saved:
-                self._holders[name].set_epoch(saved)
+                self._owners[name].set_epoch(saved)
 
-    def _read(self) -> dict[str, int]:
+    def _read_epochs(self) -> dict[str, int]:
         """Return the `epoch` or `_epoch` attribute of each object that has `set_epoch`."""
-        owners = self._holders.items()
+        owners = self._owners.items()
         epochs = {name: getattr(o, "epoch", getattr(o, "_epoch", None)) for name, o in owners}
         return {name: epoch for name, epoch in epochs.items() if isinstance(epoch, int)}

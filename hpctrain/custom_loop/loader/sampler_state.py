@@ -21,18 +21,18 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Sampler
 
-from hpctrain.custom_loop.collectives import fingerprint
-from hpctrain.custom_loop.loader.fingerprint import KEPT_INDICES
-from hpctrain.data.per_sample_seeding import SeedingIndex, seeded
-from hpctrain.data.stateless_rng import Purpose, sample_bits
+from hpctrain.custom_loop.collectives import hash_tensors
+from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
+from hpctrain.data.per_sample_seeding import SeedingIndex, temporary_seed
+from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
 from hpctrain.errors import UsageError
-from hpctrain.models.state_serialization import pack
+from hpctrain.models.state_serialization import serialize
 
-_DATA = frozenset({"dataset", "data_source"})
-_INSIDE = frozenset({"sampler", "batch_sampler", "base_dataloader"})
+_DATASET_ATTRS = frozenset({"dataset", "data_source"})
+_NESTED_ATTRS = frozenset({"sampler", "batch_sampler", "base_dataloader"})
 
 
-class OwnNumbers:
+class SamplerAttributeState:
     """Checkpoints the attributes that a loader and its nested samplers change while running. Local.
 
     Only attributes that differ from their initial values are saved, so the script can still change
@@ -43,50 +43,50 @@ class OwnNumbers:
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self._holders: dict[str, Any] = {}
-        self._find("loader", loader)
-        self._first = self._values()
+        self._owners: dict[str, Any] = {}
+        self._collect_samplers("loader", loader)
+        self._initial = self._snapshot()
 
-    def changed(self) -> dict[str, Any]:
+    def changed_attributes(self) -> dict[str, Any]:
         """Return the changed attributes by dotted path: scalars, lists, arrays and RNG states."""
-        return _differing(self._values(), self._first)
+        return _diff_snapshots(self._snapshot(), self._initial)
 
     def load(self, changed: dict[str, Any]) -> None:
         """Restore the saved attributes, and reset all others to their initial values."""
-        initial = {key: value for key, (value, _) in self._first.items()}
-        unsaved = _differing(self._values(), self._first).keys() - changed.keys()
+        initial = {key: value for key, (value, _) in self._initial.items()}
+        unsaved = _diff_snapshots(self._snapshot(), self._initial).keys() - changed.keys()
         for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
             path, _, name = key.rpartition(".")
-            owner = self._holders[path]
+            owner = self._owners[path]
             if isinstance(value, dict):
                 ((kind, state),) = value.items()
-                value = _generator(kind, state, getattr(owner, name, None))
+                value = _restore_generator(kind, state, getattr(owner, name, None))
             setattr(owner, name, value)
 
-    def _find(self, path: str, obj: Any) -> None:
+    def _collect_samplers(self, path: str, obj: Any) -> None:
         """Register an object and, recursively, the samplers and loaders among its attributes."""
-        if hasattr(obj, "__dict__") and all(obj is not other for other in self._holders.values()):
-            self._holders[path] = obj
+        if hasattr(obj, "__dict__") and all(obj is not other for other in self._owners.values()):
+            self._owners[path] = obj
             for name, value in vars(obj).items():
-                if name in _INSIDE or isinstance(value, Sampler):
-                    self._find(f"{path}.{name}", value)
+                if name in _NESTED_ATTRS or isinstance(value, Sampler):
+                    self._collect_samplers(f"{path}.{name}", value)
 
-    def _values(self) -> dict[str, tuple[Any, bytes]]:
+    def _snapshot(self) -> dict[str, tuple[Any, bytes]]:
         """Return a copy and a hash of every serializable attribute, by dotted path."""
         snapshot = {}
-        for path, owner in self._holders.items():
+        for path, owner in self._owners.items():
             for name, attribute in vars(owner).items():
-                if name not in _DATA and (value := _value(attribute)) is not ...:
+                if name not in _DATASET_ATTRS and (value := _copy_attribute(attribute)) is not ...:
                     key = f"{path}.{name}"
                     try:
-                        text, tensors = pack(value, key)
+                        text, tensors = serialize(value, key)
                     except UsageError:  # a list of something else
                         continue
-                    snapshot[key] = value, fingerprint(tensors, text)
+                    snapshot[key] = value, hash_tensors(tensors, text)
         return snapshot
 
 
-def _differing(
+def _diff_snapshots(
     values: dict[str, tuple[Any, bytes]], others: dict[str, tuple[Any, bytes]]
 ) -> dict[str, Any]:
     """Return the values of the first snapshot that the second lacks or has with another hash."""
@@ -97,7 +97,7 @@ def _differing(
     }
 
 
-def _value(value: Any) -> Any:
+def _copy_attribute(value: Any) -> Any:
     """Return a savable copy of an attribute: {kind: state} for an RNG, `...` if unsupported."""
     if isinstance(value, torch.Generator):
         return {"torch": value.get_state()}
@@ -114,7 +114,7 @@ def _value(value: Any) -> Any:
     return value if isinstance(value, (type(None), bool, int, float, str)) else ...
 
 
-def _generator(kind: str, state: Any, rng: Any) -> Any:
+def _restore_generator(kind: str, state: Any, rng: Any) -> Any:
     """Set an RNG's state and return the RNG; create it if the attribute is still unset."""
     if kind == "torch":
         rng = rng or torch.Generator()
@@ -131,15 +131,15 @@ def _generator(kind: str, state: Any, rng: Any) -> Any:
     return rng
 
 
-_SEEDS = 1024
+_SEED_BLOCK_SIZE = 1024
 """Number of batch seeds that are generated at a time."""
-_AHEAD = 16
+_SAMPLER_BLOCK_SIZE = 16
 """Number of batches that are drawn at a time from a user-defined sampler."""
-_DRAW_AT_ONCE = frozenset({"torch", "torchdata", "accelerate", "builtins"})
+_EAGER_SAMPLER_PACKAGES = frozenset({"torch", "torchdata", "accelerate", "builtins"})
 """Packages whose samplers draw all random numbers of an epoch with its first batch."""
 
 
-class Reading(Iterator[Any]):
+class SamplerPass(Iterator[Any]):
     """Iterator over a loader's sampler for one epoch; skips consumed batches, seeds the rest.
 
     Local.
@@ -162,88 +162,96 @@ class Reading(Iterator[Any]):
         order_seed: int,
         consumed: int,
         *,
-        skips: bool,
-        workers: bool,
-        seeds: bool,
-        lasting: bool,
+        skip_consumed: bool,
+        has_workers: bool,
+        seed_in_process: bool,
+        lazy: bool,
         check: Callable[[Iterator[Any]], Iterator[Any]],
     ) -> None:
-        self._pass_bits, self._order_bits = seed, order_seed
-        self._taken, self._first = consumed, consumed if skips else 0
-        self.asked = 0
+        self._seed, self._order_seed = seed, order_seed
+        self._consumed, self._start = consumed, consumed if skip_consumed else 0
+        self.num_requested = 0
         """Batches requested in this epoch, including those before a resume."""
-        self._waiting: deque[tuple[int, tuple[int, Sequence[Any]]]] = deque()
+        self._in_flight: deque[tuple[int, tuple[int, Sequence[Any]]]] = deque()
         """Size and `last_batch` value of each batch that was requested but not yet yielded."""
-        self.last: tuple[int, Sequence[Any]] | None = None
+        self.last_batch: tuple[int, Sequence[Any]] | None = None
         """The number of the batch that was yielded last, and its first sample indices."""
-        self.aside = ExitStack()
+        self.restore_rng = ExitStack()
         """Restores the loop's RNG state when closed; non-empty while that state is swapped out."""
-        self._workers, self._seeds, self._thread = workers, seeds, get_ident()
-        self._lasting, self._check = lasting, check
+        self._has_workers, self._seed_in_process, self._thread = (
+            has_workers,
+            seed_in_process,
+            get_ident(),
+        )
+        self._lazy, self._check = lazy, check
 
-    def over(self, sampler: Any) -> Reading:
+    def start(self, sampler: Any) -> SamplerPass:
         """Start iterating over `sampler` at the resume position, and return this iterator."""
-        batches = chain(sampler) if self._lasting else iter(sampler)
-        if not _draws_at_once(sampler):
+        batches = chain(sampler) if self._lazy else iter(sampler)
+        if not _is_eager_sampler(sampler):
             # The first batch is drawn from the loop's RNG, as it is without hpctrain.
-            rest = in_blocks(batches, _AHEAD, self._order_bits)
+            rest = draw_in_seeded_blocks(batches, _SAMPLER_BLOCK_SIZE, self._order_seed)
             batches = chain(islice(batches, 1), chain.from_iterable(rest))
-        self.asked = self._first
-        self._indices = islice(self._check(batches), self._first, None)
-        self._bits = _bits_of_batches(self._pass_bits, self._first)
+        self.num_requested = self._start
+        self._indices = islice(self._check(batches), self._start, None)
+        self._batch_seeds = _iter_batch_seeds(self._seed, self._start)
         return self
 
     def __next__(self) -> Any:
         """Return the next batch's indices, and arrange for the loading process to be seeded."""
-        index, seed = next(self._indices), next(self._bits)
-        self.aside.close()
-        self.asked += 1
+        index, seed = next(self._indices), next(self._batch_seeds)
+        self.restore_rng.close()
+        self.num_requested += 1
         samples = index if isinstance(index, (list, tuple)) else [index]
         # An IterableDataset's "indices" are None.
-        if self.asked > self._taken and samples and samples[0] is not None:
-            self._waiting.append((len(samples), (self.asked, samples[:KEPT_INDICES])))
-        if self._workers:
+        if self.num_requested > self._consumed and samples and samples[0] is not None:
+            self._in_flight.append(
+                (len(samples), (self.num_requested, samples[:FINGERPRINT_INDICES]))
+            )
+        if self._has_workers:
             return SeedingIndex(seed, index)
         # Seeding from another thread would disturb the loop's RNG.
-        if self._seeds and get_ident() == self._thread:
-            self.aside.enter_context(seeded(seed))
+        if self._seed_in_process and get_ident() == self._thread:
+            self.restore_rng.enter_context(temporary_seed(seed))
         return index
 
-    def size_of(self, batch: Any) -> int:
+    def pop_batch_size(self, batch: Any) -> int:
         """Return the number of samples in the batch that the loader yields next."""
-        if self._waiting:
-            size, self.last = self._waiting.popleft()
+        if self._in_flight:
+            size, self.last_batch = self._in_flight.popleft()
             return size
         while isinstance(batch, (list, tuple, dict)) and batch:  # from an IterableDataset
             batch = next(iter(batch.values() if isinstance(batch, dict) else batch))
         return len(batch) if isinstance(batch, Tensor) and batch.ndim else 1
 
 
-def _draws_at_once(sampler: Any) -> bool:
+def _is_eager_sampler(sampler: Any) -> bool:
     """Return True if a sampler and all nested ones draw an epoch's order with its first batch."""
     nested = [
         attr for attr in getattr(sampler, "__dict__", {}).values() if isinstance(attr, Sampler)
     ]
     package = type(sampler).__module__.partition(".")[0]
-    return package in _DRAW_AT_ONCE and all(map(_draws_at_once, nested))
+    return package in _EAGER_SAMPLER_PACKAGES and all(map(_is_eager_sampler, nested))
 
 
-def in_blocks(batches: Iterator[Any], size: int, seed: int, epoch: int = 0) -> Iterator[list[Any]]:
+def draw_in_seeded_blocks(
+    batches: Iterator[Any], size: int, seed: int, epoch: int = 0
+) -> Iterator[list[Any]]:
     """Yield a sampler's batches in lists of `size`, each drawn under its own seed.
 
     A sampler that draws lazily then neither depends on the loop's RNG nor disturbs it.
     """
     for block in count():
-        bits = sample_bits(Purpose.ORDER, seed, epoch, np.array([block]))[0]
-        with seeded(int(bits)):
+        bits = per_sample_seeds(RngStream.ORDER, seed, epoch, np.array([block]))[0]
+        with temporary_seed(int(bits)):
             items = list(islice(batches, size))
         yield items
         if len(items) < size:
             return
 
 
-def _bits_of_batches(seed: int, first: int) -> Iterator[int]:
+def _iter_batch_seeds(seed: int, first: int) -> Iterator[int]:
     """Yield the augmentation seed of each batch of an epoch, starting at batch `first`."""
-    for start in count(first, _SEEDS):
-        positions = np.arange(start, start + _SEEDS)
-        yield from sample_bits(Purpose.AUGMENT, seed, 0, positions).tolist()
+    for start in count(first, _SEED_BLOCK_SIZE):
+        positions = np.arange(start, start + _SEED_BLOCK_SIZE)
+        yield from per_sample_seeds(RngStream.AUGMENT, seed, 0, positions).tolist()

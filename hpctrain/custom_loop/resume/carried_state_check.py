@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from hpctrain.data.nested_batch import tensors_of
+from hpctrain.data.nested_batch import iter_leaves
 
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
-_LATER = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
+_NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 
-def noting_held_over(
+def warn_on_carried_tensors(
     steps: Iterator[int], frame: FrameType, warn: Callable[[str, str], None]
 ) -> Iterator[int]:
     """Yield the step indices, and warn if their loop carries tensors across steps. Local.
@@ -36,9 +36,11 @@ def noting_held_over(
         frame: The script's frame, currently at the line of the `for` statement.
         warn: Takes the category and the text of the warning.
     """
-    names = _taken_over(frame)
+    names = _loop_carried_variables(frame)
     for done, step in enumerate(steps):
-        if done == 1 and (data := [name for name in names if _is_data(frame.f_locals.get(name))]):
+        if done == 1 and (
+            data := [name for name in names if _has_nonscalar_tensor(frame.f_locals.get(name))]
+        ):
             warn(
                 "data",
                 f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "
@@ -48,7 +50,7 @@ def noting_held_over(
         yield step
 
 
-def source_of(frame: FrameType) -> ast.Module:
+def parse_frame_source(frame: FrameType) -> ast.Module:
     """Parse the source file of a stack frame; return an empty module if there is none. Local."""
     try:
         return ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
@@ -56,30 +58,30 @@ def source_of(frame: FrameType) -> ast.Module:
         return ast.Module([], [])
 
 
-def _is_data(value: Any) -> bool:
+def _has_nonscalar_tensor(value: Any) -> bool:
     """Return True if the value holds a non-scalar tensor or array, such as a batch."""
-    return any(isinstance(t, (Tensor, np.ndarray)) and t.ndim > 0 for t in tensors_of(value))
+    return any(isinstance(t, (Tensor, np.ndarray)) and t.ndim > 0 for t in iter_leaves(value))
 
 
-def _taken_over(frame: FrameType) -> list[str]:
+def _loop_carried_variables(frame: FrameType) -> list[str]:
     """Return the variables that the loop at the frame's line reads before it assigns them."""
     line = frame.f_lineno
-    for node in ast.walk(source_of(frame)):
+    for node in ast.walk(parse_frame_source(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
-            flow = _Flow()
-            flow.follow(node.body, set())
-            return sorted(flow.read_first & flow.given)
+            flow = _DataFlowAnalysis()
+            flow.visit_block(node.body, set())
+            return sorted(flow.read_before_assignment & flow.assigned)
     return []
 
 
-class _Flow:
+class _DataFlowAnalysis:
     """Finds variables that a loop body reads before assignment; inner loops run at least once."""
 
     def __init__(self) -> None:
-        self.read_first: set[str] = set()
-        self.given: set[str] = set()
+        self.read_before_assignment: set[str] = set()
+        self.assigned: set[str] = set()
 
-    def follow(self, body: list[Any], defined: set[str]) -> set[str]:
+    def visit_block(self, body: list[Any], defined: set[str]) -> set[str]:
         """Analyze a block, and return the variables that are certainly assigned after it.
 
         Args:
@@ -89,32 +91,32 @@ class _Flow:
         for statement in body:
             if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
                 continue
-            read, assigned = _names(statement)
-            self.read_first |= read - defined
-            self.given |= assigned
+            read, assigned = _read_and_assigned_names(statement)
+            self.read_before_assignment |= read - defined
+            self.assigned |= assigned
             defined = defined | assigned
             if isinstance(statement, ast.If):
-                defined = self.follow(statement.body, defined) & self.follow(
+                defined = self.visit_block(statement.body, defined) & self.visit_block(
                     statement.orelse, defined
                 )
                 continue
             for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
-                defined = self.follow(getattr(statement, inner, []), defined)
+                defined = self.visit_block(getattr(statement, inner, []), defined)
         return defined
 
 
-def _names(node: ast.AST) -> tuple[set[str], set[str]]:
+def _read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:
     """Return the variables that a statement reads and assigns, ignoring nested statements."""
     read: set[str] = set()
     assigned: set[str] = set()
     if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
         read.add(node.target.id)
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, _LATER):
+        if isinstance(child, _NESTED_BLOCKS):
             continue
         if isinstance(child, ast.Name):
             (assigned if isinstance(child.ctx, ast.Store) else read).add(child.id)
-        inner_read, inner_assigned = _names(child)
+        inner_read, inner_assigned = _read_and_assigned_names(child)
         if isinstance(child, _COMPREHENSIONS):
             inner_read, inner_assigned = inner_read - inner_assigned, set()
         read |= inner_read

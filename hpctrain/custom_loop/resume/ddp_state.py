@@ -14,10 +14,10 @@ from torch import distributed as dist
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
-from hpctrain.state import plain_name
+from hpctrain.state import strip_wrappers
 
 
-def hook_states(ddp: Any) -> list[Any]:
+def comm_hook_states(ddp: Any) -> list[Any]:
     """Return the state objects of DDP's communication hooks, such as PowerSGD's. Local."""
     states = [state for _, state in torch_compat.ddp_comm_hooks(ddp)]
     return [
@@ -28,13 +28,13 @@ def hook_states(ddp: Any) -> list[Any]:
     ]
 
 
-def equal_parameters(ddp: Any, world_size: int) -> list[str]:
+def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
     """Return the parameters that DDP keeps equal on all ranks, as "param.NAME". Local."""
-    is_local_sgd = any(hasattr(state, "start_localSGD_iter") for state in hook_states(ddp))
+    is_local_sgd = any(hasattr(state, "start_localSGD_iter") for state in comm_hook_states(ddp))
     if is_local_sgd or ddp.process_group.size() != world_size:
         return []
     named = ddp.module.named_parameters()
-    return [f"param.{plain_name(n)}" for n, _ in named if n not in ddp.parameters_to_ignore]
+    return [f"param.{strip_wrappers(n)}" for n, _ in named if n not in ddp.parameters_to_ignore]
 
 
 def bucket_order(ddp: Any) -> list[int]:
@@ -55,7 +55,7 @@ def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
     A hook such as PowerSGD keeps its residuals by bucket, so they fit only the rebuilt buckets.
     """
     parameters = dict(enumerate(ddp.module.parameters()))
-    reduced = {index for index, parameter in parameters.items() if _is_reduced(parameter)}
+    reduced = {index for index, parameter in parameters.items() if _is_reduced_by_ddp(parameter)}
     if torch_compat.rebuilt_ddp_buckets(ddp) is not None or reduced != set(order):
         return
     ddp.reducer.prepare_for_forward()
@@ -67,7 +67,7 @@ def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
     torch_compat.rebuild_ddp_buckets(ddp)
 
 
-def reduce_also(ddp: Any, unfrozen: Collection[Tensor]) -> None:
+def register_unfrozen_parameters(ddp: Any, unfrozen: Collection[Tensor]) -> None:
     """Make DDP average the gradients of parameters that were frozen when it was created. Local.
 
     A script that unfreezes layers wraps its model again, and a resumed script skips that line.
@@ -89,5 +89,5 @@ def reduce_also(ddp: Any, unfrozen: Collection[Tensor]) -> None:
     ddp.__setstate__(state)
 
 
-def _is_reduced(parameter: Tensor) -> bool:
+def _is_reduced_by_ddp(parameter: Tensor) -> bool:
     return parameter.requires_grad and not torch_compat.is_ignored_by_ddp(parameter)

@@ -5,40 +5,40 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.custom_loop.tracked_model import Model, sample_of
-from hpctrain.models.checksum import checksums
-from hpctrain.models.dtensor import local_part
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.tracked_model import TrackedModel, sample_parameters
+from hpctrain.models.checksum import checksum_each
+from hpctrain.models.dtensor import local_shard
 from hpctrain.trainer import stop_request
 
-PATIENCE_S = {stop_request.TERM: 15.0, stop_request.USR1: 45.0, stop_request.INT: 45.0}
+SIGNAL_TIMEOUT_S = {stop_request.TERM: 15.0, stop_request.USR1: 45.0, stop_request.INT: 45.0}
 """Seconds that a stop signal waits for the next optimizer step. By default SLURM kills a job 30 s
 after its SIGTERM.
 """
-_MOST_UPDATES = 8
+_MAX_WAITED_UPDATES = 8
 """A checkpoint stops waiting if gradients are still pending after this many updates in a row."""
 
 
-class Accumulation:
+class GradAccumulationMonitor:
     """Decides if a due checkpoint must wait for an optimizer step. Every method is local.
 
     Args:
         models: The script's models.
     """
 
-    def __init__(self, models: Sequence[Model | AttachedModel]) -> None:
+    def __init__(self, models: Sequence[TrackedModel | GradientReducer]) -> None:
         self._models = models
         self._updated_at_step, self._updated_at_s = -1, time.monotonic()
         self._intervals_s = (0.0, 0.0)
         """The last two times between updates that took several steps."""
         self._has_updated = False
         self._waited_updates = 0
-        self._sums: list[str] = []
+        self._checksums: list[str] = []
         """Checksums of a sample of the parameters at the previous check."""
         self._stop_since_s: float | None = None
 
     @property
-    def update_s(self) -> float:
+    def update_interval_s(self) -> float:
         """The duration of one gradient accumulation, in seconds.
 
         It is the shorter of the last two, since one of them may include an evaluation.
@@ -46,11 +46,11 @@ class Accumulation:
         return min(self._intervals_s)
 
     @property
-    def is_endless(self) -> bool:
+    def has_waited_too_long(self) -> bool:
         """True if gradients were still pending after each of many optimizer steps in a row."""
-        return self._waited_updates >= _MOST_UPDATES
+        return self._waited_updates >= _MAX_WAITED_UPDATES
 
-    def note_update(self, step: int) -> None:
+    def record_optimizer_step(self, step: int) -> None:
         """Record that an optimizer has stepped in this step of the loop."""
         self._has_updated = True
         if step != self._updated_at_step:
@@ -59,27 +59,31 @@ class Accumulation:
             self._intervals_s = self._intervals_s[1], took_s
             self._updated_at_step, self._updated_at_s = step, now_s
 
-    def is_under_way(self) -> bool:
+    def is_accumulating(self) -> bool:
         """Return True if accumulated gradients await an optimizer step.
 
         Call it at each step while a checkpoint is due.
         """
         has_updated, self._has_updated = self._has_updated, False
-        previous, self._sums = self._sums, []
-        if any(model.open for model in self._models):
+        previous, self._checksums = self._checksums, []
+        if any(model.is_accumulating for model in self._models):
             return True
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
-        if not self._models or not all([model.fresh for model in self._models]):
+        if not self._models or not all([model.has_pending_grads for model in self._models]):
             return False
-        sample = [parameter for model in self._models for parameter in sample_of(model.optimizer)]
-        self._sums = checksums(map(local_part, sample))
-        changed = sum(old != new for old, new in zip(previous, self._sums, strict=False))
+        sample = [
+            parameter for model in self._models for parameter in sample_parameters(model.optimizer)
+        ]
+        self._checksums = checksum_each(map(local_shard, sample))
+        changed = sum(old != new for old, new in zip(previous, self._checksums, strict=False))
         if previous and not has_updated and 2 * changed > len(previous):
             return False  # the loop updates the parameters by hand
         self._waited_updates += has_updated and bool(previous)
         return True
 
-    def cannot_wait(self, reason: int, request: stop_request.StopRequest, save_s: float) -> bool:
+    def must_checkpoint_now(
+        self, reason: int, request: stop_request.StopRequest, save_s: float
+    ) -> bool:
         """Return True if the checkpoint cannot wait for pending gradients any longer.
 
         Args:
@@ -91,9 +95,9 @@ class Accumulation:
             self._stop_since_s = time.monotonic()
         waited_s = 0.0 if self._stop_since_s is None else time.monotonic() - self._stop_since_s
         is_late = reason and request.is_last_chance(save_s)
-        timed_out = reason in PATIENCE_S and waited_s >= PATIENCE_S[reason]
-        return bool(is_late or timed_out or self.is_endless)
+        timed_out = reason in SIGNAL_TIMEOUT_S and waited_s >= SIGNAL_TIMEOUT_S[reason]
+        return bool(is_late or timed_out or self.has_waited_too_long)
 
-    def note_save(self) -> None:
+    def reset_after_checkpoint(self) -> None:
         """Reset the count of awaited optimizer steps once the checkpoint is taken."""
-        self._sums, self._waited_updates = [], 0
+        self._checksums, self._waited_updates = [], 0

@@ -14,30 +14,32 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
-from hpctrain.custom_loop.resume.carried_state_check import source_of
+from hpctrain.custom_loop.resume.carried_state_check import parse_frame_source
 
-_TRAINS = re.compile(r"backward|step|train|update|optimi[sz]e|batch|iteration|fit", re.IGNORECASE)
+_TRAINING_CALLS = re.compile(
+    r"backward|step|train|update|optimi[sz]e|batch|iteration|fit", re.IGNORECASE
+)
 """Names of calls that show a training loop, unlike one that computes statistics of the data."""
-_REPORTS = re.compile(
+_LOGGING_CALLS = re.compile(
     r"(^|[._])(print\w*|log|logs|logger|logging|wandb|mlflow|\w*writer|write|record|report|display"
     r"|tqdm|p?bar|progress|set_description|set_postfix|add_scalars?|info|debug|show|plot|plt"
     r"|save\w*|eval\w*|valid\w*|test|visuali[sz]e\w*)($|[._])",
     re.IGNORECASE,
 )
 """Names of calls that only report."""
-_CHANGES = re.compile(
+_MUTATING_CALLS = re.compile(
     r"(^|[._])(backward|step|zero_grad|no_sync|update\w*|ema|train_\w+|optimizer|scheduler|lr|adjust"
     r"|set_requires_gradient_sync)($|[._])|[a-z]_$"
 )
 """Names of calls that change the training, also without an argument that depends on the count."""
-_PURE = re.compile(
+_PURE_CALLS = re.compile(
     r"(len|int|float|str|min|max|round|divmod|range|dict)$|(math|time|datetime|np|os)\.|.*\.format$"
 )
 """Names of calls that only compute a value."""
 _JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
-class LoopSource:
+class LoaderLoopChecker:
     """Checks each source line that reads a loader for loops that a resume would change.
 
     Each line is checked once. Every method is local.
@@ -48,54 +50,54 @@ class LoopSource:
 
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
-        self._seen: set[tuple[str, CodeType, int]] = set()
+        self._checked_lines: set[tuple[str, CodeType, int]] = set()
 
-    def check_iter(self, frame: FrameType, loader: object) -> None:
+    def warn_on_cycle(self, frame: FrameType, loader: object) -> None:
         """Warn if the line that calls `iter` on the loader gives it to `itertools.cycle`."""
-        if (tree := self._new_source("iter", frame)) is None:
+        if (tree := self._parse_source_once("iter", frame)) is None:
             return
         for node in ast.walk(tree):
             if (
                 isinstance(node, ast.Call)
                 and node.lineno == frame.f_lineno
-                and _called(node) == "cycle"
+                and _callee_name(node) == "cycle"
                 and node.args
-                and _value(node.args[0], frame, loader) is loader
+                and _lookup_variable(node.args[0], frame, loader) is loader
             ):
                 self._warn(
                     "data",
-                    f"is read by itertools.cycle in {_place(frame)}, which repeats the batches of "
+                    f"is read by itertools.cycle in {_format_location(frame)}, which repeats the batches of "
                     "its first pass; after a resume that is only the rest of an epoch. Use a "
                     "generator instead: `while True: yield from loader`",
                 )
 
-    def check_next(self, frame: FrameType | None) -> None:
+    def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
         """Warn if the loop that fetches a batch, also via generators, recounts from 0 on resume."""
         while frame is not None:
-            tree = self._new_source("next", frame)
-            if tree is not None and (problem := _restarting(tree, frame.f_lineno)):
-                self._warn("data", f"is read in {_place(frame)}, where {problem}")
+            tree = self._parse_source_once("next", frame)
+            if tree is not None and (problem := _find_restarting_counter(tree, frame.f_lineno)):
+                self._warn("data", f"is read in {_format_location(frame)}, where {problem}")
             code = frame.f_code
             if not (code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"):
                 return
             frame = frame.f_back
 
-    def _new_source(self, kind: str, frame: FrameType) -> ast.Module | None:
+    def _parse_source_once(self, kind: str, frame: FrameType) -> ast.Module | None:
         """Return the parsed source on the first visit of a line; None for library code."""
         key = kind, frame.f_code, frame.f_lineno
-        if key in self._seen:
+        if key in self._checked_lines:
             return None
-        self._seen.add(key)
+        self._checked_lines.add(key)
         file = Path(frame.f_code.co_filename)
         is_library = (
             frame.f_globals.get("__name__", "").startswith("hpctrain.")
             or not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
             or file.is_relative_to(sysconfig.get_path("stdlib"))
         )
-        return None if is_library else source_of(frame)
+        return None if is_library else parse_frame_source(frame)
 
 
-def _restarting(tree: ast.Module, line: int) -> str | None:
+def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
     """Return a warning if the innermost loop at this line restarts its counter on resume."""
     enclosing = [
         node
@@ -112,42 +114,49 @@ def _restarting(tree: ast.Module, line: int) -> str | None:
         for node in ast.walk(statement)
         if isinstance(node, ast.Call)
     ]
-    header = list(_parts(loop.target, loop.iter, scope, loop.lineno))
+    header = list(_iterator_calls(loop.target, loop.iter, scope, loop.lineno))
     if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
-        fetches = any(_called(call) == "next" and call.lineno == line for call in calls)
-        updates = any(_called(call) == "step" for call in calls)
-        if fetches and updates and len(header) == 1 and _is_fixed_range(header[0][1]):
+        fetches = any(_callee_name(call) == "next" and call.lineno == line for call in calls)
+        updates = any(_callee_name(call) == "step" for call in calls)
+        if fetches and updates and len(header) == 1 and _is_range_with_constant_start(header[0][1]):
             return (
                 f"the loop over {ast.unparse(header[0][1])} begins again after a resume while the "
                 "data continues. Loop over track.steps(n) instead"
             )
         return None
-    if not any(_TRAINS.search(_called(call)) for call in calls):
+    if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    return next(filter(None, (_describe(target, call, loop) for target, call in header)), None)
+    return next(
+        filter(None, (_describe_counter_problem(target, call, loop) for target, call in header)),
+        None,
+    )
 
 
-def _describe(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
+def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
     """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
-    name, text = _called(call), ast.unparse(call)
+    name, text = _callee_name(call), ast.unparse(call)
     if name == "enumerate" and isinstance(target, ast.Tuple):
         start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
-        if all(isinstance(arg, ast.Constant) for arg in start) and _matters(target.elts[0], loop):
+        if all(isinstance(arg, ast.Constant) for arg in start) and _counter_affects_training(
+            target.elts[0], loop
+        ):
             offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {_loader_in(call)}.first_batch{offset})"
+                f"enumerate({ast.unparse(call.args[0])}, {_loader_variable_name(call)}.first_batch{offset})"
             )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {_loader_in(call)}.first_batch from that number"
+            f"Subtract {_loader_variable_name(call)}.first_batch from that number"
         )
     is_harmless = (
-        text.startswith("range(len(") and target is not None and not _matters(target, loop)
+        text.startswith("range(len(")
+        and target is not None
+        and not _counter_affects_training(target, loop)
     )
-    if _is_fixed_range(call) and not is_harmless:
+    if _is_range_with_constant_start(call) and not is_harmless:
         return (
             f"{text} begins again after a resume while the data continues. Use track.steps(n) "
             "for the steps of the run, or range(loader.first_batch, n) for those of an epoch"
@@ -155,30 +164,34 @@ def _describe(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | N
     return None
 
 
-def _parts(
+def _iterator_calls(
     target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
     """Yield the calls that build a loop's iterator, each with the variable bound to its items."""
     if isinstance(source, ast.Name):
-        if earlier := [value for value in _assignments(scope, source.id) if value.lineno < line]:
+        if earlier := [
+            value for value in _assigned_values(scope, source.id) if value.lineno < line
+        ]:
             last = max(earlier, key=lambda value: value.lineno)
-            yield from _parts(target, last, scope, last.lineno)
+            yield from _iterator_calls(target, last, scope, last.lineno)
     elif isinstance(source, ast.Call) and source.args:
-        name = _called(source)
+        name = _callee_name(source)
         targets = target.elts if isinstance(target, ast.Tuple) else []
         if name in ("enumerate", "islice", "range", "trange"):
             yield target, source
         if name == "zip":
             for index, arg in enumerate(source.args):
                 inner_target = targets[index] if index < len(targets) else None
-                yield from _parts(inner_target, arg, scope, line)
+                yield from _iterator_calls(inner_target, arg, scope, line)
         elif name == "enumerate":
-            yield from _parts(targets[-1] if targets else None, source.args[0], scope, line)
+            yield from _iterator_calls(
+                targets[-1] if targets else None, source.args[0], scope, line
+            )
         elif name not in ("range", "trange", "steps", "epochs"):  # a wrapper such as tqdm
-            yield from _parts(target, source.args[0], scope, line)
+            yield from _iterator_calls(target, source.args[0], scope, line)
 
 
-def _assignments(scope: ast.AST, name: str) -> Iterator[ast.expr]:
+def _assigned_values(scope: ast.AST, name: str) -> Iterator[ast.expr]:
     """Yield the expressions that `=` and `with` statements assign to a variable."""
     for node in ast.walk(scope):
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == name:
@@ -187,13 +200,13 @@ def _assignments(scope: ast.AST, name: str) -> Iterator[ast.expr]:
             yield node.context_expr
 
 
-def _matters(counter: ast.expr, loop: ast.For) -> bool:
+def _counter_affects_training(counter: ast.expr, loop: ast.For) -> bool:
     """Return True if a loop counter, or a value derived from it, is used beyond logging."""
     names = {node.id for node in ast.walk(counter) if isinstance(node, ast.Name)}
-    return _affects(loop.body, names, guarded=False)
+    return _statements_affect_training(loop.body, names, guarded=False)
 
 
-def _affects(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
+def _statements_affect_training(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
     """Return True if these statements use the loop counter to change the training.
 
     Args:
@@ -204,8 +217,8 @@ def _affects(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
     for statement in body:
         children = list(ast.iter_child_nodes(statement))
         expressions = [child for child in children if isinstance(child, (ast.expr, ast.withitem))]
-        depends = any(_reads(part, names) for part in expressions)
-        if any(_acts(part, names, guarded=guarded) for part in expressions):
+        depends = any(_reads_any_variable(part, names) for part in expressions)
+        if any(_expression_affects_training(part, names, guarded=guarded) for part in expressions):
             return True
         inner = [child for child in children if isinstance(child, ast.stmt)]
         if depends and any(isinstance(child, _JUMPS) for child in inner):
@@ -221,33 +234,40 @@ def _affects(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
             if depends or (guarded and isinstance(statement, ast.AugAssign)):
                 names.update(texts)
         decides = guarded or (depends and isinstance(statement, (ast.If, ast.While, ast.For)))
-        if _affects(inner, names, guarded=decides):
+        if _statements_affect_training(inner, names, guarded=decides):
             return True
     return False
 
 
-def _acts(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
+def _expression_affects_training(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
     """Return True if an expression passes the counter to a non-logging call, or trains on it.
 
     The second case is a call such as `optimizer.step()` under a condition on the counter.
     """
     if isinstance(node, ast.IfExp):
-        guarded = guarded or _reads(node.test, names)
+        guarded = guarded or _reads_any_variable(node.test, names)
     if isinstance(node, ast.Call):
         name = ast.unparse(node.func)
-        if _REPORTS.search(name) and name not in ("math.log", "np.log", "torch.log"):
+        if _LOGGING_CALLS.search(name) and name not in ("math.log", "np.log", "torch.log"):
             return False
         is_statistic = re.search(r"meter|metric|loss|time|acc|stat|\.(append|add)$", name.lower())
-        if _called(node) in ("update", "append", "add") and is_statistic:
+        if _callee_name(node) in ("update", "append", "add") and is_statistic:
             return False
-        if guarded and _CHANGES.search(name):
+        if guarded and _MUTATING_CALLS.search(name):
             return True
-        if _reads(node, names) and not _PURE.match(name) and _called(node) != "item":
+        if (
+            _reads_any_variable(node, names)
+            and not _PURE_CALLS.match(name)
+            and _callee_name(node) != "item"
+        ):
             return True
-    return any(_acts(part, names, guarded=guarded) for part in ast.iter_child_nodes(node))
+    return any(
+        _expression_affects_training(part, names, guarded=guarded)
+        for part in ast.iter_child_nodes(node)
+    )
 
 
-def _reads(node: ast.AST, names: set[str]) -> bool:
+def _reads_any_variable(node: ast.AST, names: set[str]) -> bool:
     """Return True if the syntax tree reads any of these variables."""
     return any(
         isinstance(part, (ast.Name, ast.Attribute, ast.Subscript))
@@ -257,19 +277,19 @@ def _reads(node: ast.AST, names: set[str]) -> bool:
     )
 
 
-def _is_fixed_range(call: ast.Call) -> bool:
+def _is_range_with_constant_start(call: ast.Call) -> bool:
     """Return True if the call is a `range` whose start cannot come from a checkpoint."""
-    if _called(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
+    if _callee_name(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
         return False
     return len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
 
 
-def _called(call: ast.Call) -> str:
+def _callee_name(call: ast.Call) -> str:
     """Return the last part of the name of the function that is called."""
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
-def _loader_in(call: ast.Call) -> str:
+def _loader_variable_name(call: ast.Call) -> str:
     """Return the script's name for the loader inside nested calls, or else "loader"."""
     inner: ast.expr = call
     while isinstance(inner, ast.Call) and inner.args:
@@ -278,14 +298,14 @@ def _loader_in(call: ast.Call) -> str:
     return text if re.search("loader|dl|data", text, re.IGNORECASE) else "loader"
 
 
-def _value(node: ast.expr, frame: FrameType, default: object) -> object:
+def _lookup_variable(node: ast.expr, frame: FrameType, default: object) -> object:
     """Look up a variable or attribute expression in a frame; else return `default`."""
     if isinstance(node, ast.Name):
         return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
     if isinstance(node, ast.Attribute):
-        return inspect.getattr_static(_value(node.value, frame, None), node.attr, default)
+        return inspect.getattr_static(_lookup_variable(node.value, frame, None), node.attr, default)
     return default
 
 
-def _place(frame: FrameType) -> str:
+def _format_location(frame: FrameType) -> str:
     return f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"

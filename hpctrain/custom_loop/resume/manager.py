@@ -20,49 +20,49 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hpctrain import torch_compat
-from hpctrain.clock import Reached, Stand
+from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.custom_loop import exit_status
-from hpctrain.custom_loop.collectives import from_root
-from hpctrain.custom_loop.env_vars import WALLTIME
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
+from hpctrain.custom_loop.collectives import broadcast_object
+from hpctrain.custom_loop.env_vars import WALLTIME_VAR
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.length_check import UnevenLoaders
-from hpctrain.custom_loop.resume.grad_accumulation import Accumulation
-from hpctrain.custom_loop.resume.loop_counters import Loops
+from hpctrain.custom_loop.loader.length_check import LoaderLengthCheck
+from hpctrain.custom_loop.resume.grad_accumulation import GradAccumulationMonitor
+from hpctrain.custom_loop.resume.loop_counters import LoopCounters
 from hpctrain.custom_loop.resume.metrics import MetricLogger
-from hpctrain.custom_loop.resume.run_lock import Claim
+from hpctrain.custom_loop.resume.run_lock import RunLock
 from hpctrain.custom_loop.resume.script_state import ScriptState
-from hpctrain.custom_loop.resume.setup_snapshot import ScriptSetup
-from hpctrain.custom_loop.resume.untracked_state_check import Omissions
-from hpctrain.custom_loop.rng import LoopRandomState
-from hpctrain.custom_loop.tracked_model import Model
-from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, say
+from hpctrain.custom_loop.resume.setup_snapshot import SetupSnapshot
+from hpctrain.custom_loop.resume.untracked_state_check import UntrackedStateChecker
+from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.custom_loop.tracked_model import TrackedModel
+from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
 from hpctrain.runs import environment
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
-from hpctrain.runs.progress_display import Progress
+from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.status import read_status
 from hpctrain.state import State
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.control_plane import EVERY, Looks
-from hpctrain.trainer.run_manager import Keeper
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StopPoller
+from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Maxima, StepMessage
+from hpctrain.transport.control_message import ControlMessage, MaxStats
 from hpctrain.transport.watchdog import Watchdog
-from hpctrain.units import argument_seconds
+from hpctrain.units import parse_duration_arg
 
 log = logging.getLogger(__name__)
 
-_STANDS_STILL = 100
+_MAX_LEAD_LOADER_IDLE_BATCHES = 100
 """Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
 """
-_LOOP_ENDED = 100
+_LOOP_ENDED_CODE = 100
 """Stop code sent by a rank whose loop has ended; it exceeds all others, so a max-reduce keeps it.
 """
 
 
-class Tracking:
+class ResumeManager:
     """Manages the run directory, checkpoints, resume and stop requests of a custom loop.
 
     Collective to create and to end.
@@ -84,12 +84,12 @@ class Tracking:
     def __init__(
         self,
         comm: Communicator,
-        models: Sequence[Model | AttachedModel],
+        models: Sequence[TrackedModel | GradientReducer],
         objects: dict[str, Any],
         rendezvous: Callable[[], object],
         watchdog: Watchdog,
         *,
-        out: str | os.PathLike[str] | Claim | None,
+        out: str | os.PathLike[str] | RunLock | None,
         every: str | float,
         keep: int,
         walltime: str | float | None,
@@ -99,61 +99,70 @@ class Tracking:
         if keep < 1:
             raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint must be kept")
         config = CheckpointConfig(
-            every_s=argument_seconds("sync.track(every=...)", every), keep=keep, on_error="continue"
+            every_s=parse_duration_arg("sync.track(every=...)", every),
+            keep=keep,
+            on_error="continue",
         )
-        limits = [limit for limit in (walltime, os.environ.get(WALLTIME)) if limit is not None]
+        limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
         walltime_s = min(
-            (argument_seconds("sync.track(walltime=...)", limit) for limit in limits), default=None
+            (parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits),
+            default=None,
         )
-        seed = int(from_root(comm, torch.initial_seed() % 2**63, "the seed"))
-        self._random = LoopRandomState(seed, comm)
-        self._state = state = ScriptState(comm, models, objects, self._random, self.warnings)
-        self._setup = ScriptSetup(state, self.warnings)
-        self._accumulation = Accumulation(models)
-        self._comm, self._models, self._meet = comm.duplicate(), models, rendezvous
+        seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
+        self._rng = LoopRngState(seed, comm)
+        self._state = state = ScriptState(comm, models, objects, self._rng, self.warnings)
+        self._setup = SetupSnapshot(state, self.warnings)
+        self._accumulation = GradAccumulationMonitor(models)
+        self._comm, self._models, self._rendezvous = comm.duplicate(), models, rendezvous
         self._watchdog = watchdog
         self._replicas, self._optimizers = state.replicas, state.optimizers
-        self._message = StepMessage(comm.duplicate())
-        self._looks = Looks(self._message, in_step=self._replicas is None)
-        self._rounds, self._began_s, self._reason = 0, time.monotonic(), stop_request.NONE
+        self._control_message = ControlMessage(comm.duplicate())
+        self._poller = StopPoller(self._control_message, synchronous=self._replicas is None)
+        self._n_boundaries, self._start_s, self._stop_reason = (
+            0,
+            time.monotonic(),
+            stop_request.NONE,
+        )
         self.loaders = state.loaders
-        self._loops = Loops(self.loaders.values())
+        self._loops = LoopCounters(self.loaders.values())
         self._restored: dict[str, State] | None = None
         """The loaded checkpoint, kept until the second restore just before the first batch."""
         self._has_warmed_up = False
-        self._side: list[TrackedLoader] = []
+        self._active_loaders: list[TrackedLoader] = []
         """Loaders that are being iterated at the same time; the first one is the lead loader."""
-        self._behind = 0
+        self._batches_since_lead = 0
         """Number of batches that other loaders have yielded since the lead loader's last batch."""
         self._lr: Any = None
         """Learning rate of the first model's last optimizer step."""
         self._counts_epochs = False
         """True if the outermost loop iterates over `epochs`."""
-        self._saved: object = None
+        self._saved_position: object = None
         """The loop and loader position at the last checkpoint."""
         self._updated = False
         """True if an optimizer has stepped since the last checkpoint."""
         self._ended = False
-        self._uneven = UnevenLoaders(self.loaders, self._comm)
-        lock = out if isinstance(out, Claim) else Claim(comm, out)
-        self._held = lock.held
+        self._length_check = LoaderLengthCheck(self.loaders, self._comm)
+        lock = out if isinstance(out, RunLock) else RunLock(comm, out)
+        self._exit_stack = lock.exit_stack
         try:
-            self._open(lock, config, walltime_s)
+            self._open_run(lock, config, walltime_s)
         except BaseException:
-            self._held.close()
+            self._exit_stack.close()
             raise
         other_optimizers = [
-            value for value in state.given.values() if hasattr(value, "param_groups")
+            value for value in state.objects.values() if hasattr(value, "param_groups")
         ]
-        self._given_optimizers = WeakSet([*self._optimizers, *other_optimizers])
-        self.omissions = Omissions(state, self.warnings)
-        self._held.callback(self.omissions.close)
-        self._held.callback(register_optimizer_step_post_hook(self._after_update).remove)
+        self._tracked_optimizers = WeakSet([*self._optimizers, *other_optimizers])
+        self.untracked_check = UntrackedStateChecker(state, self.warnings)
+        self._exit_stack.callback(self.untracked_check.close)
+        self._exit_stack.callback(
+            register_optimizer_step_post_hook(self._optimizer_step_hook).remove
+        )
         for loader in self.loaders.values():
-            loader.follow(partial(self.between, loader))
-            self._held.callback(loader.follow, None)
+            loader.set_batch_callback(partial(self.on_batch_boundary, loader))
+            self._exit_stack.callback(loader.set_batch_callback, None)
 
-    def count(self, end: int, *, stops: bool) -> Iterator[int]:
+    def resumable_range(self, end: int, *, stops: bool) -> Iterator[int]:
         """Yield the epoch or step indices below `end` that are not done yet. Collective.
 
         Args:
@@ -162,35 +171,35 @@ class Tracking:
                 tracked loader.
         """
         self._counts_epochs |= not stops and not self._loops.depth
-        for index in self._loops.count(end):
-            if stops or not self.loaders or self._loops.was_idle:
-                self.between()
-            n_boundaries = self._rounds
+        for index in self._loops.resumable_range(end):
+            if stops or not self.loaders or self._loops.last_epoch_was_idle:
+                self.on_batch_boundary()
+            n_boundaries = self._n_boundaries
             try:
                 yield index
             except GeneratorExit:
-                exit_status.note_raised()
+                exit_status.record_system_exit()
                 raise
             if self.loaders and not stops:
-                self._end_epoch(idle=n_boundaries == self._rounds)
+                self._end_epoch(idle=n_boundaries == self._n_boundaries)
         if not self._loops.depth:
-            self._meet()
-            self.finish()
+            self._rendezvous()
+            self.finish_loop()
 
     def _end_epoch(self, *, idle: bool) -> None:
         """Finish an epoch; one that read no tracked loader counts as one step. Local."""
-        if idle and not self._loops.idle:
-            self._say(
+        if idle and not self._loops.n_idle_epochs:
+            self._notify_user(
                 "an epoch has not read the tracked loader, so the script saves and stops only "
                 "between epochs. To stop inside an epoch, keep the DataLoader that was given to "
                 "track instead of creating a new one"
             )
         if idle:
             self._restored = None  # the epoch has trained on the restored state: do not reload it
-        self._loops.idle += idle
-        self._loops.was_idle = idle
+        self._loops.n_idle_epochs += idle
+        self._loops.last_epoch_was_idle = idle
 
-    def between(self, loader: TrackedLoader | None = None) -> None:
+    def on_batch_boundary(self, loader: TrackedLoader | None = None) -> None:
         """Between batches, log metrics, checkpoint if due and stop if requested. Collective.
 
         Args:
@@ -204,42 +213,46 @@ class Tracking:
             UsageError: Other ranks have no batch left, or have left their loop.
         """
         if loader is not None:
-            self._uneven.require_batch(loader)
-        self._meet()
+            self._length_check.check_next_batch(loader)
+        self._rendezvous()
         if self._restored is not None:
-            self._load(self._restored, at_batch=True)
+            self._restore_state(self._restored, at_batch=True)
             self._restored = None
-            self.lines.discard_pending()  # the earlier attempt has recorded it
+            self.metrics.discard_pending()  # the earlier attempt has recorded it
         if self._updated and not self._has_warmed_up:
-            self._warm_up()
-        begins_step = loader is None or self._leads(loader)
-        self._rounds += 1
-        code, saves = self._keeper.numbers(self._looks.late, self._accumulation.update_s)
-        local = Maxima(code, saves, time.monotonic() - self._began_s)
-        reduced = self._looks.look(self._rounds, local)
-        self._watchdog.enter("the loop")
-        if reduced and reduced.stop_code == _LOOP_ENDED:
+            self._after_first_update()
+        begins_step = loader is None or self._loader_begins_step(loader)
+        self._n_boundaries += 1
+        code, saves = self._run_manager.poll_control_values(
+            self._poller.delay_steps, self._accumulation.update_interval_s
+        )
+        local = MaxStats(code, saves, time.monotonic() - self._start_s)
+        reduced = self._poller.poll(self._n_boundaries, local)
+        self._watchdog.enter_phase("the loop")
+        if reduced and reduced.stop_code == _LOOP_ENDED_CODE:
             raise UsageError(
                 f"this rank asks for a batch after step {self.step}, and another rank has left its "
                 "loop. All ranks must make the same number of steps: decide on early stopping by "
                 "track.mean(x) or track.broadcast(x)"
             )
         if reduced:
-            self._keeper.advance(self, reduced.saves)
-            self._reason = int(reduced.stop_code)
+            self._run_manager.advance_checkpoint(self, reduced.saves)
+            self._stop_reason = int(reduced.stop_code)
         first_loader = next(iter(self.loaders.values()), None)
         epoch = (
-            self._loops.first * self._counts_epochs,
-            0 if first_loader is None else first_loader.passes,
+            self._loops.first_loop_index * self._counts_epochs,
+            0 if first_loader is None else first_loader.num_passes,
         )
-        self.lines.step(self, self._last_lr, epoch, complete=loader is None or not loader.at_end)
-        due = self._reason or self._keeper.saves.due(self.step)
-        if due and self._can_save(begins_step):
-            if self._reason:
-                self._stop()
-            self.lines.flush(self, self._last_lr)  # a resumed run does not record it again
-            self._save()
-        self._keeper.journal.running(self)
+        self.metrics.end_step(
+            self, self._last_lr, epoch, complete=loader is None or not loader.is_exhausted
+        )
+        due = self._stop_reason or self._run_manager.checkpointer.should_save(self.step)
+        if due and self._can_checkpoint_now(begins_step):
+            if self._stop_reason:
+                self._checkpoint_and_exit()
+            self.metrics.flush(self, self._last_lr)  # a resumed run does not record it again
+            self._start_checkpoint()
+        self._run_manager.logger.update_status(self)
 
     @property
     def _last_lr(self) -> float | None:
@@ -247,38 +260,38 @@ class Tracking:
         on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda
         return None if on_gpu or self._lr is None else float(self._lr)
 
-    def _own_fields(self) -> dict[str, Any]:
+    def _model_metrics(self) -> dict[str, Any]:
         """Return the models' communication statistics for a row of the metrics file. Local."""
         fields: dict[str, Any] = {}
         for model in reversed(self._models):
-            fields |= model.tally()
+            fields |= model.step_metrics()
         return fields
 
-    def was_complete(self, error: BaseException) -> bool:
+    def excuse_error_after_completion(self, error: BaseException) -> bool:
         """Return True, and warn, if an error stems from relaunching a finished run. Local.
 
         The loops of a finished run yield nothing, so code after them may miss variables that only
         the loop body assigns.
         """
         is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
-        if not self._complete or self._loops.gives or is_unrelated:
+        if not self._was_complete or self._loops.has_yielded or is_unrelated:
             return False
-        self._say(
+        self._notify_user(
             f"the run was complete before, so its loop was skipped, and the code after the loop "
             f"failed without its results: {type(error).__name__}: {error}"
         )
         return True
 
-    def _stop(self) -> NoReturn:
+    def _checkpoint_and_exit(self) -> NoReturn:
         """Write a final checkpoint and exit the script on all ranks. Collective.
 
         Raises:
             SystemExit: with code 75.
             WriteError: the checkpoint could not be written.
         """
-        self._save_last()
-        self._say(
-            f"stopped after step {self.step} by {stop_request.describe(self._reason)}; "
+        self._save_final_checkpoint()
+        self._notify_user(
+            f"stopped after step {self.step} by {stop_request.describe_stop_reason(self._stop_reason)}; "
             "its checkpoint is good: the same command resumes from there"
         )
         self.end(EXIT_STOPPED)
@@ -286,27 +299,29 @@ class Tracking:
         self._watchdog.close()
         raise SystemExit(EXIT_STOPPED)
 
-    def _warm_up(self) -> None:
+    def _after_first_update(self) -> None:
         """Check for untracked state and preallocate the checkpoint's staging memory. Local."""
         self._has_warmed_up = True
-        self.omissions.after_first_update()
-        if self._keeper.saves.phase == "idle":
-            self._keeper.saves.reserve(self._state.large_parts())
+        self.untracked_check.check_schedulers_and_hooks()
+        if self._run_manager.checkpointer.phase == "idle":
+            self._run_manager.checkpointer.preallocate(self._state.module_and_optimizer_states())
 
-    def _can_save(self, begins_step: bool) -> bool:
+    def _can_checkpoint_now(self, begins_step: bool) -> bool:
         """Return True if all ranks could resume exactly from here, or time is up. Collective.
 
         Args:
             begins_step: True if this rank's loop is about to begin a step.
         """
-        accumulation, manager = self._accumulation, self._keeper
-        accumulates = begins_step and accumulation.is_under_way()
-        is_urgent = accumulation.cannot_wait(self._reason, manager.stop, manager.saves.save_s)
+        accumulation, manager = self._accumulation, self._run_manager
+        accumulates = begins_step and accumulation.is_accumulating()
+        is_urgent = accumulation.must_checkpoint_now(
+            self._stop_reason, manager.stop, manager.checkpointer.save_s
+        )
         by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
         begins, waits, urgent = zip(*by_rank, strict=True)
         if not all(begins) or (any(waits) and not any(urgent)):
             return False
-        if any(waits) and self._reason and not accumulation.is_endless:
+        if any(waits) and self._stop_reason and not accumulation.has_waited_too_long:
             self.warnings.warn(
                 "gradients",
                 f"the stop after step {self.step} could not wait for the next update. The "
@@ -320,45 +335,49 @@ class Tracking:
                 "do not hold these. Unless the loop discards them, call optimizer.step() after the "
                 "last backward pass of a step",
             )
-        accumulation.note_save()
+        accumulation.reset_after_checkpoint()
         return True
 
-    def _leads(self, loader: TrackedLoader) -> bool:
+    def _loader_begins_step(self, loader: TrackedLoader) -> bool:
         """Return True if this loader's next batch begins a new training step. Local.
 
         Of several loaders that are zipped or nested, the one that was read first (the lead loader)
         begins the step. It does not once it is exhausted: the code after its loop belongs to the
         last batch, and the other loaders' epochs are about to be abandoned.
         """
-        active = [other for other in self._side if other.is_read or other is loader]
+        active = [other for other in self._active_loaders if other.is_iterating or other is loader]
         if loader not in active:
             active.append(loader)
-        loader.counts &= active[0] is loader
-        self._behind = 0 if active[0] is loader else self._behind + 1
-        self._side = active = active if self._behind <= _STANDS_STILL else [loader]
-        return active[0] is loader and not loader.at_end
+        loader.counts_in_iteration &= active[0] is loader
+        self._batches_since_lead = 0 if active[0] is loader else self._batches_since_lead + 1
+        self._active_loaders = active = (
+            active if self._batches_since_lead <= _MAX_LEAD_LOADER_IDLE_BATCHES else [loader]
+        )
+        return active[0] is loader and not loader.is_exhausted
 
     def end(self, code: int) -> None:
         """Write the exit status and release the run directory; later calls do nothing. Local."""
         if self._ended:
             return
         self._ended = True
-        self._keeper.journal.end(self, code)
-        self._held.close()
+        self._run_manager.logger.log_exit(self, code)
+        self._exit_stack.close()
 
-    def cut_short(self, code: int) -> None:
+    def record_abort(self, code: int) -> None:
         """Record in the run directory that all ranks are aborting with this exit code. Local."""
-        self._keeper.journal.cut_short(self, code)
+        self._run_manager.logger.log_abort(self, code)
         self.end(code)
 
-    def _after_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+    def _optimizer_step_hook(
+        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
+    ) -> None:
         """Record an optimizer step and its learning rate, or report an untracked optimizer."""
-        if optimizer not in self._given_optimizers:
-            self.omissions.optimizer_stepped(optimizer, self.step)
+        if optimizer not in self._tracked_optimizers:
+            self.untracked_check.on_untracked_optimizer_step(optimizer, self.step)
             return
         self._updated = True
-        self._watchdog.enter("the loop")
-        self._accumulation.note_update(self.step)
+        self._watchdog.enter_phase("the loop")
+        self._accumulation.record_optimizer_step(self.step)
         if optimizer in self._optimizers[:1]:
             self._lr = optimizer.param_groups[0].get("lr")
 
@@ -366,13 +385,13 @@ class Tracking:
     def step(self) -> int:
         """The global step: batches done over all attempts, or loop iterations without a loader."""
         if not self.loaders:
-            return self._loops.done
-        return sum(loader.batches for loader in self.loaders.values()) + self._loops.idle
+            return self._loops.n_iterations
+        return sum(loader.batches for loader in self.loaders.values()) + self._loops.n_idle_epochs
 
     @property
-    def _place(self) -> object:
+    def _loop_position(self) -> object:
         """The loop counters and loader positions that determine where a resume continues."""
-        loaders = [(loader.passes, loader.batches) for loader in self.loaders.values()]
+        loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
         return self._loops.state(), loaders
 
     @property
@@ -385,82 +404,94 @@ class Tracking:
         """The fractional epoch count of the first loader; 0 if nothing counts epochs. Local."""
         loader = next(iter(self.loaders.values()), None)
         if loader is None:
-            return float(self._loops.first) if self._counts_epochs else 0.0
-        return loader.passes + (loader.batch / loader.length if loader.length else 0.0)
+            return float(self._loops.first_loop_index) if self._counts_epochs else 0.0
+        return loader.num_passes + (loader.batch / loader.length if loader.length else 0.0)
 
-    def _open(self, lock: Claim, config: CheckpointConfig, walltime_s: float | None) -> None:
+    def _open_run(self, lock: RunLock, config: CheckpointConfig, walltime_s: float | None) -> None:
         """Open the run directory, restore its checkpoint if any, and start logging. Collective."""
-        comm, stack, claimed_run = self._comm, self._held, lock.run
+        comm, stack, claimed_run = self._comm, self._exit_stack, lock.run
         status = read_status(claimed_run.folder.path) if comm.rank == 0 else None
-        self._complete = bool(
+        self._was_complete = bool(
             comm.broadcast_json(status is not None and status.state == "complete")
         )
-        self._keeper = manager = Keeper(
+        self._run_manager = manager = RunManager(
             comm, claimed_run, config, walltime_s, stack, self._watchdog
         )
-        self.warnings.open(claimed_run.folder.path)
+        self.warnings.load_previous(claimed_run.folder.path)
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
-        current = self._parts()  # also refuses at once what could not be saved later
+        current = self._checkpoint_state()  # also refuses at once what could not be saved later
         may_recover = any(model.may_recover for model in self._models)
-        manager.require_finite(current, self._state.trained, may_recover=may_recover)
-        if checkpoint := manager.found:
+        manager.enable_finite_check(
+            current, self._state.trained_component_names, may_recover=may_recover
+        )
+        if checkpoint := manager.resume_checkpoint:
             stored = restore.load_counters(checkpoint.path)
-            template = self._state.wanted(checkpoint.path, stored, current)
-            large = {*self._state.modules, *self._state.kept} - self.loaders.keys()
-            self._restored = manager.restored(template, lazy=large)
-            self._setup.resume(stored["loop"].counters)
-            self._load(self._restored, at_batch=False)
+            template = self._state.restore_template(checkpoint.path, stored, current)
+            large = {*self._state.modules, *self._state.adapters} - self.loaders.keys()
+            self._restored = manager.load_checkpoint(template, lazy=large)
+            self._setup.restore_from_checkpoint(stored["loop"].counters)
+            self._restore_state(self._restored, at_batch=False)
             self._loops.load_state(self._restored["loop"])
-            self._saved = self._place
+            self._saved_position = self._loop_position
             for optimizer in self._optimizers:
                 # Otherwise schedulers warn if the resumed epoch has no batch before their step.
                 torch_compat.mark_stepped(optimizer)
         if comm.rank == 0:
-            manager.open_record(RecordConfig(), Progress(None, "none"), self.step, plans=False)
-            facts = {"script": lock.script, "exchange": [m.algorithm for m in self._models]}
-            claimed_run.folder.begin(None, environment.collect(comm.topology, facts))
+            manager.open_metrics(
+                RecordConfig(), ProgressDisplay(None, "none"), self.step, plans=False
+            )
+            facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
+            claimed_run.folder.start_attempt(None, environment.collect_info(comm.topology, facts))
             if checkpoint:
-                manager.journal.resume(self, checkpoint, "", ())
-        every = RecordConfig().every_steps if self._replicas is None else EVERY
-        self.lines = MetricLogger(
+                manager.logger.log_resume(self, checkpoint, "", ())
+        every = RecordConfig().every_steps if self._replicas is None else REDUCE_EVERY_STEPS
+        self.metrics = MetricLogger(
             comm,
-            manager.journal,
+            manager.logger,
             every,
-            self._own_fields,
+            self._model_metrics,
             self,
-            in_step=self._replicas is None,
+            synchronous=self._replicas is None,
             on_gpu=any(comm.allgather_json(self._state.gpu is not None)),
         )
-        self._say(f"{claimed_run.note}{f' after step {self.step}' if checkpoint else ''}")
+        self._notify_user(f"{claimed_run.note}{f' after step {self.step}' if checkpoint else ''}")
 
-    def _parts(self) -> dict[str, State]:
+    def _checkpoint_state(self) -> dict[str, State]:
         """Return the components of a checkpoint: models, objects, RNG and loop. Collective."""
         for loader in self.loaders.values():
-            loader.end_left_pass()
-            loader.in_use = loader.is_read and loader not in self._side
+            loader.end_abandoned_pass()
+            loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
         loop = self._loops.state()
-        parts = self._state.parts() | {"random": self._random.state(), "loop": loop}
-        loop.counters |= self._setup.counters()
+        parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
+        loop.counters |= self._setup.checkpoint_entries()
         return parts
 
-    def _load(self, parts: dict[str, State], *, at_batch: bool) -> None:
-        """Restore models, objects and RNG state; see `ScriptState.load`. Collective."""
-        assert self._keeper.found is not None
+    def _restore_state(self, parts: dict[str, State], *, at_batch: bool) -> None:
+        """Restore models, objects and RNG state; see `ScriptState.restore_objects`. Collective."""
+        assert self._run_manager.resume_checkpoint is not None
         counters = parts["loop"].counters
         if at_batch and not counters.get("after_loop"):  # else the script has moved on since
             self._setup.restore_requires_grad(counters)
-        self._state.load(self._keeper.found.path, parts, at_batch=at_batch)
-        self._random.continue_from(parts["random"], self.samples)
+        self._state.restore_objects(
+            self._run_manager.resume_checkpoint.path, parts, at_batch=at_batch
+        )
+        self._rng.restore(parts["random"], self.samples)
 
-    def _save(self, *, after_loop: bool = False, reached: Reached | None = None) -> None:
+    def _start_checkpoint(
+        self, *, after_loop: bool = False, progress: TrainingProgress | None = None
+    ) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = self._parts()  # first, since it ends the epochs that the loop has broken out of
+        parts = (
+            self._checkpoint_state()
+        )  # first, since it ends the epochs that the loop has broken out of
         parts["loop"].counters["after_loop"] = after_loop
-        self._saved, self._updated = self._place, False
-        self._keeper.save(reached or self, parts, self._state.expectations(parts))
+        self._saved_position, self._updated = self._loop_position, False
+        self._run_manager.start_checkpoint(
+            progress or self, parts, self._state.consistency_expectations(parts)
+        )
 
-    def finish(self) -> None:
+    def finish_loop(self) -> None:
         """Checkpoint at the end of a loop or script, unless the run was stopped. Collective.
 
         Raises:
@@ -469,28 +500,30 @@ class Tracking:
         """
         if self._ended:
             return
-        self._watchdog.enter("the end of the loop")
+        self._watchdog.enter_phase("the end of the loop")
         if self._replicas is None:  # a rank that asks for another batch would wait forever
-            self._looks.look(self._rounds, Maxima(_LOOP_ENDED))
-        self._save_last(after_loop=True)
+            self._poller.poll(self._n_boundaries, MaxStats(_LOOP_ENDED_CODE))
+        self._save_final_checkpoint(after_loop=True)
 
-    def _save_last(self, *, after_loop: bool = False) -> None:
+    def _save_final_checkpoint(self, *, after_loop: bool = False) -> None:
         """Checkpoint the current state if it changed, and wait until it is on disk. Collective."""
-        self._watchdog.enter("checkpoint")
-        if reduced := self._message.wait_maxima():
-            self._reason = max(self._reason, int(reduced.stop_code))  # for the next loop
-        self.lines.flush(self, self._last_lr)
+        self._watchdog.enter_phase("checkpoint")
+        if reduced := self._control_message.wait_maxima():
+            self._stop_reason = max(self._stop_reason, int(reduced.stop_code))  # for the next loop
+        self.metrics.flush(self, self._last_lr)
         # Updates outside the tracked loops count too, but a complete run that is started again
         # would apply them a second time.
-        repeats = self._complete and self.step > 0
-        moved = self._saved != self._place or (self._updated and not repeats)
+        repeats = self._was_complete and self.step > 0
+        moved = self._saved_position != self._loop_position or (self._updated and not repeats)
         steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
-        progress = Stand(max(steps), self.samples, self.epoch)  # replicas may differ by some steps
-        save = partial(self._save, after_loop=after_loop, reached=progress)
-        self._keeper.save_last(progress, save, stopped=True, moved=any(moves))
+        progress = ProgressSnapshot(
+            max(steps), self.samples, self.epoch
+        )  # replicas may differ by some steps
+        save = partial(self._start_checkpoint, after_loop=after_loop, progress=progress)
+        self._run_manager.save_final(progress, save, stopped=True, moved=any(moves))
 
-    def _say(self, text: str) -> None:
+    def _notify_user(self, text: str) -> None:
         """Print and log a message on rank 0."""
         if self._comm.rank == 0:
-            say(text)
+            warn_user(text)
             log.info("%s", text)

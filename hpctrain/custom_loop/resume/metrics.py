@@ -20,37 +20,37 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.clock import Every, Reached, Stand
+from hpctrain.clock import IntervalTrigger, ProgressSnapshot, TrainingProgress
 from hpctrain.errors import UsageError
-from hpctrain.runs.metrics.name_checks import MetricNames
-from hpctrain.runs.metrics.run_logger import Journal
+from hpctrain.runs.metrics.name_checks import MetricNameFilter
+from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.transport.communicator import Communicator, Handle
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-_COLUMNS = ("loss", "accuracy")
+_TOP_LEVEL_METRICS = ("loss", "accuracy")
 """Metrics with a top-level field in a metrics row; all others are nested under `metrics`."""
 _GPU_LAG_STEPS = 2
 """A window's values are read so many steps after it closes, when the GPU has computed them."""
 
-Sums = dict[str, tuple[Any, float]]
+WeightedSums = dict[str, tuple[Any, float]]
 """Maps a metric's name to (weighted sum, total weight); the sum is a float or a GPU tensor."""
 
 
 @dataclass
-class _Row:
+class _StepMetrics:
     """The metric sums, learning rate and training progress of one step in a logging window."""
 
-    reached: Stand
+    progress: ProgressSnapshot
     lr: float | None
-    sums: Sums = field(default_factory=dict)
+    sums: WeightedSums = field(default_factory=dict)
     ends_epoch: bool = False
 
 
 @dataclass
-class _Window:
+class _LoggingWindow:
     """Consecutive steps whose metrics are all-reduced in one message."""
 
-    rows: dict[int, _Row]
+    rows: dict[int, _StepMetrics]
     """Per-step metrics by offset from the previous window; row 0 has late values of its last step.
     """
     fields: dict[str, Any]
@@ -58,7 +58,7 @@ class _Window:
     n_steps: int
     bytes_sent: list[float]
     """Bytes sent during the window: intra-node and inter-node."""
-    gpu_totals: HostCopy | None = None
+    gpu_totals: AsyncHostCopy | None = None
     """The totals that are tensors, in the order of the rows."""
     lag_steps: int = 0
     """Steps to wait before the all-reduce starts."""
@@ -81,38 +81,38 @@ class MetricLogger:
     def __init__(
         self,
         comm: Communicator,
-        logger: Journal,
+        logger: RunLogger,
         every: int,
         extra_fields: Callable[[], Mapping[str, Any]],
-        progress: Reached,
+        progress: TrainingProgress,
         *,
-        in_step: bool,
+        synchronous: bool,
         on_gpu: bool,
     ) -> None:
-        self._comm, self._journal, self._more_fields = comm.duplicate(), logger, extra_fields
-        self._every, self._in_step, self._on_gpu = every, in_step, on_gpu
-        self._due = Every(every)
-        self._due.due(progress.step)
-        self._names = list(_COLUMNS)
+        self._comm, self._logger, self._extra_fields = comm.duplicate(), logger, extra_fields
+        self._every, self._synchronous, self._on_gpu = every, synchronous, on_gpu
+        self._trigger = IntervalTrigger(every)
+        self._trigger.should_fire(progress.step)
+        self._names = list(_TOP_LEVEL_METRICS)
         """The metric names that all ranks know, in the order of the all-reduce message."""
-        self._own_names, self._all_names = MetricNames(), MetricNames()
+        self._local_names, self._all_names = MetricNameFilter(), MetricNameFilter()
         """Enforce the limits on metric names: for this rank, and for all ranks together."""
         self._exceeded_limits: set[str] = set()
-        self._pending: Sums = {}
+        self._pending: WeightedSums = {}
         """Values recorded since the end of the previous step."""
-        self._rows: dict[int, _Row] = {}
+        self._rows: dict[int, _StepMetrics] = {}
         self._epoch: object = None
-        self._closed: _Window | None = None
-        self._reducing: tuple[_Window, np.ndarray, Handle] | None = None
-        self._last_line: tuple[int, dict[str, float]] = -1, {}
+        self._closed_window: _LoggingWindow | None = None
+        self._in_flight: tuple[_LoggingWindow, np.ndarray, Handle] | None = None
+        self._last_row: tuple[int, dict[str, float]] = -1, {}
         self._first_step = progress.step + 1
-        self._start = progress.step, progress.samples, time.monotonic()
+        self._window_start = progress.step, progress.samples, time.monotonic()
         self._samples, self._batch = progress.samples, 0
         self._bytes = self._bytes_sent()
 
-    def add(self, values: Mapping[str, Any], samples: float) -> None:
+    def add_values(self, values: Mapping[str, Any], samples: float) -> None:
         """Add metric values, weighted by `samples`, to the current step. Local; no GPU sync."""
-        sums: Sums = {}
+        sums: WeightedSums = {}
         for name, value in values.items():
             if isinstance(value, Tensor) and value.numel() == 1:
                 number = value.detach().reshape(()).double() if value.is_cuda else value.item()
@@ -123,15 +123,17 @@ class MetricLogger:
                     f"record({name}=...) takes a number or a tensor of one element; got "
                     f"{value!r:.60}. Give each number a name of its own"
                 )
-            if (admitted := self._own_names.admit(name)) is not None:
+            if (admitted := self._local_names.accept_name(name)) is not None:
                 sums[admitted] = number * samples, samples
-        _accumulate(self._pending, sums)
+        _add_weighted_sums(self._pending, sums)
 
     def discard_pending(self) -> None:
         """Forget the values that were added since the last step. Local."""
         self._pending = {}
 
-    def step(self, progress: Reached, lr: float | None, epoch: object, *, complete: bool) -> None:
+    def end_step(
+        self, progress: TrainingProgress, lr: float | None, epoch: object, *, complete: bool
+    ) -> None:
         """Assign the pending metrics to a step, and advance their all-reduces. Collective.
 
         Args:
@@ -140,77 +142,81 @@ class MetricLogger:
             epoch: Any value that changes when a new epoch begins.
             complete: False if more values may follow for this step, as after an epoch's last batch.
         """
-        self._assign(progress, lr).ends_epoch |= epoch != self._epoch
+        self._assign_pending_to_step(progress, lr).ends_epoch |= epoch != self._epoch
         self._epoch = epoch
-        is_first = progress.step == self._first_step > self._start[0]
-        if complete and (self._due.due(progress.step) or is_first):
-            self._start_reduction()
-            self._closed = self._close_window(progress)
-        elif self._in_step:
-            self._finish_reduction()  # all ranks have started it, so this does not wait long
-        elif self._reducing and self._comm.rank == 0:
-            window, message, handle = self._reducing
+        is_first = progress.step == self._first_step > self._window_start[0]
+        if complete and (self._trigger.should_fire(progress.step) or is_first):
+            self._start_allreduce()
+            self._closed_window = self._close_logging_window(progress)
+        elif self._synchronous:
+            self._finish_allreduce()  # all ranks have started it, so this does not wait long
+        elif self._in_flight and self._comm.rank == 0:
+            window, message, handle = self._in_flight
             if handle.test() and not message[0, 0]:
-                self._write(window, message, [])
-        if self._closed:
-            self._closed.lag_steps -= 1
-            if self._closed.lag_steps < 0:
-                self._start_reduction()
+                self._write_window(window, message, [])
+        if self._closed_window:
+            self._closed_window.lag_steps -= 1
+            if self._closed_window.lag_steps < 0:
+                self._start_allreduce()
 
-    def flush(self, progress: Reached, lr: float | None) -> None:
+    def flush(self, progress: TrainingProgress, lr: float | None) -> None:
         """All-reduce and write all metrics recorded so far. Collective."""
-        self._assign(progress, lr)
-        self._start_reduction()
-        has_data = progress.step > self._start[0] or any(row.sums for row in self._rows.values())
-        if any(self._comm.allgather_json(has_data or self._own_names.has_warnings)):
-            self._closed = self._close_window(progress)
-            self._start_reduction()
-        self._finish_reduction()
+        self._assign_pending_to_step(progress, lr)
+        self._start_allreduce()
+        has_data = progress.step > self._window_start[0] or any(
+            row.sums for row in self._rows.values()
+        )
+        if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
+            self._closed_window = self._close_logging_window(progress)
+            self._start_allreduce()
+        self._finish_allreduce()
 
-    def _assign(self, progress: Reached, lr: float | None) -> _Row:
+    def _assign_pending_to_step(self, progress: TrainingProgress, lr: float | None) -> _StepMetrics:
         """Move the pending metric values into the row of the given step, and return that row."""
         # The last batch of an epoch is smaller, so a line has the largest batch of its window.
         self._batch = max(self._batch, progress.samples - self._samples)
         self._samples = progress.samples
-        snapshot = Stand(progress.step, progress.samples, progress.epoch)
-        index = min(progress.step - self._start[0], self._every)
-        row = self._rows.setdefault(index, _Row(snapshot, lr))
-        row.reached, row.lr = snapshot, lr
-        _accumulate(row.sums, self._pending)
+        snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
+        index = min(progress.step - self._window_start[0], self._every)
+        row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
+        row.progress, row.lr = snapshot, lr
+        _add_weighted_sums(row.sums, self._pending)
         self._pending = {}
         return row
 
-    def _close_window(self, progress: Reached) -> _Window:
+    def _close_logging_window(self, progress: TrainingProgress) -> _LoggingWindow:
         """End the logging window: compute its throughput and start copying GPU sums to the host."""
         step, samples, now_s = progress.step, progress.samples, time.monotonic()
-        n_steps, elapsed_s = max(step - self._start[0], 1), now_s - self._start[2]
-        n_samples = samples - self._start[1]
+        n_steps, elapsed_s = max(step - self._window_start[0], 1), now_s - self._window_start[2]
+        n_samples = samples - self._window_start[1]
         fields = {
             "step_s": elapsed_s / n_steps,
             "samples_per_s": n_samples / elapsed_s if n_samples else None,
             "batch_global": self._batch or None,
             "bytes_source": self._comm.ledger.source,
-            **self._more_fields(),
+            **self._extra_fields(),
         }
         bytes_before, self._bytes = self._bytes, self._bytes_sent()
-        window = _Window(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
-        self._rows, self._batch, self._start = {}, 0, (step, samples, now_s)
+        window = _LoggingWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
+        self._rows, self._batch, self._window_start = {}, 0, (step, samples, now_s)
         totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
         if tensors := [total for total in totals if isinstance(total, Tensor)]:
-            window.gpu_totals = HostCopy(torch.stack([t.to(tensors[0].device) for t in tensors]))
+            window.gpu_totals = AsyncHostCopy(
+                torch.stack([t.to(tensors[0].device) for t in tensors])
+            )
         window.lag_steps = _GPU_LAG_STEPS if self._on_gpu else 0
         return window
 
-    def _start_reduction(self) -> None:
+    def _start_allreduce(self) -> None:
         """Start the all-reduce of the last closed logging window, if any. Collective.
 
         The message has shape (2 + (every + 1) * names, 2): whether a rank has new or refused names,
         the bytes sent, and the total and weight of each name in each row.
         """
-        window, self._closed = self._closed, None
+        window, self._closed_window = self._closed_window, None
         if window is None:
             return
-        self._finish_reduction()
+        self._finish_allreduce()
         copied = iter(window.gpu_totals.read().tolist() if window.gpu_totals else ())
         columns = {name: column for column, name in enumerate(self._names)}
         table = np.zeros((self._every + 1, len(columns), 2))
@@ -223,68 +229,74 @@ class MetricLogger:
                 else:
                     row.sums[name] = pair  # sent as text when the reduction has ended
         has_new_names = any(row.sums for row in window.rows.values())
-        has_new_names |= self._own_names.has_warnings
+        has_new_names |= self._local_names.has_warnings
         message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
-        self._reducing = window, message, self._comm.iallreduce(message)
+        self._in_flight = window, message, self._comm.iallreduce(message)
 
-    def _finish_reduction(self) -> None:
+    def _finish_allreduce(self) -> None:
         """Wait for the metrics all-reduce in flight, if any, and write its rows. Collective."""
-        if self._reducing is None:
+        if self._in_flight is None:
             return
-        (window, message, handle), self._reducing = self._reducing, None
+        (window, message, handle), self._in_flight = self._in_flight, None
         handle.wait()
-        new = self._gather_new_names(window) if message[0, 0] else []
+        new = self._allgather_new_metrics(window) if message[0, 0] else []
         if self._comm.rank == 0:
-            self._write(window, message, new)
+            self._write_window(window, message, new)
         self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
 
-    def _gather_new_names(self, window: _Window) -> list[tuple[int, Sums]]:
+    def _allgather_new_metrics(self, window: _LoggingWindow) -> list[tuple[int, WeightedSums]]:
         """All-gather the metrics whose names are new, and warn of rejected names. Collective."""
         local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
-        gathered = self._comm.allgather_json([local, self._own_names.take_warnings()])
-        admit = self._all_names.admit
+        gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
+        admit = self._all_names.accept_name
         new = [
             (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
             for rows, _ in gathered
             for index, sums in rows
         ]
-        for warnings in [*(warnings for _, warnings in gathered), self._all_names.take_warnings()]:
+        for warnings in [*(warnings for _, warnings in gathered), self._all_names.pop_warnings()]:
             for limit in sorted(warnings.keys() - self._exceeded_limits):
                 self._exceeded_limits.add(limit)
-                self._journal.warn(window.rows[min(window.rows)].reached, warnings[limit])
+                self._logger.warn(window.rows[min(window.rows)].progress, warnings[limit])
         return new
 
-    def _write(self, window: _Window, message: np.ndarray, new: list[tuple[int, Sums]]) -> None:
+    def _write_window(
+        self, window: _LoggingWindow, message: np.ndarray, new: list[tuple[int, WeightedSums]]
+    ) -> None:
         """Write the metrics rows of an all-reduced window, at most once. Local, on rank 0."""
         if window.is_written:
             return
         window.is_written = True
         rows, last = window.rows, max(window.rows)
         table: Any = message[2:].reshape(self._every + 1, -1, 2).tolist()
-        known: list[Sums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
-        reduced: dict[int, Sums] = {index: {} for index in rows}
+        known: list[WeightedSums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
+        reduced: dict[int, WeightedSums] = {index: {} for index in rows}
         for index, sums in [*enumerate(known), *new]:
             weighted = {name: pair for name, pair in sums.items() if pair[1]}
-            _accumulate(reduced.get(index, reduced[last]), weighted)
+            _add_weighted_sums(reduced.get(index, reduced[last]), weighted)
         names_by_step = [set(sums) for index, sums in reduced.items() if index]
         at_every_step = set.intersection(*names_by_step) if names_by_step else set()
         intra, inter = (round(count / window.n_steps) for count in message[1])
         fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
-        since_row: Sums = {}
+        since_row: WeightedSums = {}
         for index, row in rows.items():
-            _accumulate(since_row, reduced[index])
+            _add_weighted_sums(since_row, reduced[index])
             is_boundary = row.ends_epoch or not index or bool(since_row.keys() - at_every_step)
             if (is_boundary and since_row) or index == last > 0:
-                self._write_line(row, since_row, fields)
+                self._write_metrics_row(row, since_row, fields)
                 since_row = {}
 
-    def _write_line(self, row: _Row, sums: Sums, fields: Mapping[str, Any]) -> None:
+    def _write_metrics_row(
+        self, row: _StepMetrics, sums: WeightedSums, fields: Mapping[str, Any]
+    ) -> None:
         means = {name: total / weight for name, (total, weight) in sums.items()}
-        if row.reached.step == self._last_line[0]:  # such as an evaluation after the last save
-            means = self._last_line[1] | means
-        self._last_line = row.reached.step, dict(means)
-        columns = {name: means.pop(name, None) for name in _COLUMNS}
-        self._journal.line(row.reached, **columns, **fields, lr=row.lr, metrics=means or None)
+        if row.progress.step == self._last_row[0]:  # such as an evaluation after the last save
+            means = self._last_row[1] | means
+        self._last_row = row.progress.step, dict(means)
+        columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS}
+        self._logger.log_custom_step(
+            row.progress, **columns, **fields, lr=row.lr, metrics=means or None
+        )
 
     def _bytes_sent(self) -> np.ndarray:
         """Return the bytes sent so far inside nodes and between nodes, shape (2,). Local."""
@@ -292,7 +304,7 @@ class MetricLogger:
         return np.array([ledger.bytes_sent_intra, ledger.bytes_sent_inter], np.float64)
 
 
-def _accumulate(sums: Sums, addends: Sums) -> None:
+def _add_weighted_sums(sums: WeightedSums, addends: WeightedSums) -> None:
     for name, (total, weight) in addends.items():
         before, weights = sums.get(name, (None, 0.0))
         sums[name] = total if before is None else before + total, weight + weights

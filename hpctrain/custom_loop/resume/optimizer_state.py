@@ -9,24 +9,24 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.multi_optimizer import Together, each
-from hpctrain.custom_loop.resume.state_adapters import Kept
+from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, unwrap_optimizers
+from hpctrain.custom_loop.resume.state_adapters import StateDictAdapter
 from hpctrain.errors import ConfigError
-from hpctrain.models.dtensor import is_spread
-from hpctrain.models.memory_format import lay_like_parameters
+from hpctrain.models.dtensor import is_dtensor
+from hpctrain.models.memory_format import match_state_strides
 from hpctrain.state import EXTRA, Placed, State
 
-_ADDED = "added_groups"
+_ADDED_GROUPS_KEY = "added_groups"
 
 
-class KeptOptimizer(Kept):
+class OptimizerAdapter(StateDictAdapter):
     """Saves and restores an optimizer, or a model's list of optimizers. Every method is local.
 
     In addition to `state_dict()` it saves the parameters that belong to no saved module, such as a
     learned temperature, and the names of the parameters in groups that the loop has added.
 
     Args:
-        name, obj, sharded, gpu: See `Kept`.
+        name, obj, sharded, gpu: See `StateDictAdapter`.
         named_parameters: Returns the parameters of all saved modules by name.
     """
 
@@ -39,26 +39,26 @@ class KeptOptimizer(Kept):
         named_parameters: Callable[[], Mapping[str, Tensor]],
     ) -> None:
         super().__init__(name, obj, sharded, gpu)
-        self._named = named_parameters
-        self.members = each(obj)
-        self._first_groups = [len(optimizer.param_groups) for optimizer in self.members]
+        self._named_parameters = named_parameters
+        self.optimizers = unwrap_optimizers(obj)
+        self._n_initial_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
 
     def state_dict(self) -> Any:
-        states = [_local_state(optimizer) for optimizer in self.members]
-        is_list = isinstance(self.kept, Together)
+        states = [_local_state_dict(optimizer) for optimizer in self.optimizers]
+        is_list = isinstance(self.obj, MultiOptimizer)
         return {str(index): state for index, state in enumerate(states)} if is_list else states[0]
 
     def load_state_dict(self, state: Any) -> None:
-        for index, optimizer in enumerate(self.members):
-            _load_local_state(
-                optimizer, state[str(index)] if isinstance(self.kept, Together) else state
+        for index, optimizer in enumerate(self.optimizers):
+            _load_local_state_dict(
+                optimizer, state[str(index)] if isinstance(self.obj, MultiOptimizer) else state
             )
 
     def state(self) -> State:
         """Return the optimizer's state, its standalone parameters and added parameter groups."""
         state = super().state()
-        names = {id(parameter): name for name, parameter in self._named().items()}
-        if standalone := self._loose(names):
+        names = {id(parameter): name for name, parameter in self._named_parameters().items()}
+        if standalone := self._standalone_parameters(names):
             state.tensors |= {
                 f"param.{index}": Placed(p.detach()) for index, p in standalone.items()
             }
@@ -69,15 +69,15 @@ class KeptOptimizer(Kept):
                 for index, group in enumerate(optimizer.param_groups)
                 if index >= first
             }
-            for optimizer, first in zip(self.members, self._first_groups, strict=True)
+            for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True)
         ]
         if any(added):
-            state.counters[_ADDED] = json.dumps(added)
+            state.counters[_ADDED_GROUPS_KEY] = json.dumps(added)
         return state
 
-    def lacks_groups(self, state: State) -> bool:
+    def lacks_param_groups(self, state: State) -> bool:
         """Return True if the checkpoint has parameter groups that the optimizer lacks now."""
-        return bool(self._missing_groups(state))
+        return bool(self._missing_param_groups(state))
 
     def load_state(self, state: State) -> None:
         """Restore the optimizer, after adding the parameter groups that it lacks.
@@ -85,51 +85,53 @@ class KeptOptimizer(Kept):
         Raises:
             ConfigError: The checkpoint is of another kind of optimizer.
         """
-        named = self._named()
-        for optimizer, names in self._missing_groups(state):
+        named = self._named_parameters()
+        for optimizer, names in self._missing_param_groups(state):
             optimizer.add_param_group({"params": [named[name] for name in names]})
         needed = [
             [
                 getattr(optimizer, "defaults", {}).keys() & group.keys()
                 for group in optimizer.param_groups
             ]
-            for optimizer in self.members
+            for optimizer in self.optimizers
         ]
         super().load_state(state)
-        self._overwrites = True
-        for optimizer, settings in zip(self.members, needed, strict=True):
+        self._restore_in_place = True
+        for optimizer, settings in zip(self.optimizers, needed, strict=True):
             for group, keys in zip(optimizer.param_groups, settings, strict=True):
                 if missing := sorted(keys - group.keys()):
                     raise ConfigError(
                         f"the stored state lacks {', '.join(missing)}, so it is not that of "
                         f"{type(optimizer).__name__}"
                     )
-        for index, parameter in self._loose({id(p): n for n, p in named.items()}).items():
+        for index, parameter in self._standalone_parameters(
+            {id(p): n for n, p in named.items()}
+        ).items():
             if stored := state.tensors.get(f"param.{index}"):
                 parameter.detach().copy_(stored.tensor)
 
-    def _missing_groups(self, state: State) -> list[tuple[Any, list[str]]]:
+    def _missing_param_groups(self, state: State) -> list[tuple[Any, list[str]]]:
         """Return (optimizer, parameter names) for each saved group that does not exist yet."""
-        added = json.loads(str(state.counters.get(_ADDED, "[]")))
+        added = json.loads(str(state.counters.get(_ADDED_GROUPS_KEY, "[]")))
         return [
             (optimizer, names)
-            for optimizer, groups in zip(self.members, added, strict=False)
+            for optimizer, groups in zip(self.optimizers, added, strict=False)
             for index, names in groups.items()
             if int(index) >= len(optimizer.param_groups)
         ]
 
-    def _loose(self, saved: Mapping[int, str]) -> dict[int, Tensor]:
+    def _standalone_parameters(self, saved: Mapping[int, str]) -> dict[int, Tensor]:
         """Return the parameters that no saved module holds, by their index in the optimizer."""
         params = [
             p
-            for optimizer in self.members
+            for optimizer in self.optimizers
             for group in optimizer.param_groups
             for p in group["params"]
         ]
-        return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_spread(p)}
+        return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_dtensor(p)}
 
 
-class OptimizerWrapper:
+class OptimizerWrapperState:
     """Saves the state that an optimizer wrapper adds to its inner optimizer's. Local."""
 
     def __init__(self, wrapper: Any, inner: torch.optim.Optimizer) -> None:
@@ -145,20 +147,20 @@ class OptimizerWrapper:
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
 
 
-def _is_zero(optimizer: Any) -> bool:
+def _is_zero_redundancy_optimizer(optimizer: Any) -> bool:
     """Return True for a `ZeroRedundancyOptimizer`, of which each rank saves its own shard."""
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
-def _local_state(optimizer: Any) -> Any:
+def _local_state_dict(optimizer: Any) -> Any:
     """Return the optimizer's `state_dict()`; for ZeRO only this rank's shard, without a gather."""
-    if not _is_zero(optimizer):
+    if not _is_zero_redundancy_optimizer(optimizer):
         return optimizer.state_dict()
     groups = [{k: v for k, v in g.items() if k != "params"} for g in optimizer.param_groups]
     return {"share": optimizer.optim.state_dict(), "param_groups": groups}
 
 
-def _load_local_state(optimizer: Any, state: Any) -> None:
+def _load_local_state_dict(optimizer: Any, state: Any) -> None:
     """Load an optimizer's state, or this rank's ZeRO shard, after checking its group sizes."""
     groups = state.get("param_groups") if isinstance(state, dict) else None
     if groups and all("params" in group for group in groups):
@@ -168,17 +170,17 @@ def _load_local_state(optimizer: Any, state: Any) -> None:
         )
         if before != now:
             raise ConfigError(f"its groups had {before} parameters, and have {now}")
-    if _is_zero(optimizer):
+    if _is_zero_redundancy_optimizer(optimizer):
         for group, settings in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(settings)
         optimizer, state = optimizer.optim, state["share"]
     optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer):
-        _undo_casts(optimizer, state)
-        lay_like_parameters(optimizer)
+        _restore_state_dtypes(optimizer, state)
+        match_state_strides(optimizer)
 
 
-def _undo_casts(optimizer: torch.optim.Optimizer, state: Any) -> None:
+def _restore_state_dtypes(optimizer: torch.optim.Optimizer, state: Any) -> None:
     """Undo torch's cast of loaded state to the parameter dtype, as of float32 master weights."""
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         return

@@ -8,19 +8,19 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from hpctrain.custom_loop.env_vars import OUT, start_folder
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_start_folder
 from hpctrain.errors import UsageError
-from hpctrain.runs.lock.open_run import claimed
-from hpctrain.runs.lock.select_folder import RUNS, has_checkpoint, newest_unfinished
-from hpctrain.runs.run_folder import shortest_path
-from hpctrain.runs.run_names import name_for
+from hpctrain.runs.lock.open_run import open_locked_run
+from hpctrain.runs.lock.select_folder import RUNS_DIR, find_resumable_run, has_checkpoint
+from hpctrain.runs.run_folder import relative_to_cwd
+from hpctrain.runs.run_names import make_run_name
 from hpctrain.transport.communicator import Communicator
 
-_TAKEN: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDictionary()
+_USED_FOLDERS: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDictionary()
 """Run directories that this process has used, per communicator; None stands for the default one."""
 
 
-class Claim:
+class RunLock:
     """Selects a script's run directory and locks it against other jobs. Collective to create.
 
     Args:
@@ -38,8 +38,8 @@ class Claim:
 
     def __init__(self, comm: Communicator, out: str | os.PathLike[str] | None) -> None:
         # The launcher's choice wins over `out`: job scripts watch the directory that they name.
-        requested = os.environ.get(OUT) or (None if out is None else os.fspath(out))
-        used = _TAKEN.setdefault(comm, set())
+        requested = os.environ.get(RUN_DIR_VAR) or (None if out is None else os.fspath(out))
+        used = _USED_FOLDERS.setdefault(comm, set())
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
         if used and (requested is None or requested in used) and not interactive:
             raise UsageError(
@@ -47,28 +47,36 @@ class Claim:
                 "script once for each; or start it without hpctrain run or submit, and name a "
                 "folder for each: track(..., out=...)"
             )
-        self.script = Path(sys.argv[0]).stem or "python"
-        self.held = ExitStack()
-        start = start_folder(interactive=interactive)
-        name = name_for(self.script, start / RUNS)
+        self.script_name = Path(sys.argv[0]).stem or "python"
+        self.exit_stack = ExitStack()
+        start = get_start_folder(interactive=interactive)
+        name = make_run_name(self.script_name, start / RUNS_DIR)
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
-            folder = _begun_elsewhere(name, folder, start) or folder
-        self.run = self.held.enter_context(
-            claimed(
-                name, folder and shortest_path(folder), "auto", comm, shortest_path(start / RUNS)
+            folder = _find_legacy_run(name, folder, start) or folder
+        self.run = self.exit_stack.enter_context(
+            open_locked_run(
+                name,
+                folder and relative_to_cwd(folder),
+                "auto",
+                comm,
+                relative_to_cwd(start / RUNS_DIR),
             )
         )
         used.add(requested)
 
 
-def _begun_elsewhere(name: str, folder: Path | None, start: Path) -> Path | None:
+def _find_legacy_run(name: str, folder: Path | None, start: Path) -> Path | None:
     """Return an existing run below the current working directory rather than `start`. Local.
 
     Release 0.2.0 created runs there if the script had changed its working directory.
     """
     if folder is None:
-        return None if newest_unfinished(name, start / RUNS) else newest_unfinished(name, RUNS)
+        return (
+            None
+            if find_resumable_run(name, start / RUNS_DIR)
+            else find_resumable_run(name, RUNS_DIR)
+        )
     if not folder.is_relative_to(start) or has_checkpoint(folder):
         return None
     relative = folder.relative_to(start)

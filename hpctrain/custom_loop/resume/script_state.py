@@ -13,26 +13,31 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
+from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.resumable import GivenLoader
-from hpctrain.custom_loop.multi_optimizer import each
+from hpctrain.custom_loop.loader.resumable import ResumableLoader
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.resume import ddp_state
-from hpctrain.custom_loop.resume.optimizer_state import KeptOptimizer
-from hpctrain.custom_loop.resume.state_adapters import Attributes, Entries, Kept, KeptModule
-from hpctrain.custom_loop.rng import LoopRandomState
-from hpctrain.custom_loop.tracked_model import Model, unwrapped
+from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
+from hpctrain.custom_loop.resume.state_adapters import (
+    AttributeState,
+    DictState,
+    ModuleAdapter,
+    StateDictAdapter,
+)
+from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.custom_loop.tracked_model import TrackedModel, unwrap_model
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.models import stateful_objects
-from hpctrain.models.dtensor import is_spread, reshard, slot_of
-from hpctrain.models.memory_format import lay_like_parameters
-from hpctrain.models.module_state import UNSAVED, module_state
-from hpctrain.runs.checkpoint.replica_consistency import Expectation
+from hpctrain.models.dtensor import is_dtensor, reshard, shard_coordinates
+from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.module_state import UNSAVED_KEY, get_module_state
+from hpctrain.runs.checkpoint.replica_consistency import ConsistencySpec
 from hpctrain.runs.resume_warnings import ResumeWarnings
-from hpctrain.state import State, plain_name
+from hpctrain.state import State, strip_wrappers
 from hpctrain.transport.communicator import Communicator
 
-_RESERVED = frozenset({"random", "loop"})
+_RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
 
 
@@ -56,128 +61,142 @@ class ScriptState:
     def __init__(
         self,
         comm: Communicator,
-        models: Sequence[Model | AttachedModel],
+        models: Sequence[TrackedModel | GradientReducer],
         objects: Mapping[str, Any],
-        rng: LoopRandomState,
+        rng: LoopRngState,
         warnings: ResumeWarnings,
     ) -> None:
-        if reserved := sorted(_RESERVED & objects.keys()):
+        if reserved := sorted(_RESERVED_NAMES & objects.keys()):
             raise UsageError(
                 f"sync.track({reserved[0]}=...): hpctrain reserves this name; choose another"
             )
-        _require_same_names(comm, sorted(objects))
-        self.models, self._size, self._warnings = models, comm.size, warnings
+        _check_same_names_on_all_ranks(comm, sorted(objects))
+        self.models, self._world_size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
-        self.optimizers = [opt for model in models for opt in each(model.optimizer)]
-        self.wrappers = [m.ddp for m in models if isinstance(m, Model) and m.ddp is not None]
-        self.modules = {f"model.{number}": model.given for number, model in enumerate(models)}
-        known = {id(obj) for obj in (*self.optimizers, *map(unwrapped, self.modules.values()))}
-        self.given = {n: obj for n, obj in objects.items() if id(unwrapped(obj)) not in known}
+        self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
+        self.ddp_wrappers = [
+            m.ddp for m in models if isinstance(m, TrackedModel) and m.ddp is not None
+        ]
+        self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
+        known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
+        self.objects = {n: obj for n, obj in objects.items() if id(unwrap_model(obj)) not in known}
         """The objects given to `track`, other than the handles' models and optimizers."""
-        self.modules |= {n: obj for n, obj in self.given.items() if isinstance(obj, nn.Module)}
+        self.modules |= {n: obj for n, obj in self.objects.items() if isinstance(obj, nn.Module)}
         for module in self.modules.values():
             reshard(module)
         parameters = self.named_parameters().values()
-        sharded: list[Any] = [p for p in parameters if is_spread(p)]
-        self._party = _party_of(comm, sharded[0]) if sharded else None
+        sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
+        self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
-        saved = {name: self._savable(name, obj, comm, rng) for name, obj in self.given.items()}
+        saved = {
+            name: self._ensure_state_dict(name, obj, comm, rng)
+            for name, obj in self.objects.items()
+        }
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {name: obj for name, obj in saved.items() if isinstance(obj, TrackedLoader)}
-        self.kept = {name: self._kept(name, obj, sharded) for name, obj in saved.items()}
+        self.adapters = {
+            name: self._build_adapter(name, obj, sharded) for name, obj in saved.items()
+        }
         self._optimizer_adapters = {
-            name: a for name, a in self.kept.items() if isinstance(a, KeptOptimizer)
+            name: a for name, a in self.adapters.items() if isinstance(a, OptimizerAdapter)
         }
 
-    def _savable(self, name: str, value: Any, comm: Communicator, rng: LoopRandomState) -> Any:
+    def _ensure_state_dict(
+        self, name: str, value: Any, comm: Communicator, rng: LoopRngState
+    ) -> Any:
         """Return the object, or an adapter that gives it a `state_dict()`."""
         if isinstance(value, dict):
-            return Entries(value)
+            return DictState(value)
         if isinstance(value, DataLoader):
-            return GivenLoader(name, value, comm, rng)
+            return ResumableLoader(name, value, comm, rng)
         if hasattr(value, "load_state_dict"):
             return value
         is_mutable = (
-            not isinstance(value, (tuple, type)) and stateful_objects.state_of(value) is not None
+            not isinstance(value, (tuple, type))
+            and stateful_objects.get_object_state(value) is not None
         )
-        if is_mutable or any(value is state for state in self.hook_states()):
-            return Attributes(value)
+        if is_mutable or any(value is state for state in self.comm_hook_states()):
+            return AttributeState(value)
         raise UsageError(
             f"{name}: no state_dict() and load_state_dict(); put numbers, tensors and lists of "
             "your own into a dictionary, and a loader into a DataLoader of torch"
         )
 
-    def _kept(self, name: str, value: Any, sharded: Sequence[nn.Parameter]) -> Kept:
+    def _build_adapter(
+        self, name: str, value: Any, sharded: Sequence[nn.Parameter]
+    ) -> StateDictAdapter:
         """Return the checkpoint adapter for an optimizer, a module or any other stateful object."""
         if hasattr(value, "param_groups"):
-            return KeptOptimizer(name, value, sharded, self.gpu, self.named_parameters)
-        return (KeptModule if isinstance(value, nn.Module) else Kept)(
+            return OptimizerAdapter(name, value, sharded, self.gpu, self.named_parameters)
+        return (ModuleAdapter if isinstance(value, nn.Module) else StateDictAdapter)(
             name, value, sharded, self.gpu
         )
 
-    def hook_states(self) -> list[Any]:
+    def comm_hook_states(self) -> list[Any]:
         """Return the states of the communication hooks of the script's DDP wrappers. Local."""
-        return [state for wrapper in self.wrappers for state in ddp_state.hook_states(wrapper)]
+        return [
+            state for wrapper in self.ddp_wrappers for state in ddp_state.comm_hook_states(wrapper)
+        ]
 
     def named_parameters(self) -> dict[str, Tensor]:
         """Return the parameters of all saved modules, keyed by "COMPONENT/NAME". Local."""
         return {
-            f"{part}/{plain_name(name)}": parameter
+            f"{part}/{strip_wrappers(name)}": parameter
             for part, module in self.modules.items()
             for name, parameter in module.named_parameters()
         }
 
     @property
-    def trained(self) -> list[str]:
+    def trained_component_names(self) -> list[str]:
         """The checkpoint components of models and optimizers, whose values must stay finite."""
         return [*(f"model.{n}" for n in range(len(self.models))), *self._optimizer_adapters]
 
-    def parts(self) -> dict[str, State]:
+    def collect_state(self) -> dict[str, State]:
         """Return the current state by checkpoint component; tensors are not copied. Collective."""
         parts: dict[str, State] = {}
         for number, model in enumerate(self.models):  # first, since FSDP2 may have to reshard
-            parts |= model.states(str(number))
-        parts |= {name: adapter.state() for name, adapter in self.kept.items()}
+            parts |= model.checkpoint_states(str(number))
+        parts |= {name: adapter.state() for name, adapter in self.adapters.items()}
         for name, part in parts.items():
-            if reason := part.counters.get(UNSAVED):
+            if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
-        parts = self._placed(parts)
+        parts = self._tag_with_replica(parts)
         if self.replicas is not None:
-            replica_of_rank = " ".join(map(str, self.replicas.of_rank))
+            replica_of_rank = " ".join(map(str, self.replicas.replica_of_rank))
             parts["replicas"] = State(counters={"of_rank": replica_of_rank})
         return parts
 
-    def large_parts(self) -> dict[str, State]:
+    def module_and_optimizer_states(self) -> dict[str, State]:
         """Return the module and optimizer states, for which staging memory is reserved. Local."""
-        parts = {name: module_state(module) for name, module in self.modules.items()}
+        parts = {name: get_module_state(module) for name, module in self.modules.items()}
         parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
-        return self._placed(parts)
+        return self._tag_with_replica(parts)
 
-    def expectations(self, parts: Mapping[str, State]) -> dict[str, Expectation]:
+    def consistency_expectations(self, parts: Mapping[str, State]) -> dict[str, ConsistencySpec]:
         """Return how each checkpoint component is checked for equality across ranks. Local."""
-        optimizers = [adapter.kept for adapter in self._optimizer_adapters.values()]
+        optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
         trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
-        sharded = set(self.trained) | {
+        sharded = set(self.trained_component_names) | {
             name
             for name, module in self.modules.items()
             if not trained.isdisjoint(map(id, module.parameters()))
         }
         expectations = {
-            name: Expectation(sharded=name in sharded)
-            for name, adapter in self.kept.items()
-            if name not in self.loaders or isinstance(adapter.kept, GivenLoader)
+            name: ConsistencySpec(sharded=name in sharded)
+            for name, adapter in self.adapters.items()
+            if name not in self.loaders or isinstance(adapter.obj, ResumableLoader)
         }
         for number, model in enumerate(self.models):
             equal: list[str] = []
-            if isinstance(model, AttachedModel):
+            if isinstance(model, GradientReducer):
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
-                equal = ddp_state.equal_parameters(model.ddp, self._size)
-            expectations[f"model.{number}"] = Expectation(equal, sharded=True)
+                equal = ddp_state.replicated_parameter_names(model.ddp, self._world_size)
+            expectations[f"model.{number}"] = ConsistencySpec(equal, sharded=True)
         return expectations
 
-    def wanted(
+    def restore_template(
         self, checkpoint: Path, stored: Mapping[str, State], current: dict[str, State]
     ) -> dict[str, State]:
         """Return the components, and this rank's shards, to read from a checkpoint. Local.
@@ -191,7 +210,7 @@ class ScriptState:
             ConfigError: The checkpoint holds an object that the script no longer gives.
         """
         missing, surplus = current.keys() - stored.keys(), stored.keys() - current.keys()
-        if surplus or not missing <= self.given.keys() - self.loaders.keys():
+        if surplus or not missing <= self.objects.keys() - self.loaders.keys():
             raise ConfigError(
                 f"{checkpoint}: lacks {sorted(missing) or 'nothing'}, and has besides "
                 f"{sorted(surplus) or 'nothing'}. Give sync.track the objects that the run was "
@@ -204,14 +223,16 @@ class ScriptState:
                 "state that the script has given it, and is saved from now on",
             )
         current = {name: part for name, part in current.items() if name in stored}
-        if self._party:
-            adapters = {name: a for name, a in self.kept.items() if name in stored}
-            current |= self._placed(
-                {name: a.expected(stored[name]) for name, a in adapters.items()}
+        if self._shard_replica:
+            adapters = {name: a for name, a in self.adapters.items() if name in stored}
+            current |= self._tag_with_replica(
+                {name: a.expected_shards(stored[name]) for name, a in adapters.items()}
             )
         return current
 
-    def load(self, checkpoint: Path, parts: Mapping[str, State], *, at_batch: bool) -> None:
+    def restore_objects(
+        self, checkpoint: Path, parts: Mapping[str, State], *, at_batch: bool
+    ) -> None:
         """Restore the models and tracked objects from a checkpoint. Collective.
 
         Args:
@@ -224,52 +245,55 @@ class ScriptState:
             ConfigError: A component could not be restored; the message gives the cause.
         """
         optimizers = self._optimizer_adapters
-        for name, adapter in self.kept.items():
+        for name, adapter in self.adapters.items():
             if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
-                with _restoring(checkpoint, name):
+                with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
         for number, model in enumerate(self.models):
-            with _restoring(checkpoint, "the model"):
-                model.load_states(str(number), dict(parts))
+            with _wrap_restore_errors(checkpoint, "the model"):
+                model.load_checkpoint_states(str(number), dict(parts))
         for name, optimizer in optimizers.items():
             # The script may still add the missing groups itself, at the start of the epoch.
-            if name in parts and (at_batch or not optimizer.lacks_groups(parts[name])):
-                with _restoring(checkpoint, "the optimizer" if "." in name else name):
+            if name in parts and (at_batch or not optimizer.lacks_param_groups(parts[name])):
+                with _wrap_restore_errors(checkpoint, "the optimizer" if "." in name else name):
                     optimizer.load_state(parts[name])
         for opt in self.optimizers:
-            lay_like_parameters(opt)
+            match_state_strides(opt)
 
-    def bucket_orders(self) -> str:
+    def ddp_bucket_orders(self) -> str:
         """Return the bucket order of each DDP wrapper whose hook state is saved, as JSON."""
         return json.dumps(
-            [self._saves_hook(w) and ddp_state.bucket_order(w) for w in self.wrappers]
+            [
+                self._is_hook_state_tracked(w) and ddp_state.bucket_order(w)
+                for w in self.ddp_wrappers
+            ]
         )
 
-    def restore_buckets(self, orders: str) -> None:
+    def restore_ddp_buckets(self, orders: str) -> None:
         """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""
-        for wrapper, order in zip(self.wrappers, json.loads(orders), strict=False):
+        for wrapper, order in zip(self.ddp_wrappers, json.loads(orders), strict=False):
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
-    def _saves_hook(self, wrapper: Any) -> bool:
-        tracked = {id(obj) for obj in self.given.values()}
-        return any(id(state) in tracked for state in ddp_state.hook_states(wrapper))
+    def _is_hook_state_tracked(self, wrapper: Any) -> bool:
+        tracked = {id(obj) for obj in self.objects.values()}
+        return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 
-    def _placed(self, parts: dict[str, State]) -> dict[str, State]:
+    def _tag_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
         """Mark each tensor with the replica, and the copy of a sharded model, that owns it."""
-        if self._party is not None:
-            index, count = self._party
+        if self._shard_replica is not None:
+            index, count = self._shard_replica
             for part in parts.values():
                 for name, placed in part.tensors.items():
                     if placed.pieces and placed.resize == "keep":
                         pieces = replace(placed.pieces, party=index, parties=count)
                         part.tensors[name] = replace(placed, pieces=pieces)
         if self.replicas is not None:
-            parts = {name: self.replicas.each_its_own(part) for name, part in parts.items()}
+            parts = {name: self.replicas.as_per_replica(part) for name, part in parts.items()}
         return parts
 
 
-def _require_same_names(comm: Communicator, names: list[str]) -> None:
+def _check_same_names_on_all_ranks(comm: Communicator, names: list[str]) -> None:
     """Raise if the ranks track differently named objects, which could not resume. Collective."""
     by_rank = comm.allgather_json(names)
     if rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None):
@@ -281,7 +305,7 @@ def _require_same_names(comm: Communicator, names: list[str]) -> None:
 
 
 @contextmanager
-def _restoring(checkpoint: Path, component: str) -> Iterator[None]:
+def _wrap_restore_errors(checkpoint: Path, component: str) -> Iterator[None]:
     """Turn an error during a restore into a `ConfigError` that names component and cause."""
     remedy = "To begin another run, give a new folder: track(out=...) or hpctrain run --out"
     try:
@@ -300,7 +324,7 @@ def _restoring(checkpoint: Path, component: str) -> Iterator[None]:
         ) from error
 
 
-def _party_of(comm: Communicator, parameter: Any) -> tuple[int, int]:
+def _sharded_replica_index(comm: Communicator, parameter: Any) -> tuple[int, int]:
     """Return the index of this rank's copy of a sharded model, and their number. Collective."""
-    slots = comm.allgather_json(slot_of(parameter))
+    slots = comm.allgather_json(shard_coordinates(parameter))
     return slots[: comm.rank].count(slots[comm.rank]), max(map(slots.count, slots))

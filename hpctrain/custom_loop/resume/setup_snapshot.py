@@ -9,20 +9,22 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.custom_loop.resume import ddp_state
-from hpctrain.custom_loop.resume.optimizer_state import KeptOptimizer
+from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
 from hpctrain.custom_loop.resume.script_state import ScriptState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import Counter
 
-_PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "params", "param_names"})
+_NON_HYPERPARAMETER_KEYS = frozenset(
+    {"last_epoch", "_step_count", "_last_lr", "params", "param_names"}
+)
 """State entries that are not hyperparameters, even if the script restored its objects itself."""
-_MOST_SETTINGS, _MOST_SHOWN = 500, 3
+_MAX_SETTINGS, _MAX_SHOWN = 500, 3
 
-Settings = dict[str, dict[str, Any]]
+Hyperparameters = dict[str, dict[str, Any]]
 """Maps an object's name to its hyperparameters, which are keyed by their dotted path."""
 
 
-class ScriptSetup:
+class SetupSnapshot:
     """Records initial optimizer and scheduler hyperparameters and `requires_grad` flags.
 
     Create it before anything is restored. Every method is local.
@@ -34,13 +36,13 @@ class ScriptSetup:
 
     def __init__(self, state: ScriptState, warnings: ResumeWarnings) -> None:
         self._state, self._warnings = state, warnings
-        self._settings = _settings(state)
+        self._hyperparameters = _collect_hyperparameters(state)
         self._trainable = {name: p.requires_grad for name, p in state.named_parameters().items()}
         self.pruning_suffix = ""
         """The suffix that pruning adds to parameter names, if a framework callback restores masks.
         """
 
-    def counters(self) -> dict[str, Counter]:
+    def checkpoint_entries(self) -> dict[str, Counter]:
         """Return the setup as checkpoint entries, and warn of parameters added by the loop."""
         named = self._state.named_parameters()
         known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
@@ -56,15 +58,15 @@ class ScriptSetup:
             if parameter.requires_grad != self._trainable.get(name, True)
         }
         return {
-            "setup": json.dumps(self._settings),
+            "setup": json.dumps(self._hyperparameters),
             "requires_grad": json.dumps(changed),
-            "bucket_orders": self._state.bucket_orders(),
+            "bucket_orders": self._state.ddp_bucket_orders(),
         }
 
-    def resume(self, counters: Mapping[str, Counter]) -> None:
+    def restore_from_checkpoint(self, counters: Mapping[str, Counter]) -> None:
         """Warn of changed hyperparameters; restore frozen layers and DDP buckets. Collective."""
-        stored: Settings = json.loads(str(counters.get("setup", "{}")))
-        for name, now in self._settings.items():
+        stored: Hyperparameters = json.loads(str(counters.get("setup", "{}")))
+        for name, now in self._hyperparameters.items():
             before = stored.get(name, {})
             differences = [
                 f"{path} was {value} and is now {now[path]}"
@@ -72,19 +74,19 @@ class ScriptSetup:
                 if path in now and str(now[path]) != str(value)
             ]
             if differences:
-                rest = len(differences) - _MOST_SHOWN
+                rest = len(differences) - _MAX_SHOWN
                 self._warnings.warn(
                     "changed",
                     f"{name} is set up differently than in the run's first job: "
-                    f"{'; '.join(differences[:_MOST_SHOWN])}{f'; and {rest} more' * (rest > 0)}. "
+                    f"{'; '.join(differences[:_MAX_SHOWN])}{f'; and {rest} more' * (rest > 0)}. "
                     "The checkpoint's settings replace the script's. To train with the new ones, "
                     "set them inside the loop or begin another run",
                 )
-        self._settings |= stored
+        self._hyperparameters |= stored
         unfrozen = self.restore_requires_grad(counters)
-        for wrapper in self._state.wrappers:
-            ddp_state.reduce_also(wrapper, unfrozen)
-        self._state.restore_buckets(str(counters.get("bucket_orders", "[]")))
+        for wrapper in self._state.ddp_wrappers:
+            ddp_state.register_unfrozen_parameters(wrapper, unfrozen)
+        self._state.restore_ddp_buckets(str(counters.get("bucket_orders", "[]")))
 
     def restore_requires_grad(self, counters: Mapping[str, Counter]) -> list[Tensor]:
         """Restore the saved `requires_grad` flags, and return the newly unfrozen parameters."""
@@ -96,37 +98,37 @@ class ScriptSetup:
         return unfrozen
 
 
-def _settings(state: ScriptState) -> Settings:
+def _collect_hyperparameters(state: ScriptState) -> Hyperparameters:
     """Return the hyperparameters of the tracked optimizers and learning rate schedulers."""
-    by_object: Settings = {}
-    for name, adapter in state.kept.items():
+    by_object: Hyperparameters = {}
+    for name, adapter in state.adapters.items():
         values: Any = None
-        if isinstance(adapter, KeptOptimizer):
-            name = name if name in state.given else name.removesuffix(".0")
-            kinds = ", ".join(type(member).__name__ for member in adapter.members)
-            groups = [_as_created(group) for group in adapter.kept.param_groups]
+        if isinstance(adapter, OptimizerAdapter):
+            name = name if name in state.objects else name.removesuffix(".0")
+            kinds = ", ".join(type(member).__name__ for member in adapter.optimizers)
+            groups = [_initial_group_settings(group) for group in adapter.obj.param_groups]
             values = {"class": kinds, "param_groups": groups}
-        elif any(hasattr(adapter.kept, link) for link in ("optimizer", "optimizers")):
-            name, values = f"{name} ({type(adapter.kept).__name__})", adapter.state_dict()
+        elif any(hasattr(adapter.obj, link) for link in ("optimizer", "optimizers")):
+            name, values = f"{name} ({type(adapter.obj).__name__})", adapter.state_dict()
         if values is not None:
-            by_object[name] = dict(list(_flattened(values, ""))[:_MOST_SETTINGS])
+            by_object[name] = dict(list(_flatten_scalars(values, ""))[:_MAX_SETTINGS])
     return by_object
 
 
-def _as_created(group: Mapping[str, Any]) -> dict[str, Any]:
+def _initial_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a parameter group without `lr` if a scheduler has already changed that."""
     return {key: value for key, value in group.items() if key != "lr" or "initial_lr" not in group}
 
 
-def _flattened(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+def _flatten_scalars(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for each number and string in nested containers."""
     if isinstance(value, Mapping):
         for key, entry in value.items():
-            if key not in _PROGRESS:
-                yield from _flattened(entry, f"{path}.{key}".removeprefix("."))
+            if key not in _NON_HYPERPARAMETER_KEYS:
+                yield from _flatten_scalars(entry, f"{path}.{key}".removeprefix("."))
     elif isinstance(value, (list, tuple)):
         for index, entry in enumerate(value):
-            yield from _flattened(entry, f"{path}[{index}]")
+            yield from _flatten_scalars(entry, f"{path}[{index}]")
     elif isinstance(value, Tensor) and not value.dim():
         yield path, value.item()
     elif isinstance(value, (bool, int, float, str)):

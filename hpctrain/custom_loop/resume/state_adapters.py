@@ -8,15 +8,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.collectives import give_state
+from hpctrain.custom_loop.collectives import apply_state_dict
 from hpctrain.models import stateful_objects
-from hpctrain.models.dtensor import is_spread, part_of, spread_like
-from hpctrain.models.module_state import UNSAVED, load_module_state, module_state
-from hpctrain.models.state_serialization import count_objects, pack, spread_shapes, unpack
+from hpctrain.models.dtensor import dtensor_like, is_dtensor, shard_to_placed
+from hpctrain.models.module_state import UNSAVED_KEY, get_module_state, load_module_state
+from hpctrain.models.state_serialization import (
+    count_objects,
+    deserialize,
+    dtensor_shapes,
+    serialize,
+)
 from hpctrain.state import CONTENT, Placed, State
 
 
-class Entries:
+class DictState:
     """Gives `state_dict()` to a plain dictionary of values that a loop carries along. Local."""
 
     def __init__(self, entries: dict[Any, Any]) -> None:
@@ -32,7 +37,7 @@ class Entries:
         self._entries.update(state)
 
 
-class Attributes:
+class AttributeState:
     """Gives `state_dict()` to a random generator, a dataclass or a DDP hook's state. Local."""
 
     def __init__(self, value: Any) -> None:
@@ -40,15 +45,15 @@ class Attributes:
 
     def state_dict(self) -> Any:
         """Return the object's state if its type is known (such as an RNG), else its attributes."""
-        state = stateful_objects.state_of(self.value)
-        return stateful_objects.attributes_of(self.value) if state is None else state
+        state = stateful_objects.get_object_state(self.value)
+        return stateful_objects.instance_attributes(self.value) if state is None else state
 
     def load_state_dict(self, state: Any) -> None:
         """Restore the wrapped object in place from its saved state."""
-        stateful_objects.restored(self.value, state)
+        stateful_objects.restore_object_state(self.value, state)
 
 
-class Kept:
+class StateDictAdapter:
     """Checkpoints any object with `state_dict()` and `load_state_dict()`.
 
     Every method is local.
@@ -67,27 +72,30 @@ class Kept:
         sharded: Sequence[nn.Parameter] = (),
         gpu: torch.device | None = None,
     ) -> None:
-        self.name, self.kept, self._gpu = name, obj, gpu
-        self._like = {tuple(parameter.shape): parameter for parameter in sharded}
-        self._overwrites = False
+        self.name, self.obj, self._gpu = name, obj, gpu
+        self._sharded_by_shape = {tuple(parameter.shape): parameter for parameter in sharded}
+        self._restore_in_place = False
         """True if a restore may overwrite the tensors that the object currently holds."""
-        self._first_objects: int | None = None
+        self._n_initial_objects: int | None = None
         """The number of nested objects in its state when `track` was called."""
 
     def state(self) -> State:
         """Serialize the object's `state_dict()` into a JSON string and a list of tensors."""
         label = f"{self.name}.state_dict()"
-        text, tensors = pack(self.state_dict(), label, spread=True, objects=True)
+        text, tensors = serialize(self.state_dict(), label, keep_dtensors=True, objects=True)
         placed = {
-            str(index): part_of(t) if is_spread(t) else Placed(t) for index, t in enumerate(tensors)
+            str(index): shard_to_placed(t) if is_dtensor(t) else Placed(t)
+            for index, t in enumerate(tensors)
         }
         state = State(placed, {CONTENT: text})
         if on_gpu := [str(index) for index, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
         objects = count_objects(text)
-        self._first_objects = objects if self._first_objects is None else self._first_objects
-        if objects > self._first_objects:
-            state.counters[UNSAVED] = (
+        self._n_initial_objects = (
+            objects if self._n_initial_objects is None else self._n_initial_objects
+        )
+        if objects > self._n_initial_objects:
+            state.counters[UNSAVED_KEY] = (
                 "it holds an object that did not exist when track was called, and a resume cannot "
                 "create it. Create it before, or keep its state_dict() in its place"
             )
@@ -95,56 +103,61 @@ class Kept:
 
     def state_dict(self) -> Any:
         """Return the wrapped object's `state_dict()`."""
-        return self.kept.state_dict()
+        return self.obj.state_dict()
 
     def load_state_dict(self, state: Any) -> None:
         """Load a `state_dict()` into the wrapped object."""
-        give_state(self.kept, state)
+        apply_state_dict(self.obj, state)
 
-    def expected(self, stored: State) -> State:
+    def expected_shards(self, stored: State) -> State:
         """Return the shards that this rank reads from a checkpoint, from the stored shapes.
 
         The object itself may have no tensors yet, like an optimizer before its first step.
         """
-        shapes = spread_shapes(str(stored.counters[CONTENT]))
-        return State({str(index): part_of(self._like[shape]) for index, shape in shapes.items()})
+        shapes = dtensor_shapes(str(stored.counters[CONTENT]))
+        return State(
+            {
+                str(index): shard_to_placed(self._sharded_by_shape[shape])
+                for index, shape in shapes.items()
+            }
+        )
 
     def load_state(self, state: State) -> None:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""
         current, text = self.state_dict(), str(state.counters[CONTENT])
-        _, live = pack(current, self.name, objects=True)
-        count, shapes = sum(name.isdigit() for name in state.tensors), spread_shapes(text)
+        _, live = serialize(current, self.name, objects=True)
+        count, shapes = sum(name.isdigit() for name in state.tensors), dtensor_shapes(text)
         on_gpu = str(state.counters.get("on_gpu", "")).split()
         tensors: list[Tensor] = []
         for index in range(count):
             stored = state.tensors[str(index)]
             old = live[index] if len(live) == count else None
-            sharded = self._like[shapes[index]] if index in shapes else None
+            sharded = self._sharded_by_shape[shapes[index]] if index in shapes else None
             device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
             if (like := old if sharded is None else sharded) is not None and not like.is_cpu:
                 device = like.device
-            tensor = _restored(stored, device, old if self._overwrites else None)
-            tensors.append(tensor if sharded is None else spread_like(sharded, tensor))
-        self.load_state_dict(unpack(text, tensors, current))
+            tensor = _materialize_tensor(stored, device, old if self._restore_in_place else None)
+            tensors.append(tensor if sharded is None else dtensor_like(sharded, tensor))
+        self.load_state_dict(deserialize(text, tensors, current))
 
 
-class KeptModule(Kept):
+class ModuleAdapter(StateDictAdapter):
     """Checkpoints an additional `nn.Module`, such as EMA weights, in the model's format."""
 
     def state(self) -> State:
-        return module_state(self.kept)
+        return get_module_state(self.obj)
 
-    def expected(self, stored: State) -> State:
-        return super().expected(stored) if CONTENT in stored.counters else self.state()
+    def expected_shards(self, stored: State) -> State:
+        return super().expected_shards(stored) if CONTENT in stored.counters else self.state()
 
     def load_state(self, state: State) -> None:
         if CONTENT in state.counters:  # as releases up to 0.2.0 wrote it
             super().load_state(state)
         else:
-            load_module_state(self.kept, state)
+            load_module_state(self.obj, state)
 
 
-def _restored(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
+def _materialize_tensor(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
     """Return a stored tensor in memory that the object may keep, reusing `old` if it fits."""
     values = stored.tensor
     if old is not None and old.dtype == values.dtype:

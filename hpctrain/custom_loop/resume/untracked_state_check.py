@@ -19,18 +19,18 @@ from torch.optim import Optimizer, lr_scheduler, swa_utils
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.resume.script_state import ScriptState
-from hpctrain.custom_loop.resume.state_adapters import KeptModule
-from hpctrain.models.dtensor import local_part
-from hpctrain.models.state_serialization import pack
+from hpctrain.custom_loop.resume.state_adapters import ModuleAdapter
+from hpctrain.models.dtensor import local_shard
+from hpctrain.models.state_serialization import serialize
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
-_DEPTH = 4
+_MAX_SEARCH_DEPTH = 4
 """Nesting depth to which tracked objects are searched, as for a scheduler inside a wrapper."""
-_WATCHING: WeakSet[Omissions] = WeakSet()
+_ACTIVE_CHECKERS: WeakSet[UntrackedStateChecker] = WeakSet()
 _LOCK = threading.Lock()
 
 
-class Omissions:
+class UntrackedStateChecker:
     """Warns about schedulers, scalers, optimizers and EMA models missing from checkpoints.
 
     Each warning names the argument to add to `track`. Every method is local.
@@ -43,121 +43,127 @@ class Omissions:
     def __init__(self, state: ScriptState, warnings: ResumeWarnings) -> None:
         self._state, self._warn = state, warnings.warn
         self._thread = threading.get_ident()
-        self._judged: WeakSet[Any] = WeakSet()
+        self._checked: WeakSet[Any] = WeakSet()
         self._first_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
-        self._scheduled: WeakSet[Optimizer] = WeakSet()
+        self._scheduler_checked: WeakSet[Optimizer] = WeakSet()
         """The optimizers whose scheduler has already been checked."""
-        self.covered: set[str] = set()
+        self.ignored_categories: set[str] = set()
         """Categories of state that a framework callback saves in its own way."""
         with _LOCK:
-            _wrap_methods()
-            _WATCHING.add(self)
+            _patch_torch_step_methods()
+            _ACTIVE_CHECKERS.add(self)
 
     def close(self) -> None:
         """Stop checking for untracked state."""
         with _LOCK:
-            _WATCHING.discard(self)
+            _ACTIVE_CHECKERS.discard(self)
 
-    def after_first_update(self) -> None:
+    def check_schedulers_and_hooks(self) -> None:
         """Warn about untracked per-epoch schedulers and DDP hook states, after the first update."""
-        reachable = _reachable(self._state.given.values())
+        reachable = _reachable_objects(self._state.objects.values())
         schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
         for optimizer in self._state.optimizers:
             # Scripts that compute the learning rate themselves set initial_lr too.
             has_scheduler = torch_compat.has_lr_scheduler(optimizer) and any(
                 "initial_lr" in group for group in optimizer.param_groups
             )
-            is_tracked = any(id(optimizer) in _reachable([obj.optimizer]) for obj in schedulers)
-            if has_scheduler and not is_tracked and optimizer not in self._scheduled:
-                self._report_scheduler("a learning rate scheduler", optimizer)
-        for state in self._state.hook_states():
+            is_tracked = any(
+                id(optimizer) in _reachable_objects([obj.optimizer]) for obj in schedulers
+            )
+            if has_scheduler and not is_tracked and optimizer not in self._scheduler_checked:
+                self._warn_untracked_scheduler("a learning rate scheduler", optimizer)
+        for state in self._state.comm_hook_states():
             if id(state) not in reachable:
-                self._report(
+                self._warn_untracked(
                     "hook",
                     f"the {type(state).__name__} of DDP's communication hook is not saved, so it "
                     "starts afresh after a resume",
                     "hook=state",
                 )
 
-    def scheduler_stepped(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+    def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Warn if the learning rate scheduler that is about to step is not checkpointed."""
         optimizer = getattr(scheduler, "optimizer", None)
         is_plateau = isinstance(scheduler, lr_scheduler.ReduceLROnPlateau)
-        if optimizer not in self._state.optimizers or optimizer in self._scheduled:
+        if optimizer not in self._state.optimizers or optimizer in self._scheduler_checked:
             return
         if (args or kwargs.get("epoch") is not None) and not is_plateau:
-            self._scheduled.add(optimizer)  # step(epoch) computes the learning rate afresh
-        elif self._is_omitted(scheduler):
-            self._report_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
+            self._scheduler_checked.add(optimizer)  # step(epoch) computes the learning rate afresh
+        elif self._is_newly_found_untracked(scheduler):
+            self._warn_untracked_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
 
-    def scaler_stepped(self, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> None:
+    def on_grad_scaler_step(self, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> None:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
-        if scaler.is_enabled() and self._is_omitted(scaler):
-            self._report(
+        if scaler.is_enabled() and self._is_newly_found_untracked(scaler):
+            self._warn_untracked(
                 "scaler",
                 "the GradScaler is not saved, so the loss scale starts afresh after a resume",
                 "scaler=scaler",
             )
 
-    def average_updated(self, averaged: Any, *_: Any, **__: Any) -> None:
+    def on_averaged_model_update(self, averaged: Any, *_: Any, **__: Any) -> None:
         """Warn if the `AveragedModel` that is about to be updated is not checkpointed."""
-        if self._is_omitted(averaged):
-            self._report(
+        if self._is_newly_found_untracked(averaged):
+            self._warn_untracked(
                 "average",
                 "the AveragedModel is not saved, so the average starts afresh after a resume",
                 "ema=averaged_model",
             )
 
-    def optimizer_stepped(self, optimizer: Optimizer, step: int) -> None:
+    def on_untracked_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
         """Warn if an optimizer that was not given to `track` has state that a resume loses.
 
         Args:
             optimizer: The optimizer that has just stepped.
             step: The loop's step. An optimizer that lives for one step has nothing to lose.
         """
-        if threading.get_ident() != self._thread or optimizer in self._judged:
+        if threading.get_ident() != self._thread or optimizer in self._checked:
             return
         if self._first_steps.setdefault(optimizer, step) == step:
             return
-        self._judged.add(optimizer)
+        self._checked.add(optimizer)
         saved = {id(parameter) for parameter in self._state.named_parameters().values()}
-        for adapter in self._state.kept.values():
-            groups = getattr(adapter.kept, "param_groups", ())
+        for adapter in self._state.adapters.values():
+            groups = getattr(adapter.obj, "param_groups", ())
             saved |= {id(parameter) for group in groups for parameter in group["params"]}
         kind = type(optimizer).__name__
         if any(id(p) not in saved for group in optimizer.param_groups for p in group["params"]):
             text = f"an optimizer, {kind}, and the parameters that it trains are not saved"
-            self._report("optimizer", text, "other_model=module, other_optimizer=optimizer")
-        elif optimizer.state and not self._holds_state_of(optimizer):
+            self._warn_untracked("optimizer", text, "other_model=module, other_optimizer=optimizer")
+        elif optimizer.state and not self._is_optimizer_state_saved(optimizer):
             text = f"an optimizer of the model, {kind}, is not saved, so a resume loses its state"
-            self._report("optimizer", text, "another=optimizer")
+            self._warn_untracked("optimizer", text, "another=optimizer")
 
-    def _holds_state_of(self, optimizer: Optimizer) -> bool:
+    def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
         """Return True if a tracked object, such as a wrapper, includes this optimizer's state."""
-        _, tensors = pack(list(optimizer.state.values()), "", skipped=[])
+        _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
         others = [
-            adapter for adapter in self._state.kept.values() if not isinstance(adapter, KeptModule)
+            adapter
+            for adapter in self._state.adapters.values()
+            if not isinstance(adapter, ModuleAdapter)
         ]
         others = [adapter for adapter in others if adapter.name not in self._state.loaders]
-        _, saved = pack([adapter.state_dict() for adapter in others], "", objects=True, skipped=[])
-        return _addresses(tensors) <= _addresses(saved)
+        _, saved = serialize(
+            [adapter.state_dict() for adapter in others], "", objects=True, skipped=[]
+        )
+        return _data_pointers(tensors) <= _data_pointers(saved)
 
-    def _is_omitted(self, value: Any) -> bool:
+    def _is_newly_found_untracked(self, value: Any) -> bool:
         """Return True the first time it is called with an object that no tracked object holds."""
-        if value in self._judged:
+        if value in self._checked:
             return False
-        self._judged |= [obj for obj in _reachable([value]).values() if _is_scheduler(obj)]
-        self._judged.add(value)
-        roots = [*self._state.given.values(), *self._state.modules.values()]
-        return id(value) not in _reachable(roots)
+        self._checked |= [obj for obj in _reachable_objects([value]).values() if _is_scheduler(obj)]
+        self._checked.add(value)
+        roots = [*self._state.objects.values(), *self._state.modules.values()]
+        return id(value) not in _reachable_objects(roots)
 
-    def _report_scheduler(self, description: str, optimizer: Any) -> None:
-        self._scheduled.add(optimizer)
+    def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
+        self._scheduler_checked.add(optimizer)
         text = f"{description} is not saved, so the schedule starts afresh after a resume"
-        self._report("scheduler", text, "schedule=scheduler")
+        self._warn_untracked("scheduler", text, "schedule=scheduler")
 
-    def _report(self, category: str, problem: str, argument: str) -> None:
-        if category not in self.covered:
+    def _warn_untracked(self, category: str, problem: str, argument: str) -> None:
+        if category not in self.ignored_categories:
             self._warn(category, f"{problem}. Give it to track: track(..., {argument})")
 
 
@@ -165,15 +171,15 @@ def _is_scheduler(value: Any) -> bool:
     return isinstance(value, lr_scheduler.LRScheduler)
 
 
-def _addresses(tensors: Iterable[Tensor]) -> set[int]:
-    return {local_part(tensor).data_ptr() for tensor in tensors}
+def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:
+    return {local_shard(tensor).data_ptr() for tensor in tensors}
 
 
-def _reachable(roots: Iterable[Any]) -> dict[int, Any]:
+def _reachable_objects(roots: Iterable[Any]) -> dict[int, Any]:
     """Return the roots and the stateful objects nested in them, by id; datasets are skipped."""
     by_id: dict[int, Any] = {}
     level = list(roots)
-    for _ in range(_DEPTH):
+    for _ in range(_MAX_SEARCH_DEPTH):
         inner: list[Any] = []
         for value in level:
             if by_id.setdefault(id(value), value) is not value:
@@ -191,17 +197,19 @@ def _reachable(roots: Iterable[Any]) -> dict[int, Any]:
 
 
 @functools.cache
-def _wrap_methods() -> None:
+def _patch_torch_step_methods() -> None:
     """Wrap the step methods of torch's schedulers, `GradScaler` and `AveragedModel`, once."""
     for kind in vars(lr_scheduler).values():
         is_scheduler = isinstance(kind, type) and issubclass(kind, lr_scheduler.LRScheduler)
         if is_scheduler and "step" in vars(kind):
-            _wrap(kind, "step", Omissions.scheduler_stepped)
-    _wrap(torch.amp.GradScaler, "step", Omissions.scaler_stepped)
-    _wrap(swa_utils.AveragedModel, "update_parameters", Omissions.average_updated)
+            _patch_method(kind, "step", UntrackedStateChecker.on_scheduler_step)
+    _patch_method(torch.amp.GradScaler, "step", UntrackedStateChecker.on_grad_scaler_step)
+    _patch_method(
+        swa_utils.AveragedModel, "update_parameters", UntrackedStateChecker.on_averaged_model_update
+    )
 
 
-def _wrap(cls: type, name: str, notify: Callable[..., None]) -> None:
+def _patch_method(cls: type, name: str, notify: Callable[..., None]) -> None:
     """Wrap a method so that it first notifies the active checkers of the calling thread."""
     method = getattr(cls, name)
 
@@ -209,7 +217,7 @@ def _wrap(cls: type, name: str, notify: Callable[..., None]) -> None:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
             with _LOCK:
-                checkers = [c for c in _WATCHING if c._thread == threading.get_ident()]
+                checkers = [c for c in _ACTIVE_CHECKERS if c._thread == threading.get_ident()]
             for checker in checkers:
                 notify(checker, *args, **kwargs)
         return method(*args, **kwargs)

@@ -7,16 +7,16 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import Root, require_regular
-from hpctrain.data.sources.array_rows import Rows
+from hpctrain.data.file_io import DataRoot, check_regular_file
+from hpctrain.data.sources.array_rows import ArrayPairDataset
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
-HDF5 = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
+HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
 
 
 def open_arrays(
     root: str, inputs: str, targets: str, test_inputs: str, test_targets: str
-) -> tuple[Rows, Rows | None]:
+) -> tuple[ArrayPairDataset, ArrayPairDataset | None]:
     """Open the array files and return (training set, validation set or None). Local.
 
     Raises:
@@ -25,16 +25,16 @@ def open_arrays(
     """
     if bool(test_inputs) != bool(test_targets):
         raise DataError("data.test_inputs and data.test_targets: give both or neither")
-    train = _rows(root, inputs, targets, "")
+    train = _open_split(root, inputs, targets, "")
     if (test_inputs, test_targets) == (inputs, targets):
         return train, train
-    return train, _rows(root, test_inputs, test_targets, "test_") if test_inputs else None
+    return train, _open_split(root, test_inputs, test_targets, "test_") if test_inputs else None
 
 
-def _rows(root: str, inputs: str, targets: str, prefix: str) -> Rows:
+def _open_split(root: str, inputs: str, targets: str, prefix: str) -> ArrayPairDataset:
     """Open and validate the input and target arrays of one split."""
     names = ((inputs, "inputs"), (targets, "targets"))
-    arrays = [_array(root, name, prefix + key) for name, key in names]
+    arrays = [_open_array(root, name, prefix + key) for name, key in names]
     for array, (name, _) in zip(arrays, names, strict=True):
         if array.dtype.kind not in "biufc":
             raise DataError(f"{name} is an array of {array.dtype}; it must hold numbers")
@@ -50,24 +50,24 @@ def _rows(root: str, inputs: str, targets: str, prefix: str) -> Rows:
             f"{inputs} has {len(arrays[0]):,} rows and {targets} {len(arrays[1]):,}: they must be "
             "of the same samples"
         )
-    return Rows(*arrays)
+    return ArrayPairDataset(*arrays)
 
 
-def _array(root: str, name: str, key: str) -> Any:
+def _open_array(root: str, name: str, key: str) -> Any:
     """Open the array FILE or FILE:NAME, memory-mapped where the format allows."""
     file, _, member = name.partition(":")
-    path = Root.of(root).find(f"the array of data.{key}", [file], key=key)
-    require_regular(path)
-    if path.suffix not in HDF5:
-        _require_numpy(path)
+    path = DataRoot.resolve(root).find_file(f"the array of data.{key}", [file], key=key)
+    check_regular_file(path)
+    if path.suffix not in HDF5_SUFFIXES:
+        _check_numpy_magic(path)
     try:
-        if path.suffix in HDF5:
-            return _inside(_hdf5(path), member, path, key)
+        if path.suffix in HDF5_SUFFIXES:
+            return _get_named_array(_open_hdf5(path), member, path, key)
         loaded = np.load(path, mmap_mode="r", allow_pickle=False)
         if path.suffix != ".npz":
             return loaded
         with loaded:
-            return _inside(loaded, member, path, key)
+            return _get_named_array(loaded, member, path, key)
     except HpctrainError:
         raise
     except Exception as error:  # NumPy reads a header as Python text, and h5py raises what it likes
@@ -79,7 +79,7 @@ def _array(root: str, name: str, key: str) -> Any:
         raise DataError(f"{path}: cannot be read as arrays: {error}") from None
 
 
-def _inside(archive: Any, name: str, path: Path, key: str) -> Any:
+def _get_named_array(archive: Any, name: str, path: Path, key: str) -> Any:
     """Return the named array of an .npz or HDF5 file, or raise with the names that exist."""
     if name not in archive or not hasattr(array := archive[name], "shape"):
         names = ", ".join(list(archive)[:10])
@@ -89,7 +89,7 @@ def _inside(archive: Any, name: str, path: Path, key: str) -> Any:
     return array
 
 
-def _hdf5(path: Path) -> Any:
+def _open_hdf5(path: Path) -> Any:
     try:
         import h5py
     except ImportError:
@@ -98,7 +98,7 @@ def _hdf5(path: Path) -> Any:
     return h5py.File(path, "r", locking=False)
 
 
-def _require_numpy(path: Path) -> None:
+def _check_numpy_magic(path: Path) -> None:
     """Check that a file is .npy or .npz: NumPy treats any other file as an unsafe pickle."""
     try:
         with open(path, "rb") as file:
@@ -107,6 +107,6 @@ def _require_numpy(path: Path) -> None:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
     if not start.startswith((b"\x93NUMPY", b"PK")):
         raise DataError(
-            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5)}). Tables of text (CSV) are "
+            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5_SUFFIXES)}). Tables of text (CSV) are "
             'read by data.kind = "table"'
         )

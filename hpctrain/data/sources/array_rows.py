@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.data.file_io import require_whole
+from hpctrain.data.file_io import check_memmap_intact
 
 
-class Rows:
+class ArrayPairDataset:
     """A map-style dataset of (input row, target row) pairs from two NumPy or HDF5 arrays."""
 
     def __init__(self, inputs: Any, targets: Any) -> None:
@@ -23,18 +23,20 @@ class Rows:
         return len(self._inputs)
 
     def __getitem__(self, row: int) -> tuple[np.ndarray, np.ndarray]:
-        return _native(self._inputs[row]), _native(self.targets[row])
+        return _to_native_byte_order(self._inputs[row]), _to_native_byte_order(self.targets[row])
 
-    def batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
+    def read_batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Read several rows in one indexing call, about 10 times faster than singly. Local."""
-        require_whole(self._inputs)
-        require_whole(self.targets)
+        check_memmap_intact(self._inputs)
+        check_memmap_intact(self.targets)
         ordered, inverse = np.unique(rows, return_inverse=True)  # HDF5 needs sorted indices
-        inputs, targets = (_native(a[ordered])[inverse] for a in (self._inputs, self.targets))
+        inputs, targets = (
+            _to_native_byte_order(a[ordered])[inverse] for a in (self._inputs, self.targets)
+        )
         return torch.from_numpy(inputs), torch.from_numpy(targets)
 
 
-def _native(rows: Any) -> np.ndarray:
+def _to_native_byte_order(rows: Any) -> np.ndarray:
     """Return a copy of the array in native byte order, the only one that torch supports."""
     copy = np.array(rows)
     return copy.astype(copy.dtype.newbyteorder("="), copy=False)

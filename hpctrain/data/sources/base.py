@@ -6,22 +6,22 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples, moments
+from hpctrain.data.array_dataset import ArraySamples, compute_channel_mean_std
 from hpctrain.data.augment import PAD
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
     from hpctrain.data.config import Images
-    from hpctrain.data.shared_memory import NodeCopy
+    from hpctrain.data.shared_memory import NodeSharedArrays
 
 
-def at_most(count: int, limit: int | None) -> int:
+def apply_limit(count: int, limit: int | None) -> int:
     """Return `count` capped at `limit`; a limit of None means no cap. Local."""
     return count if limit is None else min(count, limit)
 
 
-def check_images(config: Images, channels: int, height: int, width: int) -> None:
+def check_image_config(config: Images, channels: int, height: int, width: int) -> None:
     """Check that the normalization and augmentation settings match the image shape. Local.
 
     Raises:
@@ -39,17 +39,19 @@ def check_images(config: Images, channels: int, height: int, width: int) -> None
         )
 
 
-def scale(config: Images, images: np.ndarray) -> dict[str, list[float]]:
+def normalization_stats(config: Images, images: np.ndarray) -> dict[str, list[float]]:
     """Return the per-channel mean and std (0 to 255), from the config or the images. Local."""
     if config.mean:
         return {"mean": [255 * m for m in config.mean], "std": [255 * s for s in config.std]}
-    mean, std = moments(images)
+    mean, std = compute_channel_mean_std(images)
     return {"mean": mean, "std": std}
 
 
-def build_image_datasets(config: Images, shared: NodeCopy, n_classes: int, seed: int) -> DataSets:
+def build_image_datasets(
+    config: Images, shared: NodeSharedArrays, n_classes: int, seed: int
+) -> DataSets:
     """Wrap image and label arrays in shared memory as training and validation sets. Local."""
-    arrays, mean, std = shared.arrays, tuple(shared.facts["mean"]), tuple(shared.facts["std"])
+    arrays, mean, std = shared.arrays, tuple(shared.metadata["mean"]), tuple(shared.metadata["std"])
     augment_seed = seed if config.augment == "crop-flip" else None
     train = ArraySamples(arrays["train_images"], arrays["train_labels"], mean, std, augment_seed)
     test = ArraySamples(arrays["test_images"], arrays["test_labels"], mean, std)

@@ -11,18 +11,18 @@ from typing import Any
 from hpctrain.errors import DataError
 
 MAX_CATEGORIES = 1000
-_FEW = 20
+_ALWAYS_CATEGORICAL = 20
 """Up to this number, any texts count as categories; more could be identifiers or dates."""
 _ROWS_PER_CATEGORY = 4
 _LISTED_SPELLINGS = 3
 
 
-def composed(text: str) -> str:
+def to_nfc(text: str) -> str:
     """Return the text in Unicode's NFC form, where a letter and its accent are one character."""
     return unicodedata.normalize("NFC", text)
 
 
-def unified(column: Any, known: Sequence[str] = ()) -> Any:
+def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
     """Give texts that differ only in the Unicode form of their accents the same spelling. Local.
 
     Args:
@@ -30,15 +30,15 @@ def unified(column: Any, known: Sequence[str] = ()) -> Any:
         known: Categories from the configuration. They keep their spelling, since a trained model
             has an input or output for each. Other texts are composed.
     """
-    exact, by_form = set(known), {composed(text): text for text in known}
+    exact, by_form = set(known), {to_nfc(text): text for text in known}
     spellings = {
-        text: text if text in exact else by_form.get(composed(text), composed(text))
+        text: text if text in exact else by_form.get(to_nfc(text), to_nfc(text))
         for text in column.unique()
     }
     return column.map(spellings)
 
 
-def categories_of(path: Path, column: Any) -> list[str]:
+def list_categories(path: Path, column: Any) -> list[str]:
     """Return the sorted distinct values of a text column's training rows. Local.
 
     Raises:
@@ -47,9 +47,9 @@ def categories_of(path: Path, column: Any) -> list[str]:
     texts = sorted(column.unique())
     if len(texts) > MAX_CATEGORIES:
         reason = f"the limit is {MAX_CATEGORIES:,} categories"
-    elif len(texts) > max(_FEW, len(column) // _ROWS_PER_CATEGORY):
+    elif len(texts) > max(_ALWAYS_CATEGORICAL, len(column) // _ROWS_PER_CATEGORY):
         reason = "they repeat too rarely to be categories, unless data.words lists them"
-    elif len(texts) > _FEW and all(re.search(r"\d", text) for text in texts):
+    elif len(texts) > _ALWAYS_CATEGORICAL and all(re.search(r"\d", text) for text in texts):
         reason = "they look like dates or quantities, not categories, unless data.words lists them"
     else:
         return texts
@@ -59,7 +59,7 @@ def categories_of(path: Path, column: Any) -> list[str]:
     )
 
 
-def spelling_remark(name: str, texts: Iterable[str]) -> str:
+def describe_similar_spellings(name: str, texts: Iterable[str]) -> str:
     """Return a warning about categories that look like variant spellings, or "". Local.
 
     Variants differ only in case, width, spaces, invisible characters or a final period.

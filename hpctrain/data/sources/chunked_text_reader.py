@@ -4,28 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpctrain.data.file_io import Stream
+from hpctrain.data.file_io import FileStream
 from hpctrain.errors import DataError
-from hpctrain.units import memory_text
+from hpctrain.units import format_memory
 
 MAX_FILE_BYTES = 64 << 30
 MAX_LINE_BYTES = 16 << 20
 """More than a chunk, so only a line that spans chunks can be too long."""
 
 
-def limited_chunks(stream: Stream) -> Iterator[bytes]:
+def iter_checked_chunks(stream: FileStream) -> Iterator[bytes]:
     """Yield the rest of a text file in chunks, enforcing the file and line size limits. Local.
 
     Raises:
         DataError: The file or one of its lines is too long, or the file cannot be read.
     """
-    with stream.reporting():
+    with stream.translate_errors():
         stored_bytes = stream.path.stat().st_size
     line_bytes = 0
-    for chunk in stream.chunks():
+    for chunk in stream.iter_chunks():
         if max(stored_bytes, stream.offset) > MAX_FILE_BYTES:
             raise DataError(
-                f"{stream.path}: is larger than {memory_text(MAX_FILE_BYTES)}, the limit for a "
+                f"{stream.path}: is larger than {format_memory(MAX_FILE_BYTES)}, the limit for a "
                 "text file that is parsed in memory; convert it to .npy or HDF5 and use "
                 'data.kind = "arrays"'
             )
@@ -33,7 +33,7 @@ def limited_chunks(stream: Stream) -> Iterator[bytes]:
         line_bytes += min(breaks, default=len(chunk))
         if line_bytes > MAX_LINE_BYTES:
             raise DataError(
-                f"{stream.path}: a line is longer than {memory_text(MAX_LINE_BYTES)}, the limit; "
+                f"{stream.path}: a line is longer than {format_memory(MAX_LINE_BYTES)}, the limit; "
                 "check that it is a text file with one sample per line"
             )
         if breaks:

@@ -13,9 +13,14 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from hpctrain.data.file_io import Root, Stream
-from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most, build_image_datasets, check_images, scale
+from hpctrain.data.file_io import DataRoot, FileStream
+from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.sources.base import (
+    apply_limit,
+    build_image_datasets,
+    check_image_config,
+    normalization_stats,
+)
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -37,15 +42,17 @@ def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, cut short, corrupt, or has a label above 9.
         ConfigError: mean and std do not have three channels.
     """
-    return build_image_datasets(config, load_once(node, lambda: _survey(config)), _CLASSES, seed)
+    return build_image_datasets(
+        config, load_shared(node, lambda: _plan_load(config)), _CLASSES, seed
+    )
 
 
-def _survey(config: CifarBinary) -> Survey:
+def _plan_load(config: CifarBinary) -> LoadPlan:
     """Return the shapes of the CIFAR-10 arrays and a function that fills them."""
-    check_images(config, *_SHAPE)
-    path = config.files()["path"]
-    n_train = at_most(config.train_files * config.records_per_file, config.limit_train)
-    n_test = at_most(config.records_per_file, config.limit_test)
+    check_image_config(config, *_SHAPE)
+    path = config.find_files()["path"]
+    n_train = apply_limit(config.train_files * config.records_per_file, config.limit_train)
+    n_test = apply_limit(config.records_per_file, config.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, count in (("train", n_train), ("test", n_test)):
         shapes[f"{split}_images"] = ((count, *_SHAPE), np.uint8)
@@ -56,12 +63,12 @@ def _survey(config: CifarBinary) -> Survey:
             _fill_from_folder(config, path, arrays)
         else:
             _fill_from_archive(config, path, arrays)
-        return scale(config, arrays["train_images"])
+        return normalization_stats(config, arrays["train_images"])
 
-    return Survey(shapes, fill)
+    return LoadPlan(shapes, fill)
 
 
-def _places(config: CifarBinary) -> dict[str, tuple[str, int]]:
+def _file_offsets(config: CifarBinary) -> dict[str, tuple[str, int]]:
     """Return each file's split and the index of its first record in that split."""
     train = {
         f"data_batch_{number + 1}.bin": ("train", number * config.records_per_file)
@@ -71,16 +78,16 @@ def _places(config: CifarBinary) -> dict[str, tuple[str, int]]:
 
 
 def _fill_from_folder(config: CifarBinary, folder: Path, arrays: dict[str, np.ndarray]) -> None:
-    for name, location in _places(config).items():
-        path = Root([folder], "data.path").find(name, [name], key="path")
-        _check_size(config, str(path), path.stat().st_size)
-        with Stream(path) as stream:
-            _read(config, stream, str(path), location, arrays)
+    for name, location in _file_offsets(config).items():
+        path = DataRoot([folder], "data.path").find_file(name, [name], key="path")
+        _check_file_size(config, str(path), path.stat().st_size)
+        with FileStream(path) as stream:
+            _read_records(config, stream, str(path), location, arrays)
 
 
 def _fill_from_archive(config: CifarBinary, path: Path, arrays: dict[str, np.ndarray]) -> None:
-    missing = _places(config)
-    with Stream(path) as stream, stream.reporting():
+    missing = _file_offsets(config)
+    with FileStream(path) as stream, stream.translate_errors():
         try:
             # One pass, nothing unpacked to disk: the archive's order decides.
             archive = tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|")  # noqa: SIM115
@@ -89,10 +96,10 @@ def _fill_from_archive(config: CifarBinary, path: Path, arrays: dict[str, np.nda
                 if not member.isfile() or name not in missing:
                     continue
                 label = f"{path} ({member.name})"
-                _check_size(config, label, member.size)
+                _check_file_size(config, label, member.size)
                 content = archive.extractfile(member)
                 assert content is not None
-                _read(config, content, label, missing.pop(name), arrays)
+                _read_records(config, content, label, missing.pop(name), arrays)
                 if not missing:
                     return
         except tarfile.TarError as error:
@@ -103,7 +110,7 @@ def _fill_from_archive(config: CifarBinary, path: Path, arrays: dict[str, np.nda
     raise DataError(f"{path}: the archive lacks {', '.join(missing)}")
 
 
-def _check_size(config: CifarBinary, label: str, nbytes: int) -> None:
+def _check_file_size(config: CifarBinary, label: str, nbytes: int) -> None:
     expected = config.records_per_file * _RECORD_BYTES
     if nbytes != expected:
         records, rest = divmod(nbytes, _RECORD_BYTES)
@@ -114,7 +121,7 @@ def _check_size(config: CifarBinary, label: str, nbytes: int) -> None:
         )
 
 
-def _read(
+def _read_records(
     config: CifarBinary,
     file: Any,
     label: str,

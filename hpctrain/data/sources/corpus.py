@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.data.file_io import Stream, require_whole, without_mark
-from hpctrain.data.stateless_rng import Purpose, generator
+from hpctrain.data.file_io import FileStream, check_memmap_intact, strip_bom
+from hpctrain.data.stateless_rng import RngStream, make_generator
 from hpctrain.errors import DataError
 
 if TYPE_CHECKING:
@@ -27,10 +27,10 @@ class Corpus:
 
     path: Path
     by_character: bool
-    pieces: list[bytes]
+    chunks: list[bytes]
     count: int = 0
     """Number of tokens: bytes or characters."""
-    first_seen: dict[int, int] = field(default_factory=dict)
+    first_position: dict[int, int] = field(default_factory=dict)
     """Position of the first occurrence of each code point; only at character level."""
 
     @classmethod
@@ -40,40 +40,40 @@ class Corpus:
         Raises:
             DataError: the file is corrupt, or not UTF-8 where characters are asked for.
         """
-        with Stream(path) as stream:
-            corpus = cls(path, by_character, list(stream.chunks()))
-        if corpus.pieces:
-            plain = without_mark(path, corpus.pieces[0])
-            corpus.pieces[0] = plain if by_character else corpus.pieces[0]
+        with FileStream(path) as stream:
+            corpus = cls(path, by_character, list(stream.iter_chunks()))
+        if corpus.chunks:
+            plain = strip_bom(path, corpus.chunks[0])
+            corpus.chunks[0] = plain if by_character else corpus.chunks[0]
         present = np.zeros(_CODE_POINTS if by_character else 0, bool)
-        for codes in corpus._codes(corpus.pieces):
+        for codes in corpus._decode_chunks(corpus.chunks):
             if by_character:
                 before = present.copy()
                 present[codes] = True
                 for new in np.flatnonzero(present & ~before).tolist():
-                    corpus.first_seen[new] = corpus.count + int(np.argmax(codes == new))
+                    corpus.first_position[new] = corpus.count + int(np.argmax(codes == new))
             corpus.count += len(codes)
         return corpus
 
-    def within(self, start: int, stop: int) -> set[int]:
+    def code_points_between(self, start: int, stop: int) -> set[int]:
         """Return the code points between two positions; call before `drain_chunks`. Local."""
         points: set[int] = set()
         position = 0
-        for codes in self._codes(self.pieces):
+        for codes in self._decode_chunks(self.chunks):
             points |= set(
                 np.unique(codes[max(start - position, 0) : max(stop - position, 0)]).tolist()
             )
             position += len(codes)
         return points
 
-    def release(self) -> Iterator[tuple[int, np.ndarray]]:
+    def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield (position, codes) for each chunk once, freeing the chunk afterwards."""
         position = 0
-        for codes in self._codes(_drained(self.pieces)):
+        for codes in self._decode_chunks(_pop_each(self.chunks)):
             yield position, codes
             position += len(codes)
 
-    def _codes(self, chunks: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
+    def _decode_chunks(self, chunks: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
         """Yield each chunk as an array of bytes (uint8) or code points (uint32)."""
         decoder = codecs.getincrementaldecoder("utf-8")()
         offset = 0
@@ -85,20 +85,20 @@ class Corpus:
                 try:
                     text = decoder.decode(chunk)
                 except UnicodeDecodeError as error:
-                    raise self._not_utf8(offset - pending + error.start) from error
+                    raise self._utf8_error(offset - pending + error.start) from error
                 yield np.frombuffer(text.encode("utf-32-le"), np.uint32)
             offset += len(chunk)
         if decoder.getstate()[0]:
-            raise self._not_utf8(offset - len(decoder.getstate()[0]))
+            raise self._utf8_error(offset - len(decoder.getstate()[0]))
 
-    def _not_utf8(self, offset: int) -> DataError:
+    def _utf8_error(self, offset: int) -> DataError:
         return DataError(
             f'{self.path}: not UTF-8 at byte {offset} of the text; use data.tokens = "byte", or '
             "convert the file"
         )
 
 
-class Codebook:
+class CharVocabulary:
     """A lookup table from Unicode code points to token ids, for character-level models."""
 
     def __init__(self, vocabulary: list[int]) -> None:
@@ -151,8 +151,8 @@ class TextSamples:
         return self.tokens.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        require_whole(self.tokens)
-        starts_B = self.shift(epoch) + indices.astype(np.int64) * self.context
+        check_memmap_intact(self.tokens)
+        starts_B = self.epoch_offset(epoch) + indices.astype(np.int64) * self.context
         windows = np.lib.stride_tricks.sliding_window_view(self.tokens, self.context + 1)
         tokens_BT = windows[starts_B]
         inputs_BT = tokens_BT[:, :-1].astype(np.int64, order="C")
@@ -162,20 +162,20 @@ class TextSamples:
     def labels(self) -> np.ndarray | None:
         return None
 
-    def shift(self, epoch: int) -> int:
+    def epoch_offset(self, epoch: int) -> int:
         """Return the random start of the epoch's first window, from 0 to context - 1. Local."""
         if self.shift_seed is None:
             return 0
-        rng = generator(Purpose.SHIFT, self.shift_seed, epoch)
+        rng = make_generator(RngStream.SHIFT, self.shift_seed, epoch)
         return int(rng.integers(self.context))
 
     @staticmethod
-    def tokens_for(windows: int, context: int, *, shifted: bool) -> int:
+    def tokens_needed(windows: int, context: int, *, shifted: bool) -> int:
         """Return the number of tokens that yields exactly `windows` windows. Local."""
         return windows * context + (context if shifted else 1)
 
 
-def _drained(chunks: list[bytes]) -> Iterator[bytes]:
+def _pop_each(chunks: list[bytes]) -> Iterator[bytes]:
     """Yield a list's chunks in order, removing each so that it can be freed."""
     chunks.reverse()
     while chunks:

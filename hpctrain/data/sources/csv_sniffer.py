@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import Stream
-from hpctrain.data.sources.categorical_columns import composed
-from hpctrain.data.sources.chunked_text_reader import limited_chunks
+from hpctrain.data.file_io import FileStream
+from hpctrain.data.sources.categorical_columns import to_nfc
+from hpctrain.data.sources.chunked_text_reader import iter_checked_chunks
 from hpctrain.errors import ConfigError, DataError
 
 MAX_COLUMNS = 100_000
@@ -28,10 +28,10 @@ _QUOTED = re.compile(r'"(?<![^,;|\s]")[^"]*"')
 _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 """The first bytes of .xlsx and .zip files, and of .xls files."""
 _SUMMARY = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|average|mean):?", re.IGNORECASE)
-_FIRST = {"dtype": str, "nrows": 1000}
-_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
+_PREVIEW_OPTIONS = {"dtype": str, "nrows": 1000}
+_AMBIGUOUS_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
 """A number with dots between its thousands, or with three decimals."""
-_TITLE_BELOW = 3
+_TITLE_MIN_CELLS = 3
 """If data rows have at least this many filled cells, a one-cell line above them is a title."""
 
 
@@ -50,13 +50,13 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
     """
     import pandas
 
-    with Stream(path) as stream:
-        raw = b"".join(limited_chunks(stream))
+    with FileStream(path) as stream:
+        raw = b"".join(iter_checked_chunks(stream))
     if raw.startswith(_ARCHIVES):
         raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
-    encoding = options.get("encoding", _encoding_by_mark(raw))
-    lines = _first_lines(path, raw, encoding)
-    sniffed = _seen(path, lines, options.get("sep", options.get("delimiter")))
+    encoding = options.get("encoding", _encoding_from_bom(raw))
+    lines = _read_first_lines(path, raw, encoding)
+    sniffed = _sniff_options(path, lines, options.get("sep", options.get("delimiter")))
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
     kwargs |= sniffed | options
     if "delimiter" in options:
@@ -65,9 +65,9 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         with warnings.catch_warnings():
             warnings.simplefilter("error", pandas.errors.ParserWarning)
             if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
-                texts = pandas.read_csv(io.BytesIO(raw), **kwargs | _FIRST)
+                texts = pandas.read_csv(io.BytesIO(raw), **kwargs | _PREVIEW_OPTIONS)
                 if kwargs["sep"] == ";":
-                    _require_one_meaning(path, texts)
+                    _check_unambiguous_dots(path, texts)
                 kwargs["decimal"] = "," if _has_decimal_commas(texts) else "."
             frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
@@ -94,11 +94,11 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
     frame = frame.dropna(how="all")  # spreadsheets leave such rows at the end
     if "nrows" not in options:
-        _require_no_sums(path, frame)
+        _check_no_totals_row(path, frame)
     return frame
 
 
-def require_width(path: Path, n_columns: int) -> None:
+def check_column_count(path: Path, n_columns: int) -> None:
     """Refuse a table with more than `MAX_COLUMNS` columns. Local.
 
     Raises:
@@ -111,13 +111,13 @@ def require_width(path: Path, n_columns: int) -> None:
         )
 
 
-def _encoding_by_mark(raw: bytes) -> str:
+def _encoding_from_bom(raw: bytes) -> str:
     if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return "utf-32"
     return "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
 
 
-def _first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
+def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     """Return the lines up to the last row from which the layout is inferred."""
     lines, n_rows = [], 0
     try:
@@ -138,7 +138,7 @@ def _first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     return lines
 
 
-def _seen(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
+def _sniff_options(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
     """Infer options of `pandas.read_csv` from the first lines of a file, and check its width."""
     filled = [number for number, line in enumerate(lines) if line.strip()]
     rows = [number for number in filled if not lines[number].startswith("#")]
@@ -150,12 +150,16 @@ def _seen(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
     if for_excel:
         sep = first[4]
     else:
-        sep = given_sep if isinstance(given_sep, str) and len(given_sep) == 1 else _separator(bare)
-    require_width(path, max(_width(row, sep) for row in bare))
+        sep = (
+            given_sep
+            if isinstance(given_sep, str) and len(given_sep) == 1
+            else _detect_separator(bare)
+        )
+    check_column_count(path, max(_count_cells(row, sep) for row in bare))
     if for_excel:
         return {"sep": sep, "skiprows": rows[0] + 1}
-    if sep != _BLANKS and _cells(lines[rows[-1]], sep) >= _TITLE_BELOW:
-        rows = [*dropwhile(lambda number: _cells(lines[number], sep) < 2, rows)]
+    if sep != _BLANKS and _count_filled_cells(lines[rows[-1]], sep) >= _TITLE_MIN_CELLS:
+        rows = [*dropwhile(lambda number: _count_filled_cells(lines[number], sep) < 2, rows)]
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
     if above and not re.search(r"[^\W\d_]{2}", first):  # NumPy writes the names as a comment
@@ -165,29 +169,29 @@ def _seen(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
     return {"sep": sep, "skiprows": rows[0]}
 
 
-def _separator(rows: list[str]) -> str:
+def _detect_separator(rows: list[str]) -> str:
     """Choose the separator that splits the most consecutive rows into equally many cells.
 
     Blanks also occur inside cells, so they are chosen only where no separator fits half the rows.
     """
-    fits = {sep: _longest_run(_width(row, sep) for row in rows) for sep in _SEPARATORS}
+    fits = {sep: _longest_equal_run(_count_cells(row, sep) for row in rows) for sep in _SEPARATORS}
     best = max(fits, key=fits.__getitem__)
     if 2 * fits[best] >= len(rows):
         return best
-    blanks = _longest_run(_width(row, _BLANKS) for row in rows)
+    blanks = _longest_equal_run(_count_cells(row, _BLANKS) for row in rows)
     return best if fits[best] and (blanks < len(rows) or best in rows[0]) else _BLANKS
 
 
-def _longest_run(widths: Iterable[int]) -> int:
+def _longest_equal_run(widths: Iterable[int]) -> int:
     """Return the length of the longest run of rows with the same number (above 1) of cells."""
     return max((len(list(run)) for width, run in groupby(widths) if width > 1), default=0)
 
 
-def _width(row: str, sep: str) -> int:
+def _count_cells(row: str, sep: str) -> int:
     return len(row.split()) if sep == _BLANKS else row.count(sep) + 1
 
 
-def _cells(line: str, sep: str) -> int:
+def _count_filled_cells(line: str, sep: str) -> int:
     """Return the number of non-empty cells in a CSV line."""
     return sum(bool(cell.strip(' "')) for cell in line.split(sep))
 
@@ -200,18 +204,18 @@ def _has_decimal_commas(texts: Any) -> bool:
     return not thousands.all() and not cells.str.fullmatch(r"[-+]?\d*\.\d+").any()
 
 
-def _require_no_sums(path: Path, frame: Any) -> None:
+def _check_no_totals_row(path: Path, frame: Any) -> None:
     """Refuse a last row that holds a spreadsheet's totals instead of a sample."""
     if len(frame) < 2:
         return
-    if evidence := _summary_label(frame) or _summed_column(frame):
+    if evidence := _find_totals_label(frame) or _find_summed_column(frame):
         raise DataError(
             f"{path}: {evidence}. data.options = {{ nrows = {len(frame) - 1} }} leaves it out, "
             f"{len(frame)} keeps it"
         )
 
 
-def _summary_label(frame: Any) -> str:
+def _find_totals_label(frame: Any) -> str:
     """Describe a text in the last row that does not fit the rest of its column; "" if none."""
     import pandas
 
@@ -219,8 +223,8 @@ def _summary_label(frame: Any) -> str:
         above, last = column.iloc[:-1], column.iloc[-1]
         if not isinstance(last, str):
             continue
-        others = {composed(str(text).strip()) for text in above.dropna().unique()}
-        if composed(last.strip()) in others:
+        others = {to_nfc(str(text).strip()) for text in above.dropna().unique()}
+        if to_nfc(last.strip()) in others:
             continue
         numbers = pandas.to_numeric(above, errors="coerce").notna().all()
         if numbers or len(others) <= len(above) // 4 or _SUMMARY.fullmatch(last.strip()):
@@ -228,7 +232,7 @@ def _summary_label(frame: Any) -> str:
     return ""
 
 
-def _summed_column(frame: Any) -> str:
+def _find_summed_column(frame: Any) -> str:
     """Describe a last row in which most numbers are column sums; "" otherwise."""
     numbers = frame.select_dtypes("number")
     values_ND = numbers.to_numpy(np.float64, na_value=np.nan)
@@ -243,12 +247,12 @@ def _summed_column(frame: Any) -> str:
     return f"the last row holds sums of the rows above it, as in {numbers.columns[sums_D][0]}"
 
 
-def _require_one_meaning(path: Path, texts: Any) -> None:
+def _check_unambiguous_dots(path: Path, texts: Any) -> None:
     """Reject columns such as 1.234 in semicolon-separated files: the dot may mark thousands."""
     for name, column in texts.items():
         cells = column.dropna()
-        dotted = cells[cells.str.fullmatch(_DOTS)]
-        if len(dotted) and cells.str.fullmatch(rf"{_DOTS}|-?\d{{1,3}}").all():
+        dotted = cells[cells.str.fullmatch(_AMBIGUOUS_DOTS)]
+        if len(dotted) and cells.str.fullmatch(rf"{_AMBIGUOUS_DOTS}|-?\d{{1,3}}").all():
             raise DataError(
                 f"{path}: {name} holds {dotted.iloc[0]}, which can be read in two ways: "
                 'data.options = { decimal = "." } or { thousands = "." }'

@@ -11,25 +11,31 @@ from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
 from hpctrain.config_base import load_function
-from hpctrain.data.dict_fields import Fields, input_and_label
-from hpctrain.data.labels import as_classes, question_about, span, targets_of, whole_set
-from hpctrain.data.map_dataset import DatasetSamples, ItemReader, form_of
-from hpctrain.data.nested_batch import Nested, Part
-from hpctrain.data.partition import hold_out
-from hpctrain.data.per_sample_seeding import seeded
-from hpctrain.data.spec import THE_SAME, DataSets, Spec
-from hpctrain.data.worker_processes import Read, Workers
+from hpctrain.data.dict_fields import DictPairDataset, infer_input_and_label
+from hpctrain.data.labels import (
+    get_targets,
+    label_range,
+    regression_target_hint,
+    to_class_indices,
+    unwrap_subset,
+)
+from hpctrain.data.map_dataset import DatasetSamples, ItemReader, describe_item_structure
+from hpctrain.data.nested_batch import BatchData, NestedBatch
+from hpctrain.data.partition import train_test_split
+from hpctrain.data.per_sample_seeding import temporary_seed
+from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
+from hpctrain.data.worker_processes import BatchReader, WorkerPool
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
     from hpctrain.data.config import ItemSource
 
-_OPENING = 0
+_FACTORY_SEED = 0
 """Seed of the global RNGs while the user's function builds the dataset, so that a random split is
 the same on all ranks, at every launch and for every run seed.
 """
-_READ_FOR_LABELS = 10_000
+_MAX_LABEL_SCAN = 10_000
 """Size of the largest dataset that is read in full at start-up to count its classes."""
 
 
@@ -41,21 +47,21 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
             returned is no data set.
         DataError: items make no batch.
     """
-    factory, arguments = config.opened()
+    factory, arguments = config.get_dataset_factory()
     reader = _make_item_reader(config.kind, config.collate)
-    with seeded(_OPENING):
+    with temporary_seed(_FACTORY_SEED):
         train, test = factory(*arguments)
-        spec, question = _describe(config, train, reader)
+        spec, question = _infer_spec(config, train, reader)
     if test is None:
         remedy = "provide a separate held-out set"
-        train_rows, test_rows = hold_out(None, len(train), config.test_fraction, remedy)
+        train_rows, test_rows = train_test_split(None, len(train), config.test_fraction, remedy)
         rows = [(train, train_rows), (train, test_rows)]
     else:
         rows = [(train, np.arange(len(train))), (test, np.arange(len(test)))]
     workers = None
     if config.workers:
         worker_args = (config.kind, factory, arguments, config.collate)
-        workers = Workers(config.workers, _open, worker_args, seed, config.kind)
+        workers = WorkerPool(config.workers, _make_worker_reader, worker_args, seed, config.kind)
     limits = {"training": config.limit_train, "held-out": config.limit_test}
     splits = [
         DatasetSamples(dataset, indices[: limits[name]], spec, reader, name, workers)
@@ -64,11 +70,11 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
     for samples in splits:
         if not len(samples):
             raise DataError(f'data.kind = "{config.kind}": the {samples.name} set is empty')
-    fields = train.names if isinstance(train, Fields) else {}
+    fields = train.field_names if isinstance(train, DictPairDataset) else {}
     chosen = ""
     if fields and "inputs" not in config.model_fields_set:
         chosen = f"{fields['targets']} from {fields['inputs']}"
-    names = getattr(whole_set(train), "classes", ())
+    names = getattr(unwrap_subset(train), "classes", ())
     named = len(names) == spec.n_outputs and all(isinstance(name, str) for name in names)
     return DataSets(
         splits[0],
@@ -78,11 +84,13 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
         processes=config.workers,
         found=fields,
         classes=list(names) if named else (),
-        question="; ".join(filter(None, (chosen, question, THE_SAME if test is train else ""))),
+        question="; ".join(
+            filter(None, (chosen, question, SAME_SPLIT_HINT if test is train else ""))
+        ),
     )
 
 
-def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spec, str]:
+def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spec, str]:
     """Infer the task, shapes and class count from the first item and the configuration.
 
     Returns:
@@ -90,8 +98,8 @@ def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spe
     """
     if len(dataset) == 0:
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
-    inputs, targets = reader.read(dataset, [0])
-    dataset = whole_set(dataset)
+    inputs, targets = reader.read_batch(dataset, [0])
+    dataset = unwrap_subset(dataset)
     shape: tuple[int, ...] = ()
     dtype = "float32"
     if isinstance(inputs, Tensor):
@@ -99,25 +107,29 @@ def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spe
         if not inputs.is_floating_point():
             dtype = "complex64" if inputs.is_complex() else "int64"
     task = config.task
-    if isinstance(inputs, Nested) or isinstance(targets, Nested):
+    if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch):
         task = task or "own"
     if task == "own":
         known = config.n_outputs or len(getattr(dataset, "classes", ()))
-        return Spec("own", shape, dtype, known, form=form_of(inputs, targets)), ""  # type: ignore[arg-type]
-    if isinstance(inputs, Nested) or isinstance(targets, Nested):
+        return Spec("own", shape, dtype, known, form=describe_item_structure(inputs, targets)), ""  # type: ignore[arg-type]
+    if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch):
         raise ConfigError(
             f'data.kind = "{config.kind}": task = "{task}" needs (input, target) pairs of '
-            f"tensors, and items are {form_of(inputs, targets)}. A model with a loss of its own "
+            f"tensors, and items are {describe_item_structure(inputs, targets)}. A model with a loss of its own "
             "takes them as they are, without task"
         )
-    all_targets = getattr(dataset, "targets", None) if config.collate else targets_of(dataset)
+    all_targets = getattr(dataset, "targets", None) if config.collate else get_targets(dataset)
     is_float = targets.is_floating_point()
     n_outputs = config.n_outputs
-    if is_float and task == "classification" and (classes := _classes(config, targets)) is not None:
+    if (
+        is_float
+        and task == "classification"
+        and (classes := _to_class_tensor(config, targets)) is not None
+    ):
         if n_outputs is None and targets[0].numel() > 1:
             n_outputs = targets[0].numel()
         is_float, targets = False, classes
-    if _one_label(config, inputs, targets):
+    if _is_label_column(config, inputs, targets):
         targets = targets[:, 0]
     task = task or (
         "regression" if is_float else "language" if targets.ndim == 2 else "classification"
@@ -130,7 +142,7 @@ def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spe
         )
     question = ""
     if is_float and all_targets is not None and not config.collate:
-        question = question_about(all_targets)
+        question = regression_target_hint(all_targets)
     if n_outputs is None and task == "regression":
         n_outputs = targets[0].numel()
     if n_outputs is None and hasattr(dataset, "classes"):
@@ -139,7 +151,7 @@ def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spe
         n_outputs = dataset.num_classes
     if n_outputs is None and task == "classification":
         labels = [all_targets] if all_targets is not None else _read_labels(dataset, reader)
-        if spans := [span(part, config.ignore_index) for part in labels]:
+        if spans := [label_range(part, config.ignore_index) for part in labels]:
             lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
             question = f"the smallest label is {lowest}" if lowest > 0 else ""
     if n_outputs is None and task == "language":
@@ -158,18 +170,18 @@ def _describe(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spe
     return Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index), question  # type: ignore[arg-type]
 
 
-def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[Part]:
+def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
     """Yield every item's target, or nothing if the dataset is too large to scan."""
-    rows = range(len(dataset) if len(dataset) <= _READ_FOR_LABELS else 0)
-    return (reader.read(dataset, [row])[1] for row in rows)
+    rows = range(len(dataset) if len(dataset) <= _MAX_LABEL_SCAN else 0)
+    return (reader.read_batch(dataset, [row])[1] for row in rows)
 
 
-def _classes(config: ItemSource, targets: Tensor) -> Tensor | None:
-    classes = as_classes(targets.double().numpy(), config.ignore_index)
+def _to_class_tensor(config: ItemSource, targets: Tensor) -> Tensor | None:
+    classes = to_class_indices(targets.double().numpy(), config.ignore_index)
     return None if classes is None else torch.from_numpy(classes)
 
 
-def _one_label(config: ItemSource, inputs: Tensor, targets: Tensor) -> bool:
+def _is_label_column(config: ItemSource, inputs: Tensor, targets: Tensor) -> bool:
     """Return True if (N, 1) integer targets are class labels, as in Keras, and not tokens."""
     if targets.is_floating_point() or targets.shape[1:] != (1,) or config.collate:
         return False
@@ -177,7 +189,7 @@ def _one_label(config: ItemSource, inputs: Tensor, targets: Tensor) -> bool:
     return config.task == "classification" or (config.task is None and not text)
 
 
-def call(
+def call_dataset_function(
     kind: str,
     args: dict[str, Any],
     inputs: str | list[str],
@@ -199,7 +211,7 @@ def call(
     """
     data = load_function("data", kind, **args)(**args)
     if isinstance(data, Mapping):
-        data = _parts(kind, data)
+        data = _select_named_splits(kind, data)
     if isinstance(data, list) and all(isinstance(part, Dataset) for part in data):
         data = tuple(data)  # as random_split returns them
     pair = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
@@ -212,14 +224,16 @@ def call(
                 "of them."
             )
     if in_pairs and not inputs:
-        inputs, targets = input_and_label(pair[0])
+        inputs, targets = infer_input_and_label(pair[0])
     if not inputs:
         return pair
-    first, second = (part if part is None else Fields(part, inputs, targets) for part in pair)
+    first, second = (
+        part if part is None else DictPairDataset(part, inputs, targets) for part in pair
+    )
     return first, first if pair[1] is pair[0] else second
 
 
-def _parts(kind: str, named: Mapping[str, Any]) -> Any:
+def _select_named_splits(kind: str, named: Mapping[str, Any]) -> Any:
     """Return the training split, or (training, validation), from a dict like `DatasetDict`."""
     others = [name for name in named if name != "train"]
     if "train" not in named or len(others) > 1:
@@ -234,12 +248,12 @@ def _make_item_reader(kind: str, collate: str | None) -> ItemReader:
     return ItemReader(kind, load_function("data.collate", collate, []) if collate else None)
 
 
-def _open(
+def _make_worker_reader(
     kind: str, make: Callable[..., tuple[Any, Any]], arguments: tuple[Any, ...], collate: str | None
-) -> Read:
+) -> BatchReader:
     """Recreate the datasets inside a data worker and return its batch-reading function."""
-    with seeded(_OPENING):
+    with temporary_seed(_FACTORY_SEED):
         train, test = make(*arguments)
     splits = (train, train if test is None else test)
     reader = _make_item_reader(kind, collate)
-    return lambda split, rows, epoch: reader.read(splits[split], rows)
+    return lambda split, rows, epoch: reader.read_batch(splits[split], rows)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import hold_out
-from hpctrain.data.shared_memory import Survey, load_once
+from hpctrain.data.partition import train_test_split
+from hpctrain.data.shared_memory import LoadPlan, load_shared
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -26,7 +26,7 @@ _FILE = Path(__file__).parents[1] / "digits.npz"
 
 
 @cache  # a program may train several times
-def _read() -> tuple[np.ndarray, np.ndarray]:
+def _read_digits() -> tuple[np.ndarray, np.ndarray]:
     """Return the uint8 pixels (1797, 64), from 0 to 16, and the labels of the digits. Local."""
     try:
         with open(_FILE, "rb") as file, np.load(file) as arrays:
@@ -37,7 +37,7 @@ def _read() -> tuple[np.ndarray, np.ndarray]:
 
 def load(config: Digits, node: Communicator, seed: int) -> DataSets:
     """Load the digits into the node's shared memory; `seed` is unused. Collective over the node."""
-    shared = load_once(node, lambda: _survey(config))
+    shared = load_shared(node, lambda: _plan_load(config))
     arrays = shared.arrays
     splits = [
         ArraySamples(arrays[f"{split}_images"], arrays[f"{split}_labels"], std_C=(16.0,))
@@ -47,10 +47,10 @@ def load(config: Digits, node: Communicator, seed: int) -> DataSets:
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _survey(config: Digits) -> Survey:
+def _plan_load(config: Digits) -> LoadPlan:
     """Split the digits, and return the array shapes and a function that fills the arrays."""
-    pixels, labels = _read()
-    train, test = hold_out(labels, len(labels), config.test_fraction)
+    pixels, labels = _read_digits()
+    train, test = train_test_split(labels, len(labels), config.test_fraction)
     rows = {"train": train[: config.limit_train], "test": test[: config.limit_test]}
     shapes: dict[str, Any] = {}
     for split, indices in rows.items():
@@ -63,4 +63,4 @@ def _survey(config: Digits) -> Survey:
             arrays[f"{split}_labels"][:] = labels[indices]
         return {}
 
-    return Survey(shapes, fill)
+    return LoadPlan(shapes, fill)

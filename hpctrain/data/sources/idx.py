@@ -14,9 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import Stream, is_packed
-from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most, build_image_datasets, check_images, scale
+from hpctrain.data.file_io import FileStream, is_compressed
+from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.sources.base import (
+    apply_limit,
+    build_image_datasets,
+    check_image_config,
+    normalization_stats,
+)
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -35,18 +40,18 @@ def load(config: Idx, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, cut short, corrupt or not what it should be.
         ConfigError: mean, std or augment do not fit the images.
     """
-    shared = load_once(node, lambda: _survey(config))
+    shared = load_shared(node, lambda: _plan_load(config))
     return build_image_datasets(config, shared, config.classes, seed)
 
 
-def _survey(config: Idx) -> Survey:
+def _plan_load(config: Idx) -> LoadPlan:
     """Read the IDX headers, and return the array shapes and a function that fills the arrays."""
-    paths = config.files()
+    paths = config.find_files()
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
     for split, limit in (("train", config.limit_train), ("test", config.limit_test)):
-        images = _shape_of(paths[f"{split}_images"], (3, 4))
-        labels = _shape_of(paths[f"{split}_labels"], (1,))
+        images = _read_shape(paths[f"{split}_images"], (3, 4))
+        labels = _read_shape(paths[f"{split}_labels"], (1,))
         if images[0] != labels[0]:
             raise DataError(
                 f"{paths[f'{split}_images']} has {images[0]} images, "
@@ -54,7 +59,7 @@ def _survey(config: Idx) -> Survey:
             )
         image = (1, *images[1:]) if len(images) == 3 else images[1:]
         counts[split] = images[0]
-        count = at_most(images[0], limit)
+        count = apply_limit(images[0], limit)
         shapes[f"{split}_images"] = ((count, *image), np.uint8)
         shapes[f"{split}_labels"] = ((count,), np.uint8)
     train, test = (shapes[f"{split}_images"][0][1:] for split in _SPLITS)
@@ -63,16 +68,16 @@ def _survey(config: Idx) -> Survey:
             f"{paths['train_images']} has images of shape {train}, {paths['test_images']} of "
             f"{test}; training and held-out images must have one shape"
         )
-    check_images(config, *train)
+    check_image_config(config, *train)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         for name, path in paths.items():
-            _read(path, arrays[name], counts[name.split("_")[0]])
+            _read_records(path, arrays[name], counts[name.split("_")[0]])
         for split in _SPLITS:
             _check_labels(config, paths[f"{split}_labels"], arrays[f"{split}_labels"])
-        return scale(config, arrays["train_images"])
+        return normalization_stats(config, arrays["train_images"])
 
-    return Survey(shapes, fill)
+    return LoadPlan(shapes, fill)
 
 
 def _check_labels(config: Idx, path: Path, labels: np.ndarray) -> None:
@@ -84,10 +89,10 @@ def _check_labels(config: Idx, path: Path, labels: np.ndarray) -> None:
         )
 
 
-def _header(stream: Stream, dimensions: tuple[int, ...]) -> tuple[int, ...]:
+def _read_header(stream: FileStream, dimensions: tuple[int, ...]) -> tuple[int, ...]:
     """Parse an IDX header and return the shape, leaving the stream at the first value."""
     magic = np.empty(4, np.uint8)
-    stream.fill(magic, "the magic number of an IDX file")
+    stream.read_into(magic, "the magic number of an IDX file")
     if magic[0] or magic[1] or magic[2] != _UINT8 or magic[3] not in dimensions:
         raise DataError(
             f"{stream.path}: starts with bytes {magic.tobytes().hex(' ')}; an IDX file of uint8 "
@@ -95,18 +100,18 @@ def _header(stream: Stream, dimensions: tuple[int, ...]) -> tuple[int, ...]:
             f"{' or '.join(f'00 00 08 {n:02x}' for n in dimensions)}"
         )
     sizes = np.empty(int(magic[3]), ">u4")
-    stream.fill(sizes, "the sizes in the header")
+    stream.read_into(sizes, "the sizes in the header")
     shape = tuple(int(size) for size in sizes)
     if 0 in shape:
         raise DataError(f"{stream.path}: its header states a shape of {shape}; it holds nothing")
     return shape
 
 
-def _shape_of(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
+def _read_shape(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
     """Return the shape in an IDX file's header, checked against the size of a plain file."""
-    with Stream(path) as stream:
-        shape = _header(stream, dimensions)
-    plain_size = None if is_packed(path) else path.stat().st_size
+    with FileStream(path) as stream:
+        shape = _read_header(stream, dimensions)
+    plain_size = None if is_compressed(path) else path.stat().st_size
     expected = 4 + 4 * len(shape) + math.prod(shape)
     if plain_size is not None and plain_size != expected:
         raise DataError(
@@ -116,10 +121,10 @@ def _shape_of(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
     return shape
 
 
-def _read(path: Path, target: np.ndarray, whole: int) -> None:
+def _read_records(path: Path, target: np.ndarray, total: int) -> None:
     """Read an IDX file's first records into `target`; if all `total` are read, check for EOF."""
-    with Stream(path) as stream:
-        _header(stream, (1, 3, 4))
-        stream.fill(target, f"record {len(target) - 1}")
-        if len(target) == whole:
-            stream.require_end(f"its last record ({whole - 1})")
+    with FileStream(path) as stream:
+        _read_header(stream, (1, 3, 4))
+        stream.read_into(target, f"record {len(target) - 1}")
+        if len(target) == total:
+            stream.check_eof(f"its last record ({total - 1})")

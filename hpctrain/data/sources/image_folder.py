@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from hpctrain.data.array_dataset import normalised
-from hpctrain.data.file_io import walk
-from hpctrain.data.partition import hold_out
-from hpctrain.data.shared_memory import agree
-from hpctrain.data.sources.base import at_most, check_images
-from hpctrain.data.spec import THE_SAME, DataSets, Spec
-from hpctrain.data.stateless_rng import Purpose, sample_bits
-from hpctrain.data.worker_processes import Read, Workers
+from hpctrain.data.array_dataset import normalize_images
+from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.partition import train_test_split
+from hpctrain.data.shared_memory import run_on_first_rank
+from hpctrain.data.sources.base import apply_limit, check_image_config
+from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
+from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
+from hpctrain.data.worker_processes import BatchReader, WorkerPool
 from hpctrain.errors import BackendError, DataError
 from hpctrain.transport.communicator import Communicator
 
@@ -32,17 +32,17 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-ENDINGS = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
-_OF_SYSTEMS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
+IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
+_SYSTEM_FOLDERS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
 """Folders with thumbnails or deleted files."""
-_TRAINING = {"train", "training"}
-_HELD_OUT = {"val", "valid", "validation", "dev", "eval", "test", "testing"}
+_TRAIN_NAMES = {"train", "training"}
+_TEST_NAMES = {"val", "valid", "validation", "dev", "eval", "test", "testing"}
 """Folder names that usually denote a validation or test split."""
-_NAMED = 10
-_READERS = 2
-_MARGIN = 256 / 224
+_MAX_WARNINGS = 10
+_DEFAULT_WORKERS = 2
+_RESIZE_RATIO = 256 / 224
 """Ratio of the resized shorter side to the output size, for a center crop."""
-_AREA, _SHAPES, _TRIES = (0.08, 1.0), (3 / 4, 4 / 3), 10
+_AREA, _ASPECT, _TRIES = (0.08, 1.0), (3 / 4, 4 / 3), 10
 _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 """ImageNet's channel statistics on the scale 0 to 1, which pretrained models expect."""
 
@@ -61,33 +61,43 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
         import PIL  # noqa: F401
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
-    check_images(config, 3, config.side, config.side)
-    classes, files, doubt, every = agree(node, lambda: {"found": _look(config)})["found"]
+    check_image_config(config, 3, config.side, config.side)
+    classes, files, doubt, every = run_on_first_rank(
+        node, lambda: {"found": _scan_folders(config)}
+    )["found"]
     labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
     files = [list(chain.from_iterable(group)) for group in files]
     if not files[1]:
         remedy = "name a folder with data.test"
-        train_rows, test_rows = hold_out(labels_N[0], len(files[0]), config.test_fraction, remedy)
+        train_rows, test_rows = train_test_split(
+            labels_N[0], len(files[0]), config.test_fraction, remedy
+        )
         selection = [(0, train_rows), (0, test_rows)]
     else:
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
     arguments = (config.side, config.augment, seed)
-    processes = _READERS if config.workers is None else config.workers
-    workers = Workers(processes, reader, arguments, seed, config.kind) if processes else None
-    read = reader(*arguments)
+    processes = _DEFAULT_WORKERS if config.workers is None else config.workers
+    workers = (
+        WorkerPool(processes, make_image_reader, arguments, seed, config.kind)
+        if processes
+        else None
+    )
+    read = make_image_reader(*arguments)
     limits = (config.limit_train, config.limit_test)
     mean = tuple(255 * value for value in config.mean or _MEAN)
     std = tuple(255 * value for value in config.std or _STD)
     splits = []
     unreadable: set[str] = set()
     for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
-        count = at_most(len(rows), limit)
+        count = apply_limit(len(rows), limit)
         rows = rows[
             np.arange(count) * len(rows) // count
         ]  # evenly spaced: rows are sorted by class
         labels = labels_N[folder][rows]
         splits.append(
-            FileSamples(files[folder], rows, labels, trains, read, workers, mean, std, unreadable)
+            ImageFileSamples(
+                files[folder], rows, labels, trains, read, workers, mean, std, unreadable
+            )
         )
     return DataSets(
         splits[0],
@@ -98,66 +108,71 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
         found={"every_folder": every},
         classes=classes,
         doubt=doubt,
-        question=THE_SAME if config.test and _tests_on_itself(config) else "",
+        question=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
         unreadable=unreadable,
     )
 
 
-def _tests_on_itself(config: ImageFolder) -> bool:
-    folders = config.files()
+def _test_folder_is_train_folder(config: ImageFolder) -> bool:
+    folders = config.find_files()
     return folders["train"].resolve() == folders["test"].resolve()
 
 
-def _look(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
+def _scan_folders(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
     """Scan the training and validation folders for classes and image files.
 
     Returns:
         The class names; each class's files in both folders; `DataSets.doubt`; and whether
         `every_folder` changes the result.
     """
-    folders = config.files()
+    folders = config.find_files()
     folder = folders["train"]
-    train = _images(folder, config.every_folder)
+    train = _list_images(folder, config.every_folder)
     classes = list(train)
     test: dict[str, list[str]] = {}
     if config.test:
-        test = _images(folders["test"], config.every_folder)
+        test = _list_images(folders["test"], config.every_folder)
         if unknown := [name for name in test if name not in train]:
             raise DataError(
                 f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
             )
     files = [list(train.values()), [test.get(name, []) for name in classes if test]]
     every = config.every_folder and any(
-        _images(path, every=True) != _images(path, every=False) for path in folders.values()
+        _list_images(path, every=True) != _list_images(path, every=False)
+        for path in folders.values()
     )
-    return classes, files, _doubt(folder, classes), every
+    return classes, files, _diagnose_class_folders(folder, classes), every
 
 
-def _images(folder: Path, every: bool) -> dict[str, list[str]]:
+def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
     """Return the image files of each class folder, with classes and files sorted by name."""
-    names = sorted(next(walk(folder))[1])
+    names = sorted(next(walk_following_links(folder))[1])
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
-    for name in names if every else _seen(names):
+    for name in names if every else _drop_hidden(names):
         files = by_class.setdefault(name, [])
-        for parent, folders, entries in walk(folder / name):
-            folders[:] = sorted(folders if every else _seen(folders))
-            images = sorted(file for file in entries if file.lower().endswith(ENDINGS))
-            files += [os.path.join(parent, file) for file in (images if every else _seen(images))]
+        for parent, folders, entries in walk_following_links(folder / name):
+            folders[:] = sorted(folders if every else _drop_hidden(folders))
+            images = sorted(file for file in entries if file.lower().endswith(IMAGE_SUFFIXES))
+            files += [
+                os.path.join(parent, file) for file in (images if every else _drop_hidden(images))
+            ]
     if not any(by_class.values()):
-        raise DataError(f"{folder}: no images in its folders; known are {', '.join(ENDINGS)}")
+        raise DataError(
+            f"{folder}: no images in its folders; known are {', '.join(IMAGE_SUFFIXES)}"
+        )
     return by_class if every else {name: files for name, files in by_class.items() if files}
 
 
-def _seen(names: Sequence[str]) -> list[str]:
+def _drop_hidden(names: Sequence[str]) -> list[str]:
     """Remove hidden names and the system folders of file managers and NAS devices."""
-    return [name for name in names if not name.startswith(".") and name not in _OF_SYSTEMS]
+    return [name for name in names if not name.startswith(".") and name not in _SYSTEM_FOLDERS]
 
 
-def _doubt(folder: Path, classes: Sequence[str]) -> str:
+def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
     """Return a message if the class folders look like splits or there is only one, else ""."""
-    kinds = {"train": _TRAINING, "test": _HELD_OUT}
+    kinds = {"train": _TRAIN_NAMES, "test": _TEST_NAMES}
     parts = {key: [n for n in classes if n.lower() in names] for key, names in kinds.items()}
     named = [f'data.{key} name its folder "{hits[0]}"' for key, hits in parts.items() if hits]
     if len(named) == 2 or sum(map(len, parts.values())) == len(classes):
@@ -174,7 +189,7 @@ def _doubt(folder: Path, classes: Sequence[str]) -> str:
 
 
 @dataclass(frozen=True)
-class FileSamples:
+class ImageFileSamples:
     """One split of an image-folder dataset, decoded from files on demand; a `StoredSamples`."""
 
     files: Sequence[str]
@@ -182,9 +197,9 @@ class FileSamples:
     rows: np.ndarray
     """Indices into `files` of this split's images."""
     labels_N: np.ndarray
-    trains: bool
-    read: Read
-    workers: Workers | None
+    is_train: bool
+    read: BatchReader
+    workers: WorkerPool | None
     mean_C: tuple[float, ...]
     std_C: tuple[float, ...]
     unreadable: set[str]
@@ -204,10 +219,10 @@ class FileSamples:
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         rows = self.rows[indices].tolist()
-        chosen = [self._readable(int(index)) for index in indices]
+        chosen = [self._find_readable_index(int(index)) for index in indices]
         while True:
-            request = ([self.files[self.rows[index]] for index in chosen], self.trains)
-            images, damaged = (self.workers.read if self.workers else self.read)(
+            request = ([self.files[self.rows[index]] for index in chosen], self.is_train)
+            images, damaged = (self.workers.read_batch if self.workers else self.read)(
                 request, rows, epoch
             )
             if not damaged:
@@ -215,11 +230,11 @@ class FileSamples:
             for slot, reason in damaged.items():
                 file = request[0][slot]
                 self.unreadable.add(file)
-                chosen[slot] = self._readable(int(indices[slot]), reason)
-                log = _log.warning if len(self.unreadable) <= _NAMED else _log.info
+                chosen[slot] = self._find_readable_index(int(indices[slot]), reason)
+                log = _log.warning if len(self.unreadable) <= _MAX_WARNINGS else _log.info
                 log("%s: %s; the next image of its class stands in for it", file, reason)
 
-    def _readable(self, index: int, reason: str = "cannot be read as an image") -> int:
+    def _find_readable_index(self, index: int, reason: str = "cannot be read as an image") -> int:
         """Return `index`, or the next image of its class if this one is known to be corrupt.
 
         All ranks and launches thus choose the same substitute, whatever they have read before.
@@ -236,13 +251,13 @@ class FileSamples:
         )
 
     def expand(self, inputs: Tensor) -> Tensor:
-        return normalised(inputs, self.mean_C, self.std_C)
+        return normalize_images(inputs, self.mean_C, self.std_C)
 
     def labels(self) -> np.ndarray | None:
         return self.labels_N
 
 
-def reader(side: int, augment: str, seed: int) -> Read:
+def make_image_reader(side: int, augment: str, seed: int) -> BatchReader:
     """Return a function that decodes, crops and resizes a batch of image files. Local.
 
     It maps ((paths, is_train), indices, epoch) to a (B, 3, side, side) uint8 tensor and a dict from
@@ -254,33 +269,41 @@ def reader(side: int, augment: str, seed: int) -> Read:
     ) -> tuple[Tensor, dict[int, str]]:
         files, is_train = request
         augmented = augment == "crop-flip" and is_train
-        bits = sample_bits(Purpose.AUGMENT, seed, epoch, np.asarray(rows)) if augmented else None
+        bits = (
+            per_sample_seeds(RngStream.AUGMENT, seed, epoch, np.asarray(rows))
+            if augmented
+            else None
+        )
         images = np.empty((len(rows), 3, side, side), np.uint8)
         damaged = {}
         for slot, file in enumerate(files):
             rng = None if bits is None else np.random.Generator(np.random.PCG64(int(bits[slot])))
             try:
-                images[slot] = _decoded(file, side, rng).transpose(2, 0, 1)
-            except _Damaged as error:
+                images[slot] = _decode_image(file, side, rng).transpose(2, 0, 1)
+            except _CorruptImage as error:
                 damaged[slot] = str(error)
         return torch.from_numpy(images), damaged
 
     return read
 
 
-class _Damaged(Exception):
+class _CorruptImage(Exception):
     """Raised for a file that exists but cannot be decoded as an image."""
 
 
-def _decoded(file: str, side: int, rng: np.random.Generator | None) -> np.ndarray:
+def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.ndarray:
     """Decode an image to (side, side, 3): a random crop and flip with `rng`, else a center crop."""
     from PIL import Image
 
     try:
         with Image.open(file) as opened:
-            image = _eight_bits(opened, file).convert("RGB")
+            image = _to_8_bit(opened, file).convert("RGB")
             width, height = image.size
-            box = _middle(width, height) if rng is None else _part(width, height, rng)
+            box = (
+                _center_crop_box(width, height)
+                if rng is None
+                else _random_crop_box(width, height, rng)
+            )
             small = image.resize((side, side), Image.Resampling.BILINEAR, box=box)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         if isinstance(error, OSError) and error.errno is not None:  # an I/O error, not corruption
@@ -288,12 +311,12 @@ def _decoded(file: str, side: int, rng: np.random.Generator | None) -> np.ndarra
                 f"{file}: cannot be read: {error.strerror}. If it is lost, put a copy of another "
                 "image of its class there, under its name: the run can then resume"
             ) from None
-        raise _Damaged(f"cannot be read as an image: {error}") from None
+        raise _CorruptImage(f"cannot be read as an image: {error}") from None
     pixels = np.asarray(small)
     return pixels[:, ::-1] if rng is not None and rng.random() < 0.5 else pixels
 
 
-def _eight_bits(image: Any, file: str) -> Any:
+def _to_8_bit(image: Any, file: str) -> Any:
     """Scale a 16-bit image to 8 bits, because Pillow would clip values above 255 to white.
 
     X-rays and microscopes give 16 bits of grey, from 0 to 65535; Pillow has some as 32-bit numbers.
@@ -310,19 +333,21 @@ def _eight_bits(image: Any, file: str) -> Any:
     return image
 
 
-def _middle(width: int, height: int) -> tuple[float, float, float, float]:
-    cut = min(width, height) / _MARGIN
+def _center_crop_box(width: int, height: int) -> tuple[float, float, float, float]:
+    cut = min(width, height) / _RESIZE_RATIO
     left, top = (width - cut) / 2, (height - cut) / 2
     return left, top, left + cut, top + cut
 
 
-def _part(width: int, height: int, rng: np.random.Generator) -> tuple[float, float, float, float]:
+def _random_crop_box(
+    width: int, height: int, rng: np.random.Generator
+) -> tuple[float, float, float, float]:
     """Sample a crop box like torchvision's RandomResizedCrop; a center crop after ten misses."""
     for _ in range(_TRIES):
         area = width * height * rng.uniform(*_AREA)
-        aspect = math.exp(rng.uniform(math.log(_SHAPES[0]), math.log(_SHAPES[1])))
+        aspect = math.exp(rng.uniform(math.log(_ASPECT[0]), math.log(_ASPECT[1])))
         wide, high = math.sqrt(area * aspect), math.sqrt(area / aspect)
         if wide <= width and high <= height:
             left, top = rng.uniform(0, width - wide), rng.uniform(0, height - high)
             return left, top, left + wide, top + high
-    return _middle(width, height)
+    return _center_crop_box(width, height)

@@ -16,26 +16,26 @@ import numpy as np
 import torch
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import hold_out
-from hpctrain.data.shared_memory import Survey, free_memory, load_once
-from hpctrain.data.sources.libsvm_parser import Examples, SparseRows, read_examples
+from hpctrain.data.partition import train_test_split
+from hpctrain.data.shared_memory import LoadPlan, available_memory_bytes, load_shared
+from hpctrain.data.sources.libsvm_parser import LibsvmFile, SparseRows, read_examples
 from hpctrain.data.spec import DataSets, Samples, Spec, Task
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import size_text
+from hpctrain.units import format_size
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from hpctrain.data.config import Libsvm
 
-_SHARE = 0.2
+_TEST_FRACTION = 0.2
 """Held out when neither `test` nor `test_fraction` is given."""
-_MOST_CLASSES = 1000
+_MAX_CLASSES = 1000
 _BLOCK_ROWS = 4096
 _DENSE_BYTES = 1 << 28
 """From this size on examples stay sparse, if that is smaller."""
-_BATCHES_ROWS = 64
+_MIN_DENSE_ROWS = 64
 """Number of dense batch rows that must fit in memory in addition to the sparse examples."""
 _SPARSE = {"ends": np.int64, "indices": np.int32, "values": np.float32}
 """The arrays of `SparseRows`."""
@@ -65,7 +65,7 @@ class SparseSamples:
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         dense = torch.zeros(len(indices), self.n_features)
-        self.rows.take(indices).write(dense.numpy())
+        self.rows.select_rows(indices).write_dense(dense.numpy())
         kind = np.float32 if self.targets.dtype.kind == "f" else np.int64
         return dense, torch.from_numpy(self.targets[indices].astype(kind, copy=False))
 
@@ -82,9 +82,9 @@ def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, has a malformed line, an index beyond
             n_features, or a held-out label that training examples lack.
     """
-    shared = load_once(node, lambda: _survey(config))
+    shared = load_shared(node, lambda: _plan_load(config))
     arrays = shared.arrays
-    width = shared.facts["n_features"]
+    width = shared.metadata["n_features"]
     splits: list[Samples] = []
     for split in ("train", "test"):
         labels = arrays[f"{split}_labels"]
@@ -93,38 +93,38 @@ def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
         else:
             rows = SparseRows(*(arrays[f"{split}_{part}"] for part in _SPARSE))
             splits.append(SparseSamples(rows, labels, width))
-    outputs = shared.facts["classes"]
+    outputs = shared.metadata["classes"]
     task: Task = "classification" if outputs else "regression"
     spec = Spec(task, (width,), "float32", outputs or 1)
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _survey(config: Libsvm) -> Survey:
+def _plan_load(config: Libsvm) -> LoadPlan:
     """Parse the LIBSVM files, choose dense or sparse storage, and return the load plan."""
-    train = _read(config, "train")
+    train = _read_split(config, "train")
     values, classes = np.unique(train.labels, return_inverse=True)
     regress = config.task == "regression"
     if regress:
         classes = train.labels
-    elif config.task is None and _measured(train.labels, values):
+    elif config.task is None and _looks_continuous(train.labels, values):
         raise DataError(
             f"{train.path}: {len(values)} distinct labels with fractions look like measured "
             'values; set data.task = "regression", or "classification" if they are classes'
         )
-    elif not 2 <= len(values) <= _MOST_CLASSES:
+    elif not 2 <= len(values) <= _MAX_CLASSES:
         raise DataError(
             f"{train.path}: {len(values)} distinct label(s); classification needs 2 to "
-            f"{_MOST_CLASSES}"
+            f"{_MAX_CLASSES}"
         )
     if config.test:
-        test = _read(config, "test")
+        test = _read_split(config, "test")
         rows = {"train": np.arange(len(classes)), "test": np.arange(len(test.labels))}
-        held_out = test.labels if regress else _known(test, values, train.path)
+        held_out = test.labels if regress else _encode_test_labels(test, values, train.path)
         files = {"train": (train, classes), "test": (test, held_out)}
     else:
-        fraction = _SHARE if config.test_fraction is None else config.test_fraction
+        fraction = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
         remedy = "name a file with data.test"
-        train_rows, test_rows = hold_out(
+        train_rows, test_rows = train_test_split(
             None if regress else classes, len(classes), fraction, remedy
         )
         rows = {"train": train_rows, "test": test_rows}
@@ -133,13 +133,14 @@ def _survey(config: Libsvm) -> Survey:
     n_features = config.n_features or max(file.n_features for file, _ in files.values())
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     entries = {
-        split: int(files[split][0].rows.counts()[chosen].sum()) for split, chosen in rows.items()
+        split: int(files[split][0].rows.nnz_per_row()[chosen].sum())
+        for split, chosen in rows.items()
     }
     count = sum(map(len, rows.values()))
     dense, sparse = 4 * count * n_features, 8 * (count + sum(entries.values()))
     keep_sparse = sparse < dense and dense > _DENSE_BYTES
-    batches = _BATCHES_ROWS * 4 * n_features
-    _require_room(train.path, count, n_features, min(dense, sparse + batches))
+    batches = _MIN_DENSE_ROWS * 4 * n_features
+    _check_free_memory(train.path, count, n_features, min(dense, sparse + batches))
     for split, chosen in rows.items():
         if keep_sparse:
             for part, dtype in _SPARSE.items():
@@ -163,15 +164,15 @@ def _survey(config: Libsvm) -> Survey:
         return {}
 
     metadata = {"classes": 0 if regress else len(values), "n_features": n_features}
-    return Survey(shapes, fill, metadata)
+    return LoadPlan(shapes, fill, metadata)
 
 
-def _read(config: Libsvm, key: str) -> Examples:
-    path = config.files()[key]
+def _read_split(config: Libsvm, key: str) -> LibsvmFile:
+    path = config.find_files()[key]
     return read_examples(path, first_index=config.first_index, n_features=config.n_features)
 
 
-def _measured(labels: np.ndarray, values: np.ndarray) -> bool:
+def _looks_continuous(labels: np.ndarray, values: np.ndarray) -> bool:
     """Return True if labels are fractional and rarely repeat, like regression targets."""
     return bool(np.any(values % 1)) and len(values) > max(20, len(labels) // 10)
 
@@ -180,31 +181,31 @@ def _write_dense(rows: SparseRows, chosen: np.ndarray, inputs: np.ndarray) -> No
     inputs[:] = 0.0
     for start in range(0, len(chosen), _BLOCK_ROWS):
         block = slice(start, start + _BLOCK_ROWS)
-        rows.take(chosen[block]).write(inputs[block])
+        rows.select_rows(chosen[block]).write_dense(inputs[block])
 
 
 def _write_sparse(rows: SparseRows, chosen: np.ndarray, arrays: list[np.ndarray]) -> None:
     ends, indices, values = arrays
     done = 0
     for start in range(0, len(chosen), _BLOCK_ROWS):
-        part = rows.take(chosen[start : start + _BLOCK_ROWS])
+        part = rows.select_rows(chosen[start : start + _BLOCK_ROWS])
         ends[start : start + len(part.ends)] = done + part.ends
         entries = slice(done, done + len(part.indices))
         indices[entries], values[entries] = part.indices, part.values
         done = entries.stop
 
 
-def _require_room(path: Path, examples: int, n_features: int, need: int) -> None:
-    free = free_memory()
+def _check_free_memory(path: Path, examples: int, n_features: int, need: int) -> None:
+    free = available_memory_bytes()
     if free is not None and need > free:
         raise DataError(
-            f"{path}: {examples:,} examples with {n_features:,} features need {size_text(need)}; "
-            f"this node has {size_text(free)} free. Take fewer examples (data.limit_train), "
+            f"{path}: {examples:,} examples with {n_features:,} features need {format_size(need)}; "
+            f"this node has {format_size(free)} free. Take fewer examples (data.limit_train), "
             "or hash the features to fewer"
         )
 
 
-def _known(test: Examples, values: np.ndarray, train_path: Path) -> np.ndarray:
+def _encode_test_labels(test: LibsvmFile, values: np.ndarray, train_path: Path) -> np.ndarray:
     """Map validation labels to the training set's class indices; raise for an unseen label."""
     classes = np.searchsorted(values, test.labels).clip(max=len(values) - 1)
     bad = np.flatnonzero(values[classes] != test.labels)

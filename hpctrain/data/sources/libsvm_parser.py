@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.data.file_io import Stream, without_mark
-from hpctrain.data.sources.chunked_text_reader import limited_chunks
+from hpctrain.data.file_io import FileStream, strip_bom
+from hpctrain.data.sources.chunked_text_reader import iter_checked_chunks
 from hpctrain.errors import DataError
 
 _NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
@@ -22,7 +22,7 @@ MAX_FEATURES = 2**31 - 1
 _COUNTS_FROM_0 = (
     ", but the first feature has index 1; set data.first_index = 0 if the file counts from 0"
 )
-_LARGEST = np.finfo(np.float32).max
+_FLOAT32_MAX = np.finfo(np.float32).max
 
 
 @dataclass(frozen=True)
@@ -41,11 +41,11 @@ class SparseRows:
         """Memory used by the offset, index and value arrays, in bytes."""
         return self.ends.nbytes + self.indices.nbytes + self.values.nbytes
 
-    def counts(self) -> np.ndarray:
+    def nnz_per_row(self) -> np.ndarray:
         """Return the number of stored entries in each row, shape (n,). Local."""
         return np.diff(self.ends, prepend=0)
 
-    def take(self, rows: np.ndarray) -> SparseRows:
+    def select_rows(self, rows: np.ndarray) -> SparseRows:
         """Return a new sparse matrix with the given rows, in the given order. Local."""
         rows = rows.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
         starts = np.where(rows > 0, self.ends[rows - 1], 0)
@@ -55,14 +55,14 @@ class SparseRows:
         offsets = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
         return SparseRows(ends, self.indices[offsets], self.values[offsets])
 
-    def write(self, dense: np.ndarray) -> None:
+    def write_dense(self, dense: np.ndarray) -> None:
         """Write the rows into an array (n, columns) of zeros. Local."""
-        rows = np.repeat(np.arange(len(self.ends)), self.counts())
+        rows = np.repeat(np.arange(len(self.ends)), self.nnz_per_row())
         dense[rows, self.indices] += self.values
 
 
 @dataclass(frozen=True)
-class Examples:
+class LibsvmFile:
     """The parsed contents of a LIBSVM file: sparse features, labels and line numbers."""
 
     path: Path
@@ -74,25 +74,28 @@ class Examples:
     n_features: int
 
 
-def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Examples:
+def read_examples(path: Path, *, first_index: int, n_features: int | None) -> LibsvmFile:
     """Parse and validate a LIBSVM file into sparse features and labels. Local.
 
     Raises:
         DataError: names the file, the line and what is wrong with it.
     """
-    with Stream(path) as stream:
-        parts = [_parse(path, *block, first_index, n_features) for block in _blocks(stream)]
+    with FileStream(path) as stream:
+        parts = [
+            _parse_lines(path, *block, first_index, n_features)
+            for block in _iter_line_blocks(stream)
+        ]
     lines, labels, counts, indices, values = map(np.concatenate, zip(*parts, strict=True))
     if not len(lines):
         raise DataError(f"{path}: holds no example")
     width = n_features or max(1, int(indices.max(initial=-1)) + 1)
-    return Examples(path, SparseRows(np.cumsum(counts), indices, values), labels, lines, width)
+    return LibsvmFile(path, SparseRows(np.cumsum(counts), indices, values), labels, lines, width)
 
 
-def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
+def _iter_line_blocks(stream: FileStream) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (number of the first line, complete lines) for each chunk of a file."""
-    chunks = limited_chunks(stream)
-    number, rest = 1, [without_mark(stream.path, next(chunks, b""))]
+    chunks = iter_checked_chunks(stream)
+    number, rest = 1, [strip_bom(stream.path, next(chunks, b""))]
     for piece in chunks:
         head, newline, tail = piece.rpartition(b"\n")
         if newline:
@@ -103,7 +106,7 @@ def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
     yield number, b"".join(rest).split(b"\n")
 
 
-def _parse(
+def _parse_lines(
     path: Path, first: int, block: list[bytes], first_index: int, n_features: int | None
 ) -> tuple[np.ndarray, ...]:
     """Parse LIBSVM lines into arrays: (line numbers, labels, entry counts, columns, values)."""
@@ -115,7 +118,7 @@ def _parse(
             counts.append(line.count(b":"))
             texts.append(line)
         elif line.strip():
-            raise DataError(f"{path}: line {number}: {_fault(line)}")
+            raise DataError(f"{path}: line {number}: {_describe_syntax_error(line)}")
     # As checked, these are numbers between white space and colons: label, index, value, index ...
     flat = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
     entries = np.array(counts, np.int64)
@@ -124,8 +127,8 @@ def _parse(
     labels, pairs = flat[label_at], np.delete(flat, label_at).reshape(-1, 2)
     indices, values = pairs[:, 0], pairs[:, 1]
 
-    if len(wrong := np.flatnonzero(np.abs(labels) > _LARGEST)):
-        label = _shown(texts[wrong[0]].split()[0])
+    if len(wrong := np.flatnonzero(np.abs(labels) > _FLOAT32_MAX)):
+        label = _excerpt(texts[wrong[0]].split()[0])
         raise DataError(f"{path}: line {numbers[wrong[0]]}: label {label} is too large for float32")
     follows = np.ones(len(indices), bool)  # an entry of the same line
     follows[before[entries > 0]] = False
@@ -136,26 +139,26 @@ def _parse(
         (follows & (np.diff(indices, prepend=0) <= 0), " is out of order: indices must ascend"),
         (indices < first_index, _COUNTS_FROM_0),
         (indices >= end, f" is beyond {allowed if n_features else limit}"),
-        (np.abs(values) > _LARGEST, " has a value that is too large for float32"),
+        (np.abs(values) > _FLOAT32_MAX, " has a value that is too large for float32"),
     ):
         if bad.any():
             entry = int(np.argmax(bad))
             row = int(np.searchsorted(before, entry, side="right")) - 1
-            index = _shown(texts[row].split()[1 + entry - before[row]].partition(b":")[0])
+            index = _excerpt(texts[row].split()[1 + entry - before[row]].partition(b":")[0])
             raise DataError(f"{path}: line {numbers[row]}: index {index}{reason}")
     columns = (indices - first_index).astype(np.int32)
     return np.array(numbers, np.int64), labels, entries, columns, values.astype(np.float32)
 
 
-def _fault(line: bytes) -> str:
+def _describe_syntax_error(line: bytes) -> str:
     """Describe the syntax error in a malformed LIBSVM line."""
     label, *pairs = line.split()
     form = "an example is 'label index:value index:value ...' with numbers"
     if not re.fullmatch(_NUMBER, label):
-        return f"{_shown(label)!r} is not a label; {form}"
+        return f"{_excerpt(label)!r} is not a label; {form}"
     wrong = next((pair for pair in pairs if not _PAIR.fullmatch(pair)), line)
-    return f"{_shown(wrong)!r} is not index:value; {form}"
+    return f"{_excerpt(wrong)!r} is not index:value; {form}"
 
 
-def _shown(word: bytes) -> str:
+def _excerpt(word: bytes) -> str:
     return word[:60].decode(errors="replace")

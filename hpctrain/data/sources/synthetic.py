@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most
+from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.sources.base import apply_limit
 from hpctrain.data.spec import DataSets, Spec, Task
-from hpctrain.data.stateless_rng import Purpose, generator
+from hpctrain.data.stateless_rng import RngStream, make_generator
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -36,22 +36,22 @@ def load(config: Synthetic, node: Communicator, seed: int) -> DataSets:
 
     The data depends on `teacher_seed`, not on `seed`.
     """
-    shared = load_once(node, lambda: _survey(config))
+    shared = load_shared(node, lambda: _plan_load(config))
     splits = [
         ArraySamples(shared.arrays[f"{split}_inputs"], shared.arrays[f"{split}_targets"])
         for split in _SPLITS
     ]
     task: Task = "regression" if config.task == "linear" else "classification"
     spec = Spec(task, (config.features,), "float32", config.outputs)
-    return DataSets(splits[0], splits[1], spec, teacher_of(config), shared.windows)
+    return DataSets(splits[0], splits[1], spec, sample_teacher_weights(config), shared.windows)
 
 
-def teacher_of(config: Synthetic) -> dict[str, np.ndarray]:
+def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:
     """Return the teacher model's random float64 weights, determined by `teacher_seed`. Local.
 
     They are W (outputs or hidden, features), b, and for the MLP also V (outputs, hidden).
     """
-    rng = generator(Purpose.TEACHER, config.teacher_seed)
+    rng = make_generator(RngStream.TEACHER, config.teacher_seed)
     hidden = config.hidden or _HIDDEN
     rows = hidden if config.task == "mlp" else config.outputs
     weights = rng.standard_normal((rows, config.features)) * config.scale / config.features**0.5
@@ -62,11 +62,11 @@ def teacher_of(config: Synthetic) -> dict[str, np.ndarray]:
     return truth
 
 
-def _survey(config: Synthetic) -> Survey:
+def _plan_load(config: Synthetic) -> LoadPlan:
     """Return the shapes of the synthetic arrays and a function that generates their contents."""
     counts = {
-        "train": at_most(config.n_train, config.limit_train),
-        "test": at_most(config.n_test, config.limit_test),
+        "train": apply_limit(config.n_train, config.limit_train),
+        "test": apply_limit(config.n_test, config.limit_test),
     }
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     linear = config.task == "linear"
@@ -77,21 +77,21 @@ def _survey(config: Synthetic) -> Survey:
         )
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
-        truth = teacher_of(config)
+        truth = sample_teacher_weights(config)
         for number, split in enumerate(_SPLITS):
             inputs, targets = arrays[f"{split}_inputs"], arrays[f"{split}_targets"]
             for block, start in enumerate(range(0, counts[split], _BLOCK_ROWS)):
                 # A block has its own stream: a limited set is the beginning of the whole one.
-                rng = generator(Purpose.EXAMPLES, config.teacher_seed, number, block)
+                rng = make_generator(RngStream.EXAMPLES, config.teacher_seed, number, block)
                 rows = inputs[start : start + _BLOCK_ROWS]
                 rng.standard_normal(dtype=np.float32, out=rows)
-                targets[start : start + _BLOCK_ROWS] = _answer(config, rows, truth, rng)
+                targets[start : start + _BLOCK_ROWS] = _generate_targets(config, rows, truth, rng)
         return {}
 
-    return Survey(shapes, fill)
+    return LoadPlan(shapes, fill)
 
 
-def _answer(
+def _generate_targets(
     config: Synthetic, inputs_BF: np.ndarray, truth: dict[str, np.ndarray], rng: np.random.Generator
 ) -> np.ndarray:
     """Return the teacher model's noisy targets for a block of inputs."""

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.file_io import Stream
-from hpctrain.data.labels import question_about
-from hpctrain.data.partition import hold_out
-from hpctrain.data.shared_memory import Survey, load_once
+from hpctrain.data.file_io import FileStream
+from hpctrain.data.labels import regression_target_hint
+from hpctrain.data.partition import train_test_split
+from hpctrain.data.shared_memory import LoadPlan, load_shared
 from hpctrain.data.sources.categorical_columns import (
-    categories_of,
-    composed,
-    spelling_remark,
-    unified,
+    describe_similar_spellings,
+    list_categories,
+    to_nfc,
+    unify_unicode_forms,
 )
-from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, read_csv, require_width
+from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, read_csv
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -33,11 +33,11 @@ MAX_CELL_CHARACTERS = 10_000
 MAX_CLASSES = 100_000
 MAX_MAGNITUDE = 1e100
 """The limit for numbers that are standardized: their squares must add up in float64."""
-_FEW_NUMBERS = 20
+_MAX_INT_CLASSES = 20
 """A target with up to this many different whole numbers holds classes."""
 _LISTED_CATEGORIES = 20
-_NAMED = 12
-_SHARE = 0.2
+_MAX_LISTED = 12
+_TEST_FRACTION = 0.2
 """Held out when neither `test` nor `test_fraction` is given."""
 _NAMELESS = r"Unnamed: \d.*"
 """Matches the name that pandas gives to an unnamed column, such as a row index."""
@@ -56,8 +56,8 @@ def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
         ConfigError: a key does not fit the columns.
         BackendError: pandas is not installed.
     """
-    shared = load_once(node, lambda: survey_table(config))
-    arrays, meta = shared.arrays, shared.facts
+    shared = load_shared(node, lambda: plan_table_load(config))
+    arrays, meta = shared.arrays, shared.metadata
     train, test = (
         ArraySamples(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
         for split in ("train", "test")
@@ -69,13 +69,13 @@ def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
     return DataSets(train, test, spec, windows=shared.windows, **details)
 
 
-def survey_table(config: NamedColumns) -> Survey:
+def plan_table_load(config: NamedColumns) -> LoadPlan:
     """Parse and preprocess a table, and return the plan that loads it into shared memory.
 
     Raises the same errors as `load`. Local.
     """
     try:
-        return _survey(config)
+        return _preprocess_table(config)
     except MemoryError:
         raise DataError(
             f"{config.train}: the table does not fit into this process's memory. Request more "
@@ -83,57 +83,57 @@ def survey_table(config: NamedColumns) -> Survey:
         ) from None
 
 
-def _survey(config: NamedColumns) -> Survey:
+def _preprocess_table(config: NamedColumns) -> LoadPlan:
     """Read the table, select and encode its columns, split its rows and standardize them."""
     try:
         import pandas
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files, config = config.files(), _with_composed_names(config)
-    path, frames = files["train"], {key: _read(file, config) for key, file in files.items()}
-    inputs, targets, left_out = _chosen(config, files, frames)
+    files, config = config.find_files(), _with_nfc_names(config)
+    path, frames = files["train"], {key: _read_frame(file, config) for key, file in files.items()}
+    inputs, targets, left_out = _select_columns(config, files, frames)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
-    data, dropped = _filled(config, files, data)
+    data, dropped = _drop_incomplete_rows(config, files, data)
     held_out = data.index.get_level_values(0) == "test"
     if held_out.all() or (config.test and not held_out.any()):
         empty = files["train" if held_out.all() else "test"]
         raise DataError(f"{empty}: has no rows{f' without empty cells; {dropped}' * bool(dropped)}")
-    columns = [_parsed(config, files, data[name], config.classes) for name in targets]
-    targets_N, meta = _understood(config, path, columns, ~held_out)
+    columns = [_parse_column(config, files, data[name], config.classes) for name in targets]
+    targets_N, meta = _encode_targets(config, path, columns, ~held_out)
     real = meta["task"] == "regression"
 
     if config.test:
         rows = [np.flatnonzero(~held_out), np.flatnonzero(held_out)]
     else:
-        share = _SHARE if config.test_fraction is None else config.test_fraction
+        share = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
         labels = None if real else targets_N
-        rows = [*hold_out(labels, len(data), share, "name a file with data.test")]
+        rows = [*train_test_split(labels, len(data), share, "name a file with data.test")]
     train, test = rows[0][: config.limit_train], rows[1][: config.limit_test]
 
-    notes = [dropped, spelling_remark(targets[0], meta["classes"])]
+    notes = [dropped, describe_similar_spellings(targets[0], meta["classes"])]
     parts, vocab, texts = [], dict[str, list[str]](), dict[str, str]()
     n_inputs = len(inputs)
     for name in inputs:
-        column = _parsed(config, files, data[name], config.words.get(name, ()))
+        column = _parse_column(config, files, data[name], config.words.get(name, ()))
         if column.dtype != np.float64:
-            vocab[name] = config.words.get(name) or categories_of(path, column.iloc[train])
+            vocab[name] = config.words.get(name) or list_categories(path, column.iloc[train])
             n_inputs += len(vocab[name]) - 1
             if n_inputs > MAX_COLUMNS:
                 raise DataError(
                     f"{path}: with a column for each category of {name} there are more than "
                     f"{MAX_COLUMNS:,} inputs, the limit; name some columns in data.leave_out"
                 )
-            texts[name] = f"{_listed(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
+            texts[name] = f"{_join_names(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
-            notes.append(spelling_remark(name, vocab[name] + new))
+            notes.append(describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
-    inputs_ND, scale = _scaled(config, "", np.concatenate(parts, axis=1), train)
+    inputs_ND, scale = _standardize(config, "", np.concatenate(parts, axis=1), train)
     meta["found"] |= {"words": vocab} | scale
     if real:
-        targets_N, scale = _scaled(config, "target_", targets_N, train)
+        targets_N, scale = _standardize(config, "target_", targets_N, train)
         meta["found"] |= scale
     arrays = {
         f"{split}_{part}": values[ids].astype(np.float32 if part == "inputs" or real else np.int64)
@@ -146,24 +146,26 @@ def _survey(config: NamedColumns) -> Survey:
             shared[name][:] = values
         return {}
 
-    described = [_described(inputs, texts, targets, left_out), *filter(None, notes)]
-    meta["columns"] = "; ".join(described[:_NAMED])
-    return Survey({name: (array.shape, array.dtype) for name, array in arrays.items()}, fill, meta)
+    described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
+    meta["columns"] = "; ".join(described[:_MAX_LISTED])
+    return LoadPlan(
+        {name: (array.shape, array.dtype) for name, array in arrays.items()}, fill, meta
+    )
 
 
-def _with_composed_names(config: NamedColumns) -> NamedColumns:
+def _with_nfc_names(config: NamedColumns) -> NamedColumns:
     """Return the configuration with its column names normalized to Unicode NFC."""
     targets = [config.targets] if isinstance(config.targets, str) else config.targets
     names = {"targets": targets, "inputs": config.inputs, "leave_out": config.leave_out}
-    vocab = {composed(name): texts for name, texts in config.words.items()}
-    update = {key: [*map(composed, columns)] for key, columns in names.items()}
+    vocab = {to_nfc(name): texts for name, texts in config.words.items()}
+    update = {key: [*map(to_nfc, columns)] for key, columns in names.items()}
     return config.model_copy(update={**update, "words": vocab})
 
 
 def _is_parquet(path: Path) -> bool:
     """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
     if not path.is_dir():
-        with Stream(path) as stream:  # PAR1 may also begin a column name
+        with FileStream(path) as stream:  # PAR1 may also begin a column name
             return bool(re.match(rb"PAR1[^ -~\t\r\n]", stream.read(5)))
     parts = (file for file in path.rglob("[!._]*") if file.is_file())
     if not any(map(_is_parquet, parts)):
@@ -171,7 +173,7 @@ def _is_parquet(path: Path) -> bool:
     return True
 
 
-def _read(path: Path, config: NamedColumns) -> Any:
+def _read_frame(path: Path, config: NamedColumns) -> Any:
     """Read a CSV or Parquet file into a DataFrame with stripped, NFC-normalized column names."""
     import pandas
 
@@ -188,14 +190,14 @@ def _read(path: Path, config: NamedColumns) -> Any:
             raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
         if all(frame.index.names):  # other programs see a named index as a column
             frame = frame.reset_index()
-    require_width(path, len(frame.columns))
-    frame.columns = [composed(str(name).strip()) for name in frame.columns]
+    check_column_count(path, len(frame.columns))
+    frame.columns = [to_nfc(str(name).strip()) for name in frame.columns]
     if len(twice := frame.columns[frame.columns.duplicated()]):
         raise DataError(f"{path}: has two columns with the name {twice[0]}; rename one")
     return frame
 
 
-def _chosen(
+def _select_columns(
     config: NamedColumns, files: Mapping[str, Path], frames: Mapping[str, Any]
 ) -> tuple[list[str], list[str], list[str]]:
     """Return the names of the input columns, the target columns and the unused columns."""
@@ -209,7 +211,7 @@ def _chosen(
             if missing := [name for name in names if name not in frame]:
                 raise ConfigError(
                     f"data.{key}: there is no column {missing[0]} in {files[part]}, which has "
-                    f"{', '.join(list(frame)[:_NAMED])}. Names are in its first line, unless "
+                    f"{', '.join(list(frame)[:_MAX_LISTED])}. Names are in its first line, unless "
                     'data.options say otherwise: { skiprows = 1 }, { names = ["a", "b"] }'
                 )
     if not targets:
@@ -222,7 +224,9 @@ def _chosen(
     return inputs, targets, [name for name in columns if name not in used]
 
 
-def _filled(config: NamedColumns, files: Mapping[str, Path], data: Any) -> tuple[Any, str]:
+def _drop_incomplete_rows(
+    config: NamedColumns, files: Mapping[str, Path], data: Any
+) -> tuple[Any, str]:
     """Return the rows without empty or infinite cells, and a note on the dropped rows.
 
     Raises:
@@ -244,7 +248,7 @@ def _filled(config: NamedColumns, files: Mapping[str, Path], data: Any) -> tuple
     if not rows.any():
         return data, ""
     causes = " and ".join(
-        f"{kind} in {_listed([f'{name} ({n:,})' for name, n in counts.items() if n], _NAMED)}"
+        f"{kind} in {_join_names([f'{name} ({n:,})' for name, n in counts.items() if n], _MAX_LISTED)}"
         for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
         if counts.any()
     )
@@ -274,7 +278,7 @@ def _text_lengths(path: Path, column: Any) -> Any:
     )
 
 
-def _parsed(
+def _parse_column(
     config: NamedColumns, files: Mapping[str, Path], column: Any, known: Sequence[str]
 ) -> Any:
     """Return a column as float64 numbers, or as texts in the spelling of the `known` categories.
@@ -291,9 +295,9 @@ def _parsed(
         numbers = pandas.to_numeric(texts, errors="coerce")
         is_word = numbers.isna() & texts.str.contains(_LETTER)
         if categorical or is_word.all():
-            return unified(texts, known)
+            return unify_unicode_forms(texts, known)
         if numbers.isna().any():
-            _refuse_mixture(config, files, texts, numbers.notna(), is_word)
+            _raise_mixed_column(config, files, texts, numbers.notna(), is_word)
     numbers = numbers.astype(np.float64)
     limit = MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
     if (sizes := np.abs(numbers.to_numpy())).max() > limit:
@@ -305,20 +309,20 @@ def _parsed(
     return numbers
 
 
-def _refuse_mixture(
+def _raise_mixed_column(
     config: NamedColumns, files: Mapping[str, Path], texts: Any, is_number: Any, is_word: Any
 ) -> NoReturn:
     """Raise the error for a column that holds neither only numbers nor only words."""
     name = texts.name
     if is_word.mean() > 0.5:
         odd = texts[~is_word].iloc[0]
-        problem = f"among words. {_as_empty(odd)}"
+        problem = f"among words. {_na_values_hint(odd)}"
         if name not in config.targets:
             problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
     else:
         odd = max(texts[~is_number].unique(), key=len)
-        problem = f"which is not a number. {_remedy(odd)}"
-        if is_number.iloc[1:].all() and _as_empty(odd) in problem:
+        problem = f"which is not a number. {_number_format_hint(odd)}"
+        if is_number.iloc[1:].all() and _na_values_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
         problem += f'data.leave_out = ["{name}"] takes the other columns'
@@ -326,11 +330,11 @@ def _refuse_mixture(
     raise DataError(f'{file}: {name} holds "{odd[:40]}", {problem.rstrip("; ")}')
 
 
-def _as_empty(odd: str) -> str:
+def _na_values_hint(odd: str) -> str:
     return f'data.options = {{ na_values = ["{odd[:40]}"] }} if that stands for an empty cell; '
 
 
-def _remedy(odd: str) -> str:
+def _number_format_hint(odd: str) -> str:
     """Return advice on parsing a number in another format, with a pandas option if one exists."""
     if _DATE.match(odd):
         return "Convert dates to numbers, such as a year and a month; "
@@ -341,7 +345,7 @@ def _remedy(odd: str) -> str:
     if not re.fullmatch(r"[-+]?\d+[.,' ][\d.,' ]*", odd):
         if (match := _WITH_UNIT.fullmatch(odd)) and (unit := match[1].strip() or match[2].strip()):
             return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
-        return _as_empty(odd)
+        return _na_values_hint(odd)
     marks = re.findall(r"\D", odd.lstrip("-+"))
     thousands, decimal = f'thousands = "{marks[0]}"', f'decimal = "{marks[-1]}"'
     if marks[-1] == "." or marks.count(marks[-1]) > 1:
@@ -355,7 +359,7 @@ def _remedy(odd: str) -> str:
     return f"data.options = {options} reads such numbers; "
 
 
-def _understood(
+def _encode_targets(
     config: NamedColumns, path: Path, columns: list[Any], is_train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, Any]]:
     """Infer the task, and return (N,) class indices or (N, outputs) values with their metadata.
@@ -366,7 +370,7 @@ def _understood(
     values = columns[0].to_numpy()
     kinds, classes = np.unique(values, return_inverse=True)
     distinct = np.unique(values[is_train])
-    few = len(distinct) <= min(_FEW_NUMBERS, is_train.sum() // 4) and not (
+    few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4) and not (
         text or (distinct % 1).any()
     )
     few |= bool(text or config.classes)
@@ -375,7 +379,7 @@ def _understood(
         if text:
             raise ConfigError(f"{path}: {text[0]} holds text, and a regression needs numbers")
         values = np.stack([column.to_numpy() for column in columns], axis=1)
-        question = "" if config.task else question_about(values)
+        question = "" if config.task else regression_target_hint(values)
         if len(columns) > 1 and config.standardise:
             question = "rmse is in their standard deviations"
         meta = {"n_outputs": len(columns), "classes": [], "question": question, "found": {}}
@@ -408,7 +412,7 @@ def _understood(
     return classes, meta | {"task": task, "found": {"classes": names}}
 
 
-def _scaled(
+def _standardize(
     config: NamedColumns, prefix: str, values_ND: np.ndarray, train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, list[float]]]:
     """Standardize columns by the training rows' mean and std; also return those as config keys."""
@@ -429,17 +433,17 @@ def _scaled(
     }
 
 
-def _listed(names: list[str], count: int) -> str:
+def _join_names(names: list[str], count: int) -> str:
     """Join the first `count` names with commas, and append how many more there are."""
     suffix = f" and {len(names) - count:,} more" if len(names) > count else ""
     return ", ".join(names[:count]) + suffix
 
 
-def _described(
+def _summarize_columns(
     inputs: list[str], texts: dict[str, str], targets: list[str], left_out: list[str]
 ) -> str:
     """Format a one-line summary of the target, input and unused columns."""
     labels = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
-    text = f"{_listed(targets, _NAMED)} from {_listed(labels, _NAMED)}"
-    left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_NAMED]]
+    text = f"{_join_names(targets, _MAX_LISTED)} from {_join_names(labels, _MAX_LISTED)}"
+    left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

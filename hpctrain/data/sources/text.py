@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import Stream, is_packed, without_mark
-from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.corpus import Codebook, Corpus, TextSamples
+from hpctrain.data.file_io import FileStream, is_compressed, strip_bom
+from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.sources.corpus import CharVocabulary, Corpus, TextSamples
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
@@ -23,7 +23,7 @@ from hpctrain.transport.communicator import Communicator
 if TYPE_CHECKING:
     from hpctrain.data.config import Text
 
-_SHARE = 0.1
+_TEST_FRACTION = 0.1
 """Held out when neither `test` nor `test_fraction` is given."""
 
 
@@ -34,39 +34,43 @@ def load(config: Text, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, too short or not UTF-8, or the held-out text has
             a character that the training text lacks.
     """
-    shared = load_once(node, lambda: _survey(config))
+    shared = load_shared(node, lambda: _plan_load(config))
     parts = {}
     for split in ("train", "test"):
         if split in shared.arrays:
             parts[split] = shared.arrays[split]
         else:
-            path, start, stop = shared.facts["mapped"][split]
+            path, start, stop = shared.metadata["mapped"][split]
             parts[split] = np.memmap(path, np.uint8, "r", start, (stop - start,))
-    spec = Spec("language", (config.context,), "int64", shared.facts["n_tokens"])
+    spec = Spec("language", (config.context,), "int64", shared.metadata["n_tokens"])
     train = TextSamples(parts["train"], config.context, seed)
     test = TextSamples(parts["test"], config.context)
     return DataSets(train, test, spec, windows=shared.windows)
 
 
-def _survey(config: Text) -> Survey:
+def _plan_load(config: Text) -> LoadPlan:
     """Open the text files, build the vocabulary, and return the plan that loads the tokens."""
-    paths = config.files()
+    paths = config.find_files()
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
-    train = _open(config, paths["train"], tokenizer)
-    test = _open(config, paths["test"], tokenizer) if config.test else None
+    train = _open_text(config, paths["train"], tokenizer)
+    test = _open_text(config, paths["test"], tokenizer) if config.test else None
     parts = {
-        "train": _cut(config, "train", train, 0, train.count if test else _border(config, train)),
-        "test": _cut(config, "test", test, 0, test.count)
+        "train": _select_range(
+            config, "train", train, 0, train.count if test else _split_position(config, train)
+        ),
+        "test": _select_range(config, "test", test, 0, test.count)
         if test
-        else _cut(config, "test", train, _border(config, train), train.count),
+        else _select_range(config, "test", train, _split_position(config, train), train.count),
     }
     n_tokens, vocabulary = 256, None
     valid = parts["test"]
     if isinstance(train, Corpus) and isinstance(valid.file, Corpus) and config.tokens == "char":
         stop = parts["train"].stop
-        known = {code for code, first in train.first_seen.items() if first < stop}
-        if len(known) < len(train.first_seen):  # some occur only after the training range
-            known |= train.first_seen.keys() & valid.file.within(valid.start, valid.stop)
+        known = {code for code, first in train.first_position.items() if first < stop}
+        if len(known) < len(train.first_position):  # some occur only after the training range
+            known |= train.first_position.keys() & valid.file.code_points_between(
+                valid.start, valid.stop
+            )
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
     if n_tokens > 2**16:
@@ -76,45 +80,45 @@ def _survey(config: Text) -> Survey:
     dtype = np.min_scalar_type(n_tokens - 1)
     mapped, shapes = {}, {}
     for split, part in parts.items():
-        if isinstance(part.file, _Plain):
+        if isinstance(part.file, _MappedFile):
             mapped[split] = [str(part.file.path), part.start, part.stop]
         else:
             shapes[split] = ((part.stop - part.start,), dtype)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
-        codebook = Codebook(vocabulary) if vocabulary is not None else None
+        codebook = CharVocabulary(vocabulary) if vocabulary is not None else None
         for corpus in (train, test):
             if isinstance(corpus, Corpus | TokenizedText):
                 dests = [(arrays[key], part) for key, part in parts.items() if part.file is corpus]
-                _encode(corpus, codebook, dests)
+                _write_tokens(corpus, codebook, dests)
         return {}
 
-    return Survey(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
+    return LoadPlan(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
 
 
-def _open(config: Text, path: Path, tokenizer: Any) -> _File:
+def _open_text(config: Text, path: Path, tokenizer: Any) -> _TextFile:
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
-    if config.tokens == "char" or is_packed(path):
+    if config.tokens == "char" or is_compressed(path):
         return Corpus.read(path, by_character=config.tokens == "char")
-    with Stream(path) as stream:
-        without_mark(path, stream.read(4))  # fail early, with the path, if it is unreadable
-    return _Plain(path, path.stat().st_size)
+    with FileStream(path) as stream:
+        strip_bom(path, stream.read(4))  # fail early, with the path, if it is unreadable
+    return _MappedFile(path, path.stat().st_size)
 
 
-def _border(config: Text, file: _File) -> int:
+def _split_position(config: Text, file: _TextFile) -> int:
     """Return the token position at which the validation part of the training file starts."""
-    fraction = _SHARE if config.test_fraction is None else config.test_fraction
+    fraction = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
     return file.count - int(file.count * fraction)
 
 
-def _cut(config: Text, split: str, file: _File, start: int, stop: int) -> _Part:
+def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: int) -> _TokenRange:
     """Return a split's token range, cut to its sample limit; raise if it holds no window."""
     limit = config.limit_train if split == "train" else config.limit_test
     shifted = split == "train"
     if limit is not None:
-        stop = min(stop, start + TextSamples.tokens_for(limit, config.context, shifted=shifted))
-    least = TextSamples.tokens_for(1, config.context, shifted=shifted)
+        stop = min(stop, start + TextSamples.tokens_needed(limit, config.context, shifted=shifted))
+    least = TextSamples.tokens_needed(1, config.context, shifted=shifted)
     if stop - start < least:
         unit = "token" if config.tokenizer else config.tokens
         raise DataError(
@@ -122,36 +126,36 @@ def _cut(config: Text, split: str, file: _File, start: int, stop: int) -> _Part:
             f"data.context = {config.context} needs {least}. Use a longer text or a shorter "
             "context"
         )
-    return _Part(file, start, stop)
+    return _TokenRange(file, start, stop)
 
 
 @dataclass(frozen=True)
-class _Plain:
+class _MappedFile:
     """An uncompressed byte-level text file, which is memory-mapped instead of read."""
 
     path: Path
     count: int
 
 
-_File = _Plain | Corpus | TokenizedText
+_TextFile = _MappedFile | Corpus | TokenizedText
 
 
 @dataclass(frozen=True)
-class _Part:
+class _TokenRange:
     """The range of tokens in a text file that one split uses."""
 
-    file: _File
+    file: _TextFile
     start: int
     stop: int
 
 
-def _encode(
+def _write_tokens(
     corpus: Corpus | TokenizedText,
-    codebook: Codebook | None,
-    targets: list[tuple[np.ndarray, _Part]],
+    codebook: CharVocabulary | None,
+    targets: list[tuple[np.ndarray, _TokenRange]],
 ) -> None:
     """Write each token range into its array, freeing the text chunk by chunk."""
-    for offset, codes in corpus.release():
+    for offset, codes in corpus.drain_chunks():
         for array, part in targets:
             first, last = max(part.start, offset), min(part.stop, offset + len(codes))
             if first < last:

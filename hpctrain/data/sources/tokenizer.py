@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import Stream, without_mark
+from hpctrain.data.file_io import FileStream, strip_bom
 from hpctrain.errors import BackendError, DataError
 
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 """A tokenizer needs about a hundred times the memory of the text that it is given at once."""
 
 OFFLINE_ADVICE = (
@@ -56,7 +56,7 @@ class TokenizedText:
     """The token ids of a text file, held as a list of chunks."""
 
     path: Path
-    pieces: list[np.ndarray]
+    chunks: list[np.ndarray]
     count: int
 
     @classmethod
@@ -68,26 +68,26 @@ class TokenizedText:
         """
         pieces = [
             np.array(tokenizer.encode(text, add_special_tokens=False, verbose=False), np.uint32)
-            for text in _texts(path)
+            for text in _iter_text_chunks(path)
         ]
         return cls(path, pieces, sum(map(len, pieces)))
 
-    def release(self) -> Iterator[tuple[int, np.ndarray]]:
+    def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield (position, token ids) for each chunk once, freeing the chunk afterwards."""
         position = 0
-        while self.pieces:
-            piece = self.pieces.pop(0)
+        while self.chunks:
+            piece = self.chunks.pop(0)
             yield position, piece
             position += len(piece)
 
 
-def _texts(path: Path) -> Iterator[str]:
+def _iter_text_chunks(path: Path) -> Iterator[str]:
     """Yield a UTF-8 file's text in chunks that end after a newline, or else before a space."""
     decoder, rest = codecs.getincrementaldecoder("utf-8")(), ""
-    with Stream(path) as stream:
-        block = without_mark(path, stream.read(_PIECE_BYTES))
+    with FileStream(path) as stream:
+        block = strip_bom(path, stream.read(_CHUNK_BYTES))
         while block:
-            following = stream.read(_PIECE_BYTES)
+            following = stream.read(_CHUNK_BYTES)
             try:
                 text = rest + decoder.decode(block, final=not following)
             except UnicodeDecodeError as error:

@@ -10,21 +10,21 @@ from collections.abc import Iterator
 import torch
 
 from hpctrain.transport.communicator import Handle
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 BucketTask = Iterator[Handle]
 """One bucket's exchange, as a generator that yields each handle it must wait for. The code between
 two yields is a phase.
 """
 
-THREADED_FROM = 1 << 18
+MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
-_POLL_S = 2e-4
-_SPINS_S = 1e-3
+_POLL_INTERVAL_S = 2e-4
+_BUSY_WAIT_S = 1e-3
 """Seconds to poll without sleeping while waiting for the remaining tasks."""
 
 
-class _Running:
+class _RunningTask:
     """A started bucket task, with its current phase and the handle that it waits for."""
 
     def __init__(self, index: int, task: BucketTask) -> None:
@@ -32,9 +32,9 @@ class _Running:
         self.phase = 0
         self.handle: Handle | None = None
         self._task = task
-        self.advance()
+        self.run_next_phase()
 
-    def advance(self) -> None:
+    def run_next_phase(self) -> None:
         """Resume the task until it yields its next handle or ends."""
         self.handle = next(self._task, None)
         self.phase += 1
@@ -59,111 +59,113 @@ class BucketPipeline:
     def __init__(self, *, threaded: bool, device: torch.device | None = None) -> None:
         self.current = -1
         self._device = device
-        self.in_turn = False
+        self.sequential = False
         """If True, `finish` runs and times the tasks one by one. Set it before the first `start`.
         """
-        self.seconds: dict[int, float] = {}
+        self.task_seconds: dict[int, float] = {}
         """Duration of each task that ran sequentially, by bucket index."""
-        self._begun: list[_Running] = []
-        self._waiting: list[tuple[int, BucketTask]] = []
+        self._active: list[_RunningTask] = []
+        self._deferred: list[tuple[int, BucketTask]] = []
         self._queue: queue.SimpleQueue[tuple[int, BucketTask] | bool] = queue.SimpleQueue()
         self._drained = threading.Event()
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
         if threaded:
-            self._thread = threading.Thread(target=self._serve, name="top-k buckets", daemon=True)
+            self._thread = threading.Thread(
+                target=self._run_worker_thread, name="top-k buckets", daemon=True
+            )
             self._thread.start()
 
     def start(self, index: int, task: BucketTask) -> None:
         """Submit a bucket's communication task without waiting for it."""
-        if self._thread and not self.in_turn:
+        if self._thread and not self.sequential:
             self._queue.put((index, task))
         else:
-            self._waiting.append((index, task))
+            self._deferred.append((index, task))
 
     def finish(self) -> None:
         """Wait until all submitted tasks have ended, and re-raise a background thread's error."""
         if self._error is not None:
             raise self._error
-        if self._thread and not self.in_turn:
+        if self._thread and not self.sequential:
             self._queue.put(True)
             self._drained.wait()
             self._drained.clear()
             if self._error is not None:
                 raise self._error
         else:
-            for index, task in self._waiting:
+            for index, task in self._deferred:
                 began = time.perf_counter()
-                self._begin(index, task)
-                if self.in_turn:
-                    self._drain()
-                    self.seconds[index] = time.perf_counter() - began
-            self._waiting.clear()
-            self._drain()
+                self._start_task(index, task)
+                if self.sequential:
+                    self._drain_tasks()
+                    self.task_seconds[index] = time.perf_counter() - began
+            self._deferred.clear()
+            self._drain_tasks()
 
     def close(self) -> None:
         """Stop the background thread. Local."""
         if self._thread:
             self._queue.put(False)
-            if self._error is None and not self._begun:
+            if self._error is None and not self._active:
                 self._thread.join()
             self._thread = None
 
-    def _serve(self) -> None:
+    def _run_worker_thread(self) -> None:
         """Start queued tasks and poll the running ones; True means drain, and False exit."""
         if self._device is not None and self._device.type == "cuda":
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
         while True:
             try:
-                item = self._queue.get(timeout=_POLL_S if self._begun else None)
+                item = self._queue.get(timeout=_POLL_INTERVAL_S if self._active else None)
             except queue.Empty:
                 item = None
             try:
                 if item is False:
                     return
                 if item is True:
-                    self._drain()
+                    self._drain_tasks()
                     self._drained.set()
                 elif item is not None:
-                    self._begin(*item)
-                self._poll()
+                    self._start_task(*item)
+                self._poll_tasks()
             except BaseException as error:  # finish() raises it in the main thread
                 self._error = error
                 self._drained.set()
                 return
 
-    def _begin(self, index: int, task: BucketTask) -> None:
-        self.current = self._begun[0].index if self._begun else index
-        self._begun.append(_Running(index, task))
-        self._tidy()
+    def _start_task(self, index: int, task: BucketTask) -> None:
+        self.current = self._active[0].index if self._active else index
+        self._active.append(_RunningTask(index, task))
+        self._drop_finished_tasks()
 
-    def _poll(self) -> bool:
+    def _poll_tasks(self) -> bool:
         """Advance each task whose handle is complete, in order; return True if any advanced."""
         furthest, advanced = None, False
-        for running in self._begun:
+        for running in self._active:
             while (
                 running.handle is not None
                 and (furthest is None or running.phase < furthest)
                 and running.handle.test()
             ):
-                running.advance()
+                running.run_next_phase()
                 advanced = True
             if running.handle is not None:
                 furthest = running.phase if furthest is None else min(furthest, running.phase)
-        self._tidy()
+        self._drop_finished_tasks()
         return advanced
 
-    def _drain(self) -> None:
+    def _drain_tasks(self) -> None:
         """Run all started tasks to completion, sleeping between polls during a long wait."""
         last_s = time.perf_counter()
-        while self._begun:
-            if self._poll():
+        while self._active:
+            if self._poll_tasks():
                 last_s = time.perf_counter()
-            elif isinstance(copy := self._begun[0].handle, HostCopy):
+            elif isinstance(copy := self._active[0].handle, AsyncHostCopy):
                 copy.wait()  # the other tasks wait for the same GPU, or for this one
-            elif time.perf_counter() - last_s > _SPINS_S:
-                time.sleep(_POLL_S / 2)
+            elif time.perf_counter() - last_s > _BUSY_WAIT_S:
+                time.sleep(_POLL_INTERVAL_S / 2)
 
-    def _tidy(self) -> None:
-        self._begun = [running for running in self._begun if running.handle is not None]
-        self.current = self._begun[0].index if self._begun else -1
+    def _drop_finished_tasks(self) -> None:
+        self._active = [running for running in self._active if running.handle is not None]
+        self.current = self._active[0].index if self._active else -1

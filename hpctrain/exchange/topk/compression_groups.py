@@ -15,34 +15,38 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compress.adam_second_moment import Scaling, SecondMoment
-from hpctrain.compress.error_feedback import Feedback
-from hpctrain.compress.error_feedback_gpu import AnyFeedback, DeviceFeedback
+from hpctrain.compress.adam_second_moment import AdamScaling, AdamSecondMoment
+from hpctrain.compress.error_feedback import ErrorFeedback
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
 from hpctrain.exchange.buckets import Bucket
 from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.topk.density_schedule import Warmup
-from hpctrain.exchange.topk.exclusive_partition import Exclusive
-from hpctrain.exchange.topk.sparse_allgather import Agreed, Gather, Sparse
-from hpctrain.exchange.topk.sparse_reduce_scatter import Owner
+from hpctrain.exchange.topk.density_schedule import DensityWarmup
+from hpctrain.exchange.topk.exclusive_partition import ExclusivePartitionCollective
+from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseAllgather, SparseCollective
+from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW
-from hpctrain.state import Pieces, Placed, Span, State, shard_bounds
-from hpctrain.transport.communicator import Communicator, Ledger, SharedWindow
+from hpctrain.state import PieceLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.transport.communicator import Communicator, SharedWindow, TrafficCounter
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
-KINDS: dict[str, type[Sparse]] = {"gather": Gather, "exclusive": Exclusive, "owner": Owner}
+KINDS: dict[str, type[SparseCollective]] = {
+    "gather": SparseAllgather,
+    "exclusive": ExclusivePartitionCollective,
+    "owner": SparseReduceScatter,
+}
 """The sparse collectives, by the value of `exchange.algorithm`."""
-PHASES = 4
+N_PHASE_COMMS = 4
 """Number of communicators between groups: one for each of up to three phases of a sparse collective
 (`bucket_pipeline.py`), and the last for dense all-reduces.
 """
-_COLUMNS = 6
-_FRESH_SQ = 5
+_REPORT_COLUMNS = 6
+_GRAD_SQ_COLUMN = 5
 """The report column for the gradient's squared norm; `write_report` fills the others."""
 
 
-class Parties:
+class CompressionGroups:
     """The groups of ranks that compress a common gradient sum, and their communicators.
 
     A group is a node or a single rank. Its gradient is split into as many shards as the smallest
@@ -57,25 +61,25 @@ class Parties:
 
     def __init__(self, comm: Communicator, *, by_node: bool) -> None:
         private = comm.duplicate()
-        self.everyone = private.duplicate()
+        self.world_comm = private.duplicate()
         """Communicator of all ranks, for collectives outside the bucket pipeline."""
         # The pipeline's thread gets its own traffic counter, because counters are not thread-safe.
-        self.ledger = private.ledger = Ledger()
+        self.ledger = private.ledger = TrafficCounter()
         topology = comm.topology
         if by_node:
             inside, across = private.node(), private.cross()
             sizes = [len(topology.ranks_on(node)) for node in range(topology.n_nodes)]
-            self.count, self.places = topology.n_nodes, min(sizes)
-            self.mine = topology.node_of[comm.rank]
+            self.count, self.n_shards = topology.n_nodes, min(sizes)
+            self.index = topology.node_of[comm.rank]
         else:
             inside, across = private.split_by(range(comm.size)), private
-            self.count, self.places = comm.size, 1
-            self.mine = comm.rank
-        self.inside, self.across = inside, across
-        self.place = inside.rank if inside.rank < self.places else None
-        self.phases = [across.duplicate() for _ in range(PHASES)]
+            self.count, self.n_shards = comm.size, 1
+            self.index = comm.rank
+        self.intra_comm, self.inter_comm = inside, across
+        self.shard_id = inside.rank if inside.rank < self.n_shards else None
+        self.phase_comms = [across.duplicate() for _ in range(N_PHASE_COMMS)]
 
-    def count_into(self, ledger: Ledger, seconds: float) -> None:
+    def flush_traffic(self, ledger: TrafficCounter, seconds: float) -> None:
         """Add the bytes sent since the last call, and the seconds waited, to `ledger`. Local."""
         sent = self.ledger
         intra, inter = sent.bytes_sent_intra, sent.bytes_sent_inter
@@ -83,7 +87,7 @@ class Parties:
         sent.bytes_sent_intra = sent.bytes_sent_inter = 0
 
 
-class PartyMemory:
+class GroupSharedMemory:
     """Shared memory with one byte slice per rank of a node; plain memory for a single rank."""
 
     def __init__(self, comm: Communicator, nbytes: int) -> None:
@@ -109,13 +113,13 @@ class PartyMemory:
 
 
 @dataclass(frozen=True)
-class ShardPlan:
+class ShardLayout:
     """The element range and shared-memory layout of one gradient shard, known to all ranks."""
 
     start: int
     stop: int
     """The shard covers the elements [start, stop) of the flat vector."""
-    count: int
+    max_k: int
     """Maximum number of elements that a group sends per step; 0 if the shard is always dense."""
     inbox: slice
     """Byte range, in the shared memory of the shard's rank, for received messages or for the sum of
@@ -125,41 +129,41 @@ class ShardPlan:
     """Byte range in the same memory for the residual; empty if no other rank reads it."""
 
     @property
-    def n(self) -> int:
+    def numel(self) -> int:
         """Number of elements in the shard."""
         return self.stop - self.start
 
-    def within(self, slices: Sequence[slice]) -> list[slice]:
+    def local_slices(self, slices: Sequence[slice]) -> list[slice]:
         """Intersect slices of the flat vector with the shard, relative to its start. Local."""
         cuts = [(max(w.start, self.start), min(w.stop, self.stop)) for w in slices]
         return [slice(a - self.start, b - self.start) for a, b in cuts if a < b]
 
 
 @dataclass
-class Shard:
+class GradientShard:
     """One shard of a gradient bucket, with its sparse collective and its error feedback."""
 
-    plan: ShardPlan
-    place: int
+    layout: ShardLayout
+    shard_id: int
     """The index, within each group, of the rank that works on this shard."""
     sum_N: np.ndarray
     """The buffer for the result of a dense all-reduce: the inbox if the shard is always dense,
     otherwise the gradient of the shard's rank.
     """
-    sparse: Sparse | None
+    sparse: SparseCollective | None
     """The shard's sparse collective; None if the shard is always dense."""
-    feedback: AnyFeedback | None = None
+    feedback: AnyErrorFeedback | None = None
     """The shard's error feedback; None except on the rank that works on the shard."""
-    count: int = 0
+    k: int = 0
     """Number of elements that each group sends in this step, unless the step is dense."""
 
-    def set_count(self, count: int) -> None:
+    def set_k(self, count: int) -> None:
         """Set the number of elements sent per step; it must be the same on all ranks. Local."""
-        if self.sparse is not None and count != self.count:
+        if self.sparse is not None and count != self.k:
             self.sparse.set_count(count)
-            self.count = count
+            self.k = count
 
-    def sum_whole(self, feedback: AnyFeedback, comm: Communicator) -> Agreed:
+    def dense_allreduce(self, feedback: AnyErrorFeedback, comm: Communicator) -> ReducedHeader:
         """All-reduce the shard's entire accumulator between the groups. Collective.
 
         This is used for small parameters, during warm-up, and with a single group:
@@ -171,14 +175,14 @@ class Shard:
         ring in float32). The call blocks, because the non-blocking reductions of MPI libraries are
         slow.
         """
-        total, finite = feedback.total()
+        total, finite = feedback.dense_accumulator()
         if self.sparse is not None:
             self.sparse.release(total)
         if comm.size > 1:
             comm.allreduce(total)
             finite = bool(np.isfinite(total).all())
-        feedback.publish()
-        return Agreed(finite)
+        feedback.publish_accumulator()
+        return ReducedHeader(finite)
 
 
 def _align_up(nbytes: int) -> int:
@@ -186,15 +190,15 @@ def _align_up(nbytes: int) -> int:
     return -(-nbytes // 64) * 64
 
 
-def plan_shards(
+def plan_shard_layouts(
     config: TopkSettings,
     kind: str,
     buckets: Sequence[Bucket],
     small: Sequence[bool],
-    groups: Parties,
+    groups: CompressionGroups,
     offset: int,
-    shows_residuals: bool,
-) -> list[list[ShardPlan]]:
+    share_residuals: bool,
+) -> list[list[ShardLayout]]:
     """Split each bucket into shards, and reserve shared memory for their messages. Local.
 
     Args:
@@ -210,55 +214,61 @@ def plan_shards(
         The layouts by bucket, then by shard index.
     """
     plans, size = [], groups.count
-    density = largest_density(config, kind, size)
+    density = max_sparse_density(config, kind, size)
     for bucket, is_dense in zip(buckets, small, strict=True):
         shards, end = [], offset
-        for shard_id in range(groups.places):
-            start, stop = shard_bounds(bucket.stop - bucket.start, shard_id, groups.places)
+        for shard_id in range(groups.n_shards):
+            start, stop = shard_bounds(bucket.stop - bucket.start, shard_id, groups.n_shards)
             n = stop - start
             k = 0 if is_dense or size == 1 or config.sends_all else config.count(n, density)
             nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n
             inbox = slice(offset, offset + nbytes)
             at = _align_up(inbox.stop)
-            residual = slice(at, at + 4 * n * bool(shows_residuals and k))
-            shards.append(ShardPlan(bucket.start + start, bucket.start + stop, k, inbox, residual))
+            residual = slice(at, at + 4 * n * bool(share_residuals and k))
+            shards.append(
+                ShardLayout(bucket.start + start, bucket.start + stop, k, inbox, residual)
+            )
             end = max(end, _align_up(residual.stop))
         plans.append(shards)
         offset = end
     return plans
 
 
-def warmup_of(config: TopkSettings, kind: str, groups: int) -> Warmup:
+def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> DensityWarmup:
     """Create the density warm-up schedule for a collective and a number of groups. Local."""
 
     def volume(density: float) -> float:
         sent = KINDS[kind].sent_bytes(groups, config.coding, 1_000_000)
         return density * sent / (8e6 * (groups - 1) / groups) if groups > 1 else 0.0
 
-    return Warmup(config.density, config.warmup_steps, volume)
+    return DensityWarmup(config.density, config.warmup_steps, volume)
 
 
-def largest_density(config: TopkSettings, kind: str, groups: int) -> float:
+def max_sparse_density(config: TopkSettings, kind: str, groups: int) -> float:
     """Return the highest density of any sparse step, which sizes the message buffers. Local."""
-    stages = [density for density in warmup_of(config, kind, groups).stages if density < 1.0]
+    stages = [
+        density
+        for density in make_density_warmup(config, kind, groups).stage_densities
+        if density < 1.0
+    ]
     highest = config.tune.highest if config.tune else 0.0
     return max(config.density, highest, *stages)
 
 
 @dataclass(frozen=True)
-class ShardReport:
+class StepReport:
     """Statistics of one step's top-k exchange, combined over all shards and groups."""
 
     finite: bool
     residual_sq: float
     """Sum of the squared norms of all residuals."""
-    wanted: np.ndarray
+    proposed_k: np.ndarray
     """(buckets, shards): the k proposed for the next step, averaged over the groups."""
     xi: float
     """The convergence constant of `convergence_monitor.py`; NaN if it was not measured."""
 
 
-class Shards:
+class ShardedGradient:
     """The model's gradient split into top-k shards, with their residuals and shared memory.
 
     Construction is collective, and moves the model's gradients into the node's shared memory.
@@ -275,9 +285,9 @@ class Shards:
         config: TopkSettings,
         context: ExchangeContext,
         buckets: Sequence[Bucket],
-        groups: Parties,
+        groups: CompressionGroups,
     ) -> None:
-        self._config, self._parties, self._flat = config, groups, context.flat
+        self._config, self._groups, self._flat = config, groups, context.flat
         self._coding = config.coding
         self.kind = config.algorithm
         if self.kind == "auto":
@@ -287,41 +297,45 @@ class Shards:
         )
         before_selection = context.optimiser if config.gives == "update" else None
         self._clip_norm = before_selection.clip_norm if before_selection else None
-        self._scaling: Scaling | None = None
+        self._scaling: AdamScaling | None = None
         if isinstance(before_selection, AdamW):
             b1, b2 = before_selection.betas
-            self._scaling = Scaling((b1, b2), before_selection.eps, groups.count)
+            self._scaling = AdamScaling((b1, b2), before_selection.eps, groups.count)
         self._updates = np.zeros(len(context.flat.parameters))
         """For each parameter, the number of updates in which it received a gradient."""
         self._on_host = context.on_host
         grad_bytes = 4 * context.flat.n_params if self._on_host else 0
         report_start = _align_up(grad_bytes)
-        report_bytes = 8 * _COLUMNS * len(buckets)
+        report_bytes = 8 * _REPORT_COLUMNS * len(buckets)
         small = [config.comes_last(context.flat.shapes[bucket.parameters[0]]) for bucket in buckets]
         offset = _align_up(report_start + report_bytes)
         shared = self._scaling is not None and self._on_host
-        plans = plan_shards(config, self.kind, buckets, small, groups, offset, shared)
+        plans = plan_shard_layouts(config, self.kind, buckets, small, groups, offset, shared)
         nbytes = max((plan.residual.stop for shards in plans for plan in shards), default=0)
-        self.memory = PartyMemory(groups.inside, max(nbytes, report_start + report_bytes))
+        self.memory = GroupSharedMemory(groups.intra_comm, max(nbytes, report_start + report_bytes))
         self._gradients = [part[:grad_bytes].view(np.float32) for part in self.memory.slices]
-        self._boards = [
-            part[report_start : report_start + report_bytes].view(np.float64).reshape(-1, _COLUMNS)
-            for part in self.memory.slices[: groups.places]
+        self._reports = [
+            part[report_start : report_start + report_bytes]
+            .view(np.float64)
+            .reshape(-1, _REPORT_COLUMNS)
+            for part in self.memory.slices[: groups.n_shards]
         ]
         if self._on_host:
-            context.flat.place_gradients(torch.from_numpy(self._gradients[groups.inside.rank]))
+            context.flat.place_gradients(torch.from_numpy(self._gradients[groups.intra_comm.rank]))
         self.by_bucket = [
-            [self._make(plan, shard_id) for shard_id, plan in enumerate(shards)] for shards in plans
+            [self._build_shard(plan, shard_id) for shard_id, plan in enumerate(shards)]
+            for shards in plans
         ]
-        self.mine = [
-            None if groups.place is None else shards[groups.place] for shards in self.by_bucket
+        self.local = [
+            None if groups.shard_id is None else shards[groups.shard_id]
+            for shards in self.by_bucket
         ]
         """This rank's shard of each bucket; None on a rank without a shard."""
-        self.largest = max((plan.n for shards in plans for plan in shards), default=0)
+        self.max_numel = max((plan.numel for shards in plans for plan in shards), default=0)
 
-    def memories(self) -> Iterator[AnyFeedback | Sparse]:
+    def residual_holders(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
         """Yield this rank's objects that hold a residual, shard by shard. Local."""
-        for shard in self.mine:
+        for shard in self.local:
             if shard is not None:
                 yield from (part for part in (shard.feedback, shard.sparse) if part is not None)
 
@@ -338,27 +352,27 @@ class Shards:
         velocities: list[torch.Tensor] = []
         squares: list[torch.Tensor] = []
         pending: list[torch.Tensor] = []
-        spans: list[Span] = []
-        owner_spans: list[Span] = []
-        for shard in self.mine:
+        spans: list[StridedRange] = []
+        owner_spans: list[StridedRange] = []
+        for shard in self.local:
             if shard is None or shard.feedback is None:
                 continue
-            residual, velocity = shard.feedback.stored()
-            spans.append(Span.whole(shard.plan.start, shard.plan.stop))
+            residual, velocity = shard.feedback.state_tensors()
+            spans.append(StridedRange.contiguous(shard.layout.start, shard.layout.stop))
             residuals.append(residual)
             velocities.append(velocity)
-            if shard.feedback.second:
-                squares.append(shard.feedback.second.squares_N)
+            if shard.feedback.second_moment:
+                squares.append(shard.feedback.second_moment.exp_avg_sq_N)
             if shard.sparse is not None:
-                values, where = shard.sparse.pending(shard.plan.start)
+                values, where = shard.sparse.pending(shard.layout.start)
                 pending.append(torch.from_numpy(values).to(residual.device))
                 owner_spans.extend(where)
-        group, groups = self._parties.mine, self._parties.count
-        pieces = Pieces(group, groups, (*spans, *owner_spans), len(owner_spans))
+        group, groups = self._groups.index, self._groups.count
+        pieces = PieceLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
         parts = [*residuals, *pending]
         joined = torch.cat(parts) if parts else torch.empty(0, device="cpu")
         placed = {"residual": Placed(joined, "pieces", "sum", pieces)}
-        pieces = Pieces(group, groups, tuple(spans))
+        pieces = PieceLayout(group, groups, tuple(spans))
         if any(len(velocity) for velocity in velocities):
             placed["velocity"] = Placed(torch.cat(velocities), "pieces", "sum", pieces)
         if self._scaling:
@@ -367,80 +381,80 @@ class Shards:
             placed["updates"] = Placed(torch.from_numpy(self._updates))
         return placed
 
-    def load_state(self, state: State, *, watched: bool) -> None:
+    def load_state(self, state: State, *, norm_tracked: bool) -> None:
         """Copy checkpointed residuals and moments into the live buffers. Local.
 
         `norm_tracked` is True if the last step before the checkpoint measured the residual norm.
         """
         residual = state.tensors["residual"].tensor
         velocity = state.tensors["velocity"].tensor if "velocity" in state.tensors else None
-        local = [shard for shard in self.mine if shard is not None]
+        local = [shard for shard in self.local if shard is not None]
         if self._scaling:
             self._updates[:] = state.tensors["updates"].tensor.numpy()
-            squares = state.tensors["squares"].tensor.split([shard.plan.n for shard in local])
+            squares = state.tensors["squares"].tensor.split([shard.layout.numel for shard in local])
             for shard, squares_N in zip(local, squares, strict=True):
                 assert shard.feedback is not None
-                assert shard.feedback.second
-                shard.feedback.second.squares_N.copy_(squares_N)
+                assert shard.feedback.second_moment
+                shard.feedback.second_moment.exp_avg_sq_N.copy_(squares_N)
         at = moved = 0
         for shard in local:
             feedback = shard.feedback
             assert feedback is not None
-            live_residual, live_velocity = feedback.stored()
+            live_residual, live_velocity = feedback.state_tensors()
             end, moving = at + len(live_residual), moved + len(live_velocity)
             moment = None if velocity is None else velocity[moved:moving]
-            feedback.load(residual[at:end], moment, watched=watched)
+            feedback.load_state_tensors(residual[at:end], moment, norm_tracked=norm_tracked)
             at, moved = end, moving
         for shard in local:
             if shard.sparse is not None:
-                values, _ = shard.sparse.pending(shard.plan.start)
+                values, _ = shard.sparse.pending(shard.layout.start)
                 values[:] = residual[at : at + len(values)].cpu().numpy()
                 at += len(values)
 
-    def held_back(self) -> Iterator[tuple[slice, torch.Tensor]]:
+    def iter_residuals(self) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield each shard's slice of the flat vector and its live residual. Collective.
 
         It covers all shards of this rank's group, and is collective over that group only.
         """
         self.memory.fence()
-        for shard in (shard for shards in self.by_bucket for shard in shards if shard.plan.count):
-            plan = shard.plan
+        for shard in (shard for shards in self.by_bucket for shard in shards if shard.layout.max_k):
+            plan = shard.layout
             if self._on_host:
-                bytes_N = self.memory.slices[shard.place][plan.residual]
+                bytes_N = self.memory.slices[shard.shard_id][plan.residual]
                 yield slice(plan.start, plan.stop), torch.from_numpy(bytes_N.view(np.float32))
-            elif isinstance(shard.feedback, DeviceFeedback):
+            elif isinstance(shard.feedback, GpuErrorFeedback):
                 yield slice(plan.start, plan.stop), shard.feedback.residual_N
 
-    def count_update(self, unreached: Sequence[int]) -> None:
+    def increment_update_counts(self, unreached: Sequence[int]) -> None:
         """Count one optimizer update for every parameter except the unused ones. Local."""
         self._updates += 1.0
         self._updates[list(unreached)] -= 1.0
 
     @property
-    def clip(self) -> bool:
+    def clips_gradient(self) -> bool:
         """True if the gradient is clipped before selection, which needs the entire gradient."""
         return self._clip_norm is not None
 
-    def clip_factor(self) -> float:
+    def compute_clip_factor(self) -> float:
         """Return the factor that clips this group's gradient. Collective over the group."""
         if self._clip_norm is None:
             return 1.0
-        norm = self._fresh_norm() if self._on_host else self._flat.grad_norm()
-        limit = self._clip_norm / math.sqrt(self._parties.count)
+        norm = self._group_grad_norm() if self._on_host else self._flat.grad_norm()
+        limit = self._clip_norm / math.sqrt(self._groups.count)
         return limit / norm if norm > limit else 1.0
 
-    def _fresh_norm(self) -> float:
+    def _group_grad_norm(self) -> float:
         """Return the norm of the sum of the group's gradients. Collective over the group."""
         self.memory.fence()
-        shard_id = self._parties.place
+        shard_id = self._groups.shard_id
         if shard_id is not None:
-            for bucket, shard in enumerate(self.mine):
-                if shard is not None and isinstance(shard.feedback, Feedback):
-                    self._boards[shard_id][bucket, _FRESH_SQ] = shard.feedback.fresh_sq()
+            for bucket, shard in enumerate(self.local):
+                if shard is not None and isinstance(shard.feedback, ErrorFeedback):
+                    self._reports[shard_id][bucket, _GRAD_SQ_COLUMN] = shard.feedback.grad_norm_sq()
         self.memory.fence()
-        return math.sqrt(sum(float(report[:, _FRESH_SQ].sum()) for report in self._boards))
+        return math.sqrt(sum(float(report[:, _GRAD_SQ_COLUMN].sum()) for report in self._reports))
 
-    def post(self, bucket: int, outcome: Agreed, xi: Sequence[float]) -> None:
+    def write_report(self, bucket: int, outcome: ReducedHeader, xi: Sequence[float]) -> None:
         """Write the outcome of this rank's shard of `bucket` to shared memory. Local.
 
         Args:
@@ -448,20 +462,20 @@ class Shards:
             outcome: The combined headers of the shard's messages.
             xi: The squares of xi's numerator and denominator.
         """
-        shard_id = self._parties.place
+        shard_id = self._groups.shard_id
         assert shard_id is not None
-        row = (outcome.finite, outcome.residual_sq, outcome.wanted, *xi)
-        self._boards[shard_id][bucket, :_FRESH_SQ] = row
+        row = (outcome.finite, outcome.residual_sq, outcome.proposed_k, *xi)
+        self._reports[shard_id][bucket, :_GRAD_SQ_COLUMN] = row
 
-    def board(self) -> ShardReport:
+    def read_report(self) -> StepReport:
         """Combine the outcomes of all shards; after a fence, identical within a group. Local."""
-        rows = np.array(self._boards)
+        rows = np.array(self._reports)
         finite, residual_sq, _, error_sq, fresh_sq, _ = rows.sum(axis=(0, 1))
         xi = math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan
         all_finite = bool(finite == rows.shape[0] * rows.shape[1])
-        return ShardReport(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
+        return StepReport(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
 
-    def tally(self, is_dense: Sequence[bool], report: ShardReport) -> dict[str, float]:
+    def metrics(self, is_dense: Sequence[bool], report: StepReport) -> dict[str, float]:
         """Return the step's density, bytes, residual norm and xi for metrics.jsonl. Local.
 
         Args:
@@ -469,14 +483,16 @@ class Shards:
             report: The result of `read_report`.
         """
         entries, nbytes = 0, 0.0
-        size, coding, kind = self._parties.count, self._coding, KINDS[self.kind]
+        size, coding, kind = self._groups.count, self._coding, KINDS[self.kind]
         for shards, dense in zip(self.by_bucket, is_dense, strict=True):
             for shard in shards:
-                entries += shard.plan.n if dense else shard.count
+                entries += shard.layout.numel if dense else shard.k
                 if dense:
-                    nbytes += 8 * shard.plan.n * (size - 1) / size  # ring all-reduce of float32
+                    nbytes += (
+                        8 * shard.layout.numel * (size - 1) / size
+                    )  # ring all-reduce of float32
                 else:
-                    nbytes += kind.sent_bytes(size, coding, shard.count)
+                    nbytes += kind.sent_bytes(size, coding, shard.k)
         metrics = {"density": entries / self._flat.n_params, "bytes_formula": nbytes}
         if not math.isnan(report.residual_sq):
             metrics["residual_norm"] = math.sqrt(report.residual_sq)
@@ -484,10 +500,10 @@ class Shards:
             metrics["xi"] = report.xi
         return metrics
 
-    def describe(self) -> str:
+    def describe_algorithm(self) -> str:
         """Return a one-line description of the collective and wire format for the log. Local."""
         config, by_node = self._config, self._config.hierarchy and self._on_host
-        if self._parties.count == 1:
+        if self._groups.count == 1:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
             return f"one node: everything is summed {shared}"
         return (
@@ -500,35 +516,37 @@ class Shards:
         """Move the gradients out of shared memory and free it. Collective over the group."""
         if self._on_host:
             self._flat.place_gradients(torch.zeros_like(self._flat.params_P))
-        self.by_bucket, self.mine, self._gradients, self._boards = [], [], [], []
+        self.by_bucket, self.local, self._gradients, self._reports = [], [], [], []
         self.memory.close()
 
-    def _make(self, plan: ShardPlan, shard_id: int) -> Shard:
-        groups, where = self._parties, slice(plan.start, plan.stop)
-        is_local = shard_id == groups.place
+    def _build_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
+        groups, where = self._groups, slice(plan.start, plan.stop)
+        is_local = shard_id == groups.shard_id
         inbox = self.memory.slices[shard_id][plan.inbox]
-        if not plan.count:
+        if not plan.max_k:
             sum_N = inbox.view(np.float32)
         elif self._on_host:
             sum_N = self._gradients[shard_id][where]
         else:
-            sum_N = np.zeros(plan.n, np.float32)
-        shard = Shard(plan, shard_id, sum_N, None)
-        if plan.count:
-            rank = groups.across.rank if is_local else None
-            shard.sparse = KINDS[self.kind](plan.n, groups.count, self._coding, inbox, rank)
+            sum_N = np.zeros(plan.numel, np.float32)
+        shard = GradientShard(plan, shard_id, sum_N, None)
+        if plan.max_k:
+            rank = groups.inter_comm.rank if is_local else None
+            shard.sparse = KINDS[self.kind](plan.numel, groups.count, self._coding, inbox, rank)
         if is_local:
-            shard.feedback = self._feedback(plan, shard_id, sum_N)
+            shard.feedback = self._build_error_feedback(plan, shard_id, sum_N)
         return shard
 
-    def _feedback(self, plan: ShardPlan, shard_id: int, sum_N: np.ndarray) -> AnyFeedback:
-        flat, where, has_residual = self._flat, slice(plan.start, plan.stop), plan.count > 0
+    def _build_error_feedback(
+        self, plan: ShardLayout, shard_id: int, sum_N: np.ndarray
+    ) -> AnyErrorFeedback:
+        flat, where, has_residual = self._flat, slice(plan.start, plan.stop), plan.max_k > 0
         params_N, grads = flat.params_P[where], self._gradients
-        second_moment = self._second_moment(plan)
+        second_moment = self._build_second_moment(plan)
         if not self._on_host:
             grad_N = flat.grads_P[where]
-            return DeviceFeedback(
-                self._rule, grad_N, params_N, sum_N, second_moment, waits=has_residual
+            return GpuErrorFeedback(
+                self._rule, grad_N, params_N, sum_N, second_moment, has_residual=has_residual
             )
         summed = self._config.dense_backend == "horovod"  # then every rank holds the node's sum
         others = [] if summed else [g[where] for rank, g in enumerate(grads) if rank != shard_id]
@@ -537,15 +555,15 @@ class Shards:
         if plan.residual.stop > plan.residual.start:
             residual_N = self.memory.slices[shard_id][plan.residual].view(np.float32)
         local_N = grads[shard_id][where]
-        return Feedback(
+        return ErrorFeedback(
             self._rule, local_N, others, params_N.numpy(), dense_N, second_moment, residual_N
         )
 
-    def _second_moment(self, plan: ShardPlan) -> SecondMoment | None:
+    def _build_second_moment(self, plan: ShardLayout) -> AdamSecondMoment | None:
         """Create AdamW's second moment for one of this rank's shards; None without AdamW."""
         if self._scaling is None:
             return None
         starts, stops = np.array([(where.start, where.stop) for where in self._flat.slices]).T
         lengths = np.clip(stops, plan.start, plan.stop) - np.clip(starts, plan.start, plan.stop)
         params_N = self._flat.params_P[plan.start : plan.stop]
-        return SecondMoment(self._scaling, params_N, self._updates, lengths)
+        return AdamSecondMoment(self._scaling, params_N, self._updates, lengths)

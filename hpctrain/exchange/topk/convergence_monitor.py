@@ -17,22 +17,22 @@ from collections.abc import Generator
 import numpy as np
 import torch
 
-from hpctrain.compress.error_feedback_gpu import AnyFeedback
-from hpctrain.compress.topk_select import Selector
-from hpctrain.exchange.topk.compression_groups import Shard
-from hpctrain.exchange.topk.sparse_allgather import Agreed
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.exchange.topk.compression_groups import GradientShard
+from hpctrain.exchange.topk.sparse_allgather import ReducedHeader
 from hpctrain.transport.communicator import Communicator, Handle
 
 
-def measured(
-    exchange: Generator[Handle, None, Agreed],
-    shard: Shard,
-    feedback: AnyFeedback,
-    selector: Selector,
+def exchange_and_measure_xi(
+    exchange: Generator[Handle, None, ReducedHeader],
+    shard: GradientShard,
+    feedback: AnyErrorFeedback,
+    selector: TopkSelector,
     comm: Communicator,
     step: int,
     bucket: int,
-) -> Generator[Handle, None, tuple[Agreed, float, float]]:
+) -> Generator[Handle, None, tuple[ReducedHeader, float, float]]:
     """Run one shard's sparse exchange, and compare it with the exact global top-k. Collective.
 
     Args:
@@ -49,15 +49,15 @@ def measured(
     """
     assert shard.sparse is not None
     # Every group joins these all-reduces, even if its own accumulator is not finite.
-    yield from feedback.ask_total()
-    total = feedback.total()[0].copy()
+    yield from feedback.prefetch_dense()
+    total = feedback.dense_accumulator()[0].copy()
     fresh = total - torch.as_tensor(feedback.residual_N).cpu().numpy()
     for vector in (total, fresh):
         comm.allreduce(vector)
     outcome = yield from exchange
     error = np.zeros_like(total)
     if outcome.finite:
-        best = selector.pick(total, shard.count)
+        best = selector.select_topk(total, shard.k)
         error[best.indices_K] = best.values_K
         for indices, values in shard.sparse.results(step, bucket):
             error[indices] -= values

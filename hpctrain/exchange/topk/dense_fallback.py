@@ -23,12 +23,12 @@ from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 
 _SETTLING_STEPS = 2
-_PROBES = 3
-_CLEAR = 2.0
-_SPARSE, _WHOLE = 0, 1
+_TRIAL_STEPS = 3
+_DECISIVE_RATIO = 2.0
+_SPARSE, _DENSE = 0, 1
 
 
-class Switch:
+class DenseFallback:
     """Switches each bucket to a dense all-reduce when that is measured to be faster than top-k.
 
     The choices are identical on all ranks. Construction is local.
@@ -44,21 +44,23 @@ class Switch:
         self, hysteresis: float, retry_share: float, n_buckets: int, comm: Communicator
     ) -> None:
         self._hysteresis, self._retry_share, self._comm = hysteresis, retry_share, comm
-        self.whole = [False] * n_buckets
+        self.is_dense = [False] * n_buckets
         """For each bucket, True if it is all-reduced densely in the next step."""
-        self.measures = False
+        self.is_timing = False
         """True if the next step's buckets run sequentially, so that each can be timed."""
         self.retry_s = 0.0
         """Seconds spent, after the first choice, in steps that tried the other mode."""
         self.total_s = 0.0
         """Total duration of all steps so far, in seconds."""
-        self._kept = list(self.whole)
-        self._chosen = False
-        self._trial = _SPARSE
-        self._found: list[list[np.ndarray]] = [[], []]
-        self._wait = _SETTLING_STEPS
+        self._choice = list(self.is_dense)
+        self._has_chosen = False
+        self._trial_mode = _SPARSE
+        self._timings: list[list[np.ndarray]] = [[], []]
+        self._steps_to_trial = _SETTLING_STEPS
 
-    def learn(self, step_s: float, exchange_s: Sequence[float], apply_s: Sequence[float]) -> None:
+    def record_step_times(
+        self, step_s: float, exchange_s: Sequence[float], apply_s: Sequence[float]
+    ) -> None:
         """Record a step's timings, and start, continue or conclude a trial of both modes.
 
         Collective in a timed step, otherwise local.
@@ -69,63 +71,65 @@ class Switch:
             apply_s: Seconds spent on applying each bucket.
         """
         self.total_s += step_s
-        if not self.measures:
-            self._wait -= 1
-            if self._wait <= 0:
-                self._found = [[], []]
-                self._try(_SPARSE)
+        if not self.is_timing:
+            self._steps_to_trial -= 1
+            if self._steps_to_trial <= 0:
+                self._timings = [[], []]
+                self._start_trial(_SPARSE)
             return
         seconds = np.array([*np.add(exchange_s, apply_s), step_s, self.total_s])
         self._comm.allreduce(seconds, "max")
-        self._found[self._trial].append(seconds[:-2])
+        self._timings[self._trial_mode].append(seconds[:-2])
         self.total_s = float(seconds[-1])
-        if self._chosen and self.whole != self._kept:
+        if self._has_chosen and self.is_dense != self._choice:
             self.retry_s += float(seconds[-2])
-        if self._is_enough():
-            if self._trial == _SPARSE:
-                self._try(_WHOLE)
+        if self._has_enough_timings():
+            if self._trial_mode == _SPARSE:
+                self._start_trial(_DENSE)
             else:
-                self._choose()
+                self._choose_faster_mode()
 
-    def counters(self) -> dict[str, Counter]:
+    def state_counters(self) -> dict[str, Counter]:
         """Return each bucket's sparse or dense choice for a checkpoint. Local."""
-        return {"whole": "".join("1" if dense else "0" for dense in self._kept)}
+        return {"whole": "".join("1" if dense else "0" for dense in self._choice)}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
         """Restore the choices from a checkpoint, if it has as many buckets. Local."""
         stored = str(counters.get("whole", ""))
-        if len(stored) == len(self._kept):
-            self._kept = [mark == "1" for mark in stored]
-            self.whole = list(self._kept)
-            self.measures = False
+        if len(stored) == len(self._choice):
+            self._choice = [mark == "1" for mark in stored]
+            self.is_dense = list(self._choice)
+            self.is_timing = False
 
-    def _is_enough(self) -> bool:
-        if self._chosen or len(self._found[self._trial]) == _PROBES:
+    def _has_enough_timings(self) -> bool:
+        if self._has_chosen or len(self._timings[self._trial_mode]) == _TRIAL_STEPS:
             return True
-        if len(self._found[_WHOLE]) < 2:
+        if len(self._timings[_DENSE]) < 2:
             return False
-        sparse_s, dense_s = (seconds.sum() for seconds in self._seconds())
-        return bool(max(sparse_s, dense_s) > _CLEAR * min(sparse_s, dense_s))
+        sparse_s, dense_s = (seconds.sum() for seconds in self._median_seconds())
+        return bool(max(sparse_s, dense_s) > _DECISIVE_RATIO * min(sparse_s, dense_s))
 
-    def _seconds(self) -> list[np.ndarray]:
+    def _median_seconds(self) -> list[np.ndarray]:
         """Return the lower median seconds per bucket of the sparse and of the dense mode."""
-        return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._found]
+        return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._timings]
 
-    def _try(self, mode: int) -> None:
-        self._trial, self.measures = mode, True
-        self.whole = [mode == _WHOLE] * len(self.whole)
+    def _start_trial(self, mode: int) -> None:
+        self._trial_mode, self.is_timing = mode, True
+        self.is_dense = [mode == _DENSE] * len(self.is_dense)
 
-    def _choose(self) -> None:
-        sparse, dense = self._seconds()
-        hysteresis = self._hysteresis if self._chosen else 1.0
-        favour = np.where(self._kept, hysteresis, 1 / hysteresis)
+    def _choose_faster_mode(self) -> None:
+        sparse, dense = self._median_seconds()
+        hysteresis = self._hysteresis if self._has_chosen else 1.0
+        favour = np.where(self._choice, hysteresis, 1 / hysteresis)
         faster = (dense < favour * sparse).tolist()
-        rounds = len(self._found[_WHOLE]) if self._chosen else 1
-        if self._chosen and rounds == 1 and faster != self._kept:
-            self._try(_SPARSE)
+        rounds = len(self._timings[_DENSE]) if self._has_chosen else 1
+        if self._has_chosen and rounds == 1 and faster != self._choice:
+            self._start_trial(_SPARSE)
             return
-        self._kept, self.whole = faster, list(faster)
-        self._chosen, self.measures = True, False
+        self._choice, self.is_dense = faster, list(faster)
+        self._has_chosen, self.is_timing = True, False
         # A round costs at most one step in each mode; compute time only lowers its share.
         trial_s = rounds * float(sparse.sum() + dense.sum())
-        self._wait = math.ceil(trial_s / float(np.minimum(sparse, dense).sum()) / self._retry_share)
+        self._steps_to_trial = math.ceil(
+            trial_s / float(np.minimum(sparse, dense).sum()) / self._retry_share
+        )

@@ -34,11 +34,11 @@ from numpy.typing import NDArray
 Compressor = Literal["top", "sign", "stochastic"]
 FloatArray = NDArray[np.float64]
 
-LARGEST_SAMPLE = 1 << 16
+MAX_SAMPLES = 1 << 16
 """Maximum number of magnitudes that are sorted; a longer input is subsampled with a stride."""
 
 
-class Cost(Protocol):
+class CostModel(Protocol):
     """A model of a message's cost, in any unit, as a function of its payload."""
 
     def cost(self, payload_bits: FloatArray) -> FloatArray:
@@ -69,7 +69,7 @@ class PacketCost:
 
 
 @dataclass(frozen=True)
-class SecondCost:
+class TimeCost:
     """Message cost as step time in seconds: compute_s + latency_s + payload * seconds_per_bit.
 
     Args:
@@ -86,7 +86,9 @@ class SecondCost:
         return self.compute_s + self.latency_s + payload_bits * self.seconds_per_bit
 
 
-def descent(compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray) -> FloatArray:
+def expected_descent(
+    compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray
+) -> FloatArray:
     """Return the loss decrease guaranteed by a compressed step, relative to dense. Local.
 
     The unit is ||g||^2 / (2L), so the result is between 0 and 1.
@@ -141,11 +143,11 @@ def payload_bits(
     return counts * float(index + value_bits)
 
 
-def best_count(
+def find_best_k(
     magnitudes: NDArray[Any],
     n: int,
     compressor: Compressor,
-    cost: Cost,
+    cost: CostModel,
     lowest: int = 1,
     highest: int | None = None,
     index_bits: int | None = None,
@@ -172,29 +174,29 @@ def best_count(
     """
     highest = n if highest is None else min(highest, n)
     lowest = min(lowest, highest)
-    sample = magnitudes[:: max(1, -(-len(magnitudes) // LARGEST_SAMPLE))]
+    sample = magnitudes[:: max(1, -(-len(magnitudes) // MAX_SAMPLES))]
     ordered = np.sort(sample)[::-1]
     if lowest == highest or not len(ordered) or not 0.0 < ordered[0] < np.inf:
         return lowest
 
     def argmax_gain(counts: FloatArray) -> int:
-        gain = descent(compressor, ordered, counts * (len(ordered) / n))
+        gain = expected_descent(compressor, ordered, counts * (len(ordered) / n))
         bits = payload_bits(compressor, counts, n, index_bits, value_bits)
         return int(np.argmax(gain / cost.cost(bits)))
 
-    counts = _candidates(lowest, highest)
+    counts = _candidate_counts(lowest, highest)
     best = argmax_gain(counts)
-    if highest - lowest < LARGEST_SAMPLE:
+    if highest - lowest < MAX_SAMPLES:
         return int(counts[best])
     first, last = counts[max(best - 1, 0)], counts[min(best + 1, len(counts) - 1)]
-    step = max(1.0, (last - first) // LARGEST_SAMPLE)
+    step = max(1.0, (last - first) // MAX_SAMPLES)
     counts = np.arange(first, last + 1.0, step)
     return int(counts[argmax_gain(counts)])
 
 
-def _candidates(lowest: int, highest: int) -> FloatArray:
+def _candidate_counts(lowest: int, highest: int) -> FloatArray:
     """Return the counts to try: all if few, else the first 1,024 and then steps of 0.5 %."""
-    if highest - lowest < LARGEST_SAMPLE:
+    if highest - lowest < MAX_SAMPLES:
         return np.arange(lowest, highest + 1.0)
     first = np.arange(lowest, lowest + 1024.0)
     later = np.geomspace(first[-1], highest, int(200 * np.log(highest / first[-1])) + 2)

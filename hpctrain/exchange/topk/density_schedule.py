@@ -19,12 +19,12 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from hpctrain.exchange.constraints import FIRST_STAGE
-from hpctrain.exchange.topk.density_cost import Compressor, Cost, best_count
+from hpctrain.exchange.constraints import WARMUP_STAGE_RATIO
+from hpctrain.exchange.topk.density_cost import Compressor, CostModel, find_best_k
 
 
 @dataclass(frozen=True)
-class TunedDensity:
+class DensityTuner:
     """Proposes a bucket's k from this rank's gradient magnitudes. Local and stateless.
 
     Args:
@@ -36,14 +36,14 @@ class TunedDensity:
         value_bits: Bits per value on the wire.
     """
 
-    cost: Cost
+    cost: CostModel
     lowest: float
     highest: float
     compressor: Compressor = "top"
     index_bits: int | None = None
     value_bits: int = 32
 
-    def propose(self, sample_magnitudes: NDArray[Any], n: int) -> int:
+    def propose_k(self, sample_magnitudes: NDArray[Any], n: int) -> int:
         """Return the k with the most descent per cost, within the density limits rounded up.
 
         Args:
@@ -52,11 +52,11 @@ class TunedDensity:
         """
         low, high = math.ceil(self.lowest * n), math.ceil(self.highest * n)
         bits = self.index_bits, self.value_bits
-        return best_count(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
+        return find_best_k(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
 
 
 @dataclass(frozen=True)
-class Warmup:
+class DensityWarmup:
     """The warm-up schedule that lowers the top-k density in stages. Local and stateless.
 
     Args:
@@ -73,16 +73,16 @@ class Warmup:
     volume: Callable[[float], float]
 
     @property
-    def stages(self) -> list[float]:
+    def stage_densities(self) -> list[float]:
         """The density of each warm-up stage, in order; 1 for a stage that runs dense."""
-        densities, density = [], FIRST_STAGE
+        densities, density = [], WARMUP_STAGE_RATIO
         while self.steps and density > self.target:
             densities.append(density if self.volume(density) < 1.0 else 1.0)
-            density *= FIRST_STAGE
+            density *= WARMUP_STAGE_RATIO
         return densities
 
     def density_at(self, step: int) -> float:
         """Return the top-k density at a step, counted from 0."""
         if step >= self.steps:
             return self.target
-        return self.stages[step * len(self.stages) // self.steps]
+        return self.stage_densities[step * len(self.stage_densities) // self.steps]

@@ -25,105 +25,113 @@ from collections.abc import Generator, Iterator, Sequence
 
 import numpy as np
 
-from hpctrain.compress.error_feedback_gpu import AnyFeedback
-from hpctrain.compress.sparse_codec import Coding, Header
-from hpctrain.compress.topk_select import NOTHING, Picked, Selector
-from hpctrain.exchange.topk.sparse_allgather import Agreed, Sparse, agreed, slots_in
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.sparse_codec import MessageHeader, SparseEncoding
+from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
+from hpctrain.exchange.topk.sparse_allgather import (
+    ReducedHeader,
+    SparseCollective,
+    reduce_headers,
+    split_into_slots,
+)
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
 
 
-class Exclusive(Sparse):
+class ExclusivePartitionCollective(SparseCollective):
     """Sparse collective in which each group selects the indices within its own partition.
 
     All groups then sum their values at those indices.
     """
 
-    def _divide(self) -> None:
+    def _partition_shard(self) -> None:
         self._bounds = [shard_bounds(self._n, part, self._size) for part in range(self._size)]
         self._n = self._bounds[0][1]
-        self._places = Coding(self._coding.index, "none")
-        self._numbers = Coding("none", self._coding.value)
+        self._index_coding = SparseEncoding(self._coding.index, "none")
+        self._value_coding = SparseEncoding("none", self._coding.value)
 
     @staticmethod
-    def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
+    def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the size of the receive buffer for up to `k` elements in all partitions."""
         part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
-        index_bytes = Coding(coding.index, "none").slot_bytes(part, k_part)
-        return size * (index_bytes + Coding("none", coding.value).slot_bytes(part, k_part))
+        index_bytes = SparseEncoding(coding.index, "none").slot_bytes(part, k_part)
+        return size * (index_bytes + SparseEncoding("none", coding.value).slot_bytes(part, k_part))
 
     @staticmethod
-    def sent_bytes(size: int, coding: Coding, k: int) -> float:
+    def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
         """Return the bytes that a group sends per step, without headers."""
-        values = Coding("none", coding.value).entry_bytes()
-        return k * (size - 1) / size * (coding.entry_bytes() + values)
+        values = SparseEncoding("none", coding.value).bytes_per_element()
+        return k * (size - 1) / size * (coding.bytes_per_element() + values)
 
     def set_count(self, k: int) -> None:
         """Set k, the number of elements sent per step, and lay out the message buffers."""
         self._k = -(-k // self._size)
         size, n, k_part = self._size, self._n, self._k
-        index_bytes = self._places.slot_bytes(n, k_part)
-        value_bytes = self._numbers.slot_bytes(n, k_part)
-        self._where = self._inbox[: size * index_bytes]
+        index_bytes = self._index_coding.slot_bytes(n, k_part)
+        value_bytes = self._value_coding.slot_bytes(n, k_part)
+        self._all_indices = self._inbox[: size * index_bytes]
         self._sums = self._inbox[size * index_bytes : size * (index_bytes + value_bytes)]
-        self._place_slots = slots_in(self._where, size, n, k_part, self._places)
-        self._sum_slots = slots_in(self._sums, size, n, k_part, self._numbers)
-        if self._me is not None:
-            self._my_places = np.zeros(index_bytes, np.uint8)
-            self._my_sums = np.zeros(value_bytes, np.uint8)
-            self._values, self._offers = np.zeros((2, size * value_bytes), np.uint8)
+        self._index_slots = split_into_slots(self._all_indices, size, n, k_part, self._index_coding)
+        self._sum_slots = split_into_slots(self._sums, size, n, k_part, self._value_coding)
+        if self._rank is not None:
+            self._local_indices = np.zeros(index_bytes, np.uint8)
+            self._local_sums = np.zeros(value_bytes, np.uint8)
+            self._values, self._received = np.zeros((2, size * value_bytes), np.uint8)
 
     def exchange(
         self,
         step: int,
         bucket: int,
-        feedback: AnyFeedback,
-        selector: Selector,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, Agreed]:
+    ) -> Generator[Handle, None, ReducedHeader]:
         """All-gather the selected indices, then all-reduce the values there. Collective."""
-        assert self._me is not None
+        assert self._rank is not None
         size, n, k_part = self._size, self._n, self._k
-        start, stop = self._bounds[(self._me + step) % size]
-        yield from feedback.ask_pick(k_part, start, stop)
-        finite = feedback.prepare_all()
-        picked = feedback.pick(selector, k_part, start, stop) if finite else NOTHING
-        header = Header(finite, feedback.residual_sq, wanted)
-        (out_slot,) = slots_in(self._my_places, 1, n, k_part, self._places)
-        out_slot.write(step, bucket, picked, header)
-        yield phases[0].iallgather(self._my_places, self._where)
-        decoded = [slot.read(step, bucket) for slot in self._place_slots]
-        outcome = agreed([header for header, _, _ in decoded])
+        start, stop = self._bounds[(self._rank + step) % size]
+        yield from feedback.prefetch_topk(k_part, start, stop)
+        finite = feedback.accumulate_all()
+        picked = feedback.select_topk(selector, k_part, start, stop) if finite else NO_ENTRIES
+        header = MessageHeader(finite, feedback.residual_sq, wanted)
+        (out_slot,) = split_into_slots(self._local_indices, 1, n, k_part, self._index_coding)
+        out_slot.encode(step, bucket, picked, header)
+        yield phases[0].iallgather(self._local_indices, self._all_indices)
+        decoded = [slot.decode(step, bucket) for slot in self._index_slots]
+        outcome = reduce_headers([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
         chosen = [
-            self._shift(group, step) + indices for group, (_, indices, _) in enumerate(decoded)
+            self._partition_start(group, step) + indices
+            for group, (_, indices, _) in enumerate(decoded)
         ]
         all_indices = np.concatenate(chosen)
-        yield from feedback.ask_values(all_indices)
+        yield from feedback.prefetch_values(all_indices)
         ends = np.cumsum([len(indices) for indices in chosen])
-        values = np.split(feedback.values(all_indices), ends[:-1])
-        slots = slots_in(self._values, size, n, k_part, self._numbers)
+        values = np.split(feedback.gather_values(all_indices), ends[:-1])
+        slots = split_into_slots(self._values, size, n, k_part, self._value_coding)
         for slot, indices, values_K in zip(slots, chosen, values, strict=True):
-            entries = Picked(indices, values_K, finite=True)
-            feedback.take(indices, slot.write(step, bucket, entries, header))
-        yield phases[1].ialltoall(self._values, self._offers)
-        total = np.zeros(len(chosen[self._me]), np.float32)
-        for slot in slots_in(self._offers, size, n, k_part, self._numbers):
-            total += slot.read(step, bucket)[2]
-        (out_slot,) = slots_in(self._my_sums, 1, n, k_part, self._numbers)
-        rounded = out_slot.write(step, bucket, Picked(chosen[self._me], total, finite=True), header)
-        feedback.take(chosen[self._me], rounded - total)
-        yield phases[2].iallgather(self._my_sums, self._sums)
+            entries = SparseEntries(indices, values_K, finite=True)
+            feedback.subtract_sent(indices, slot.encode(step, bucket, entries, header))
+        yield phases[1].ialltoall(self._values, self._received)
+        total = np.zeros(len(chosen[self._rank]), np.float32)
+        for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
+            total += slot.decode(step, bucket)[2]
+        (out_slot,) = split_into_slots(self._local_sums, 1, n, k_part, self._value_coding)
+        rounded = out_slot.encode(
+            step, bucket, SparseEntries(chosen[self._rank], total, finite=True), header
+        )
+        feedback.subtract_sent(chosen[self._rank], rounded - total)
+        yield phases[2].iallgather(self._local_sums, self._sums)
         return outcome
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield each partition's selected indices and the summed values to subtract. Local."""
-        for group, slot in enumerate(self._place_slots):
-            indices = self._shift(group, step) + slot.read(step, bucket)[1]
-            yield indices, self._sum_slots[group].read(step, bucket)[2]
+        for group, slot in enumerate(self._index_slots):
+            indices = self._partition_start(group, step) + slot.decode(step, bucket)[1]
+            yield indices, self._sum_slots[group].decode(step, bucket)[2]
 
-    def _shift(self, group: int, step: int) -> int:
+    def _partition_start(self, group: int, step: int) -> int:
         """Return the offset of the partition in which a group selects at this step."""
         return self._bounds[(group + step) % self._size][0]

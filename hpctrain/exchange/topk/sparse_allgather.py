@@ -19,25 +19,25 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.compress.error_feedback_gpu import AnyFeedback
-from hpctrain.compress.sparse_codec import Coding, Header, Slot
-from hpctrain.compress.topk_select import NOTHING, Selector
-from hpctrain.state import Span
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.sparse_codec import MessageHeader, MessageSlot, SparseEncoding
+from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
+from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import Communicator, Handle
 
 
 @dataclass(frozen=True)
-class Agreed:
+class ReducedHeader:
     """The message headers of all groups for one shard, combined; identical on all groups."""
 
     finite: bool = True
     residual_sq: float = 0.0
     """Sum over groups of their residuals' squared norms."""
-    wanted: float = 0.0
+    proposed_k: float = 0.0
     """Mean over groups of the k that they propose for the next step; 0 without tuning."""
 
 
-class Sparse(ABC):
+class SparseCollective(ABC):
     """Base class of the collectives that sum the top-k elements of one shard across groups.
 
     A group is a node or a rank that selects its own elements; one rank of each takes part.
@@ -52,23 +52,23 @@ class Sparse(ABC):
     """
 
     def __init__(
-        self, n: int, size: int, coding: Coding, inbox: np.ndarray, me: int | None
+        self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
     ) -> None:
-        self._n, self._size, self._coding, self._inbox, self._me = n, size, coding, inbox, me
-        self._divide()
+        self._n, self._size, self._coding, self._inbox, self._rank = n, size, coding, inbox, me
+        self._partition_shard()
         self.set_count(0)
 
-    def _divide(self) -> None:  # noqa: B027 - optional
+    def _partition_shard(self) -> None:  # noqa: B027 - optional
         """Split the shard into one partition per group, if the collective needs that. Local."""
 
     @staticmethod
     @abstractmethod
-    def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
+    def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the size of the receive buffer for up to `k` elements per group."""
 
     @staticmethod
     @abstractmethod
-    def sent_bytes(size: int, coding: Coding, k: int) -> float:
+    def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
         """Return the bytes that a group sends per step, without headers and unused capacity."""
 
     @abstractmethod
@@ -80,11 +80,11 @@ class Sparse(ABC):
         self,
         step: int,
         bucket: int,
-        feedback: AnyFeedback,
-        selector: Selector,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, Agreed]:
+    ) -> Generator[Handle, None, ReducedHeader]:
         """Select the top k, communicate them, and subtract them from the residual. Collective.
 
         It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
@@ -98,7 +98,7 @@ class Sparse(ABC):
         The values are to be subtracted at those indices. No index repeats within one pair.
         """
 
-    def pending(self, start: int) -> tuple[np.ndarray, tuple[Span, ...]]:
+    def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
         """Return the collective's own residual and its spans in the flat vector. Local.
 
         This is any residual outside the error feedback, as `undo` would leave it.
@@ -127,64 +127,70 @@ class Sparse(ABC):
         """Drop the snapshot of the collective's own residual. Local."""
 
 
-class Gather(Sparse):
+class SparseAllgather(SparseCollective):
     """Sparse collective in which every group all-gathers its top-k elements."""
 
     @staticmethod
-    def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
+    def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the size of the receive buffer for up to `k` elements per group."""
         return size * coding.slot_bytes(n, k)
 
     @staticmethod
-    def sent_bytes(size: int, coding: Coding, k: int) -> float:
+    def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
         """Return the bytes that a group sends per step, without headers."""
-        return k * (size - 1) * coding.entry_bytes()
+        return k * (size - 1) * coding.bytes_per_element()
 
     def set_count(self, k: int) -> None:
         """Set k, the number of elements sent per step, and lay out the message buffers."""
         self._k = k
         nbytes = self._coding.slot_bytes(self._n, k)
-        self._arrived = self._inbox[: self._size * nbytes]
+        self._received = self._inbox[: self._size * nbytes]
         self._outbox = np.zeros(nbytes, np.uint8)
-        self._slots = slots_in(self._arrived, self._size, self._n, k, self._coding)
-        self._out = Slot(self._outbox, self._n, k, self._coding)
+        self._slots = split_into_slots(self._received, self._size, self._n, k, self._coding)
+        self._out_slot = MessageSlot(self._outbox, self._n, k, self._coding)
 
     def exchange(
         self,
         step: int,
         bucket: int,
-        feedback: AnyFeedback,
-        selector: Selector,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, Agreed]:
+    ) -> Generator[Handle, None, ReducedHeader]:
         """Select the top k, subtract them from the residual, and all-gather them. Collective."""
-        yield from feedback.ask_pick(self._k)
-        entries = feedback.pick(selector, self._k)
-        header = Header(entries.finite, feedback.residual_sq, wanted)
+        yield from feedback.prefetch_topk(self._k)
+        entries = feedback.select_topk(selector, self._k)
+        header = MessageHeader(entries.finite, feedback.residual_sq, wanted)
         if entries.finite:
-            feedback.take(entries.indices_K, self._out.write(step, bucket, entries, header))
+            feedback.subtract_sent(
+                entries.indices_K, self._out_slot.encode(step, bucket, entries, header)
+            )
         else:
-            self._out.write(step, bucket, NOTHING, header)
-        yield phases[0].iallgather(self._outbox, self._arrived)
-        return agreed([slot.header(step, bucket) for slot in self._slots])
+            self._out_slot.encode(step, bucket, NO_ENTRIES, header)
+        yield phases[0].iallgather(self._outbox, self._received)
+        return reduce_headers([slot.decode_header(step, bucket) for slot in self._slots])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield each group's int64 indices in the shard and the values to subtract. Local."""
         for slot in self._slots:
-            yield slot.read(step, bucket)[1:]
+            yield slot.decode(step, bucket)[1:]
 
 
-def slots_in(memory: np.ndarray, size: int, n: int, capacity: int, coding: Coding) -> list[Slot]:
+def split_into_slots(
+    memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
+) -> list[MessageSlot]:
     """Split a byte buffer into `size` consecutive message slots. Local."""
     nbytes = coding.slot_bytes(n, capacity)
-    return [Slot(memory[i * nbytes : (i + 1) * nbytes], n, capacity, coding) for i in range(size)]
+    return [
+        MessageSlot(memory[i * nbytes : (i + 1) * nbytes], n, capacity, coding) for i in range(size)
+    ]
 
 
-def agreed(headers: Sequence[Header]) -> Agreed:
+def reduce_headers(headers: Sequence[MessageHeader]) -> ReducedHeader:
     """Combine the message headers of all groups into one summary. Local."""
-    return Agreed(
+    return ReducedHeader(
         all(header.finite for header in headers),
         sum(header.residual_sq for header in headers),
-        sum(header.wanted for header in headers) / len(headers),
+        sum(header.proposed_k for header in headers) / len(headers),
     )

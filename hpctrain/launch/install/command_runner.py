@@ -30,15 +30,15 @@ class SetupError(BackendError):
 
     def __init__(self, text: str, line: str = "") -> None:
         super().__init__(text)
-        self.line = line or " ".join(text.split())
+        self.summary = line or " ".join(text.split())
 
 
-def say(text: str) -> None:
+def print_progress(text: str) -> None:
     """Print a progress line and flush it."""
     print(text, flush=True)
 
 
-def digest(*parts: str | bytes | Path) -> str:
+def short_hash(*parts: str | bytes | Path) -> str:
     """Return a 16-digit SHA-256 hash of the given strings, bytes and file contents."""
     hasher = hashlib.sha256()
     for part in parts:
@@ -66,7 +66,7 @@ def clean_environment(bin_folder: Path) -> dict[str, str]:
     return env
 
 
-REMEDIES = (
+KNOWN_FAILURES = (
     (
         ("No space left on device", "Disk quota exceeded"),
         "The disk or the quota is full: set-up needs 6 GB here with a CUDA build of torch, 2 GB\n"
@@ -97,28 +97,30 @@ REMEDIES = (
 )
 
 
-def remedy(log_text: str) -> str:
+def suggest_remedy(log_text: str) -> str:
     """Return advice for a known failure in a command's output, or "" if none is recognised."""
-    for patterns, advice in REMEDIES:
+    for patterns, advice in KNOWN_FAILURES:
         if any(pattern in log_text for pattern in patterns):
             return advice
     return ""
 
 
-TELLING = re.compile(r"CMake Error|fatal error|: error:|undefined reference|cannot find|Killed")
+ERROR_LINE_PATTERN = re.compile(
+    r"CMake Error|fatal error|: error:|undefined reference|cannot find|Killed"
+)
 
 
-def telling_line(output: str) -> str:
+def find_error_line(output: str) -> str:
     """Return the first error line in the output of a failed build, or else its last line."""
     lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
     for number, line in enumerate(lines):
-        if TELLING.search(line):
+        if ERROR_LINE_PATTERN.search(line):
             # cmake prints the location on this line and the reason on the next.
             return " ".join(lines[number : number + 2]) if line.endswith(":") else line
     return lines[-1] if lines else "it printed nothing"
 
 
-class Commands:
+class CommandRunner:
     """Runs installation commands sequentially and appends their output to one log file."""
 
     def __init__(self, log: Path, env: Mapping[str, str], keep_open: Sequence[int] = ()) -> None:
@@ -146,7 +148,9 @@ class Commands:
             start = log_file.tell()
             try:
                 env = {**self.env, **(extra or {})}
-                code = self._wait(command, env, log_file.fileno(), log_file.fileno(), limit_s)
+                code = self._spawn_and_wait(
+                    command, env, log_file.fileno(), log_file.fileno(), limit_s
+                )
                 outcome = f"failed with code {code}"
             except subprocess.TimeoutExpired:
                 code, outcome = -1, f"was not done after {limit_s:.0f} s"
@@ -155,8 +159,8 @@ class Commands:
         with self.log.open("rb") as source:
             source.seek(start)
             output = source.read().decode(errors="replace")
-        advice = remedy(output)
-        reason = " ".join(advice.split()) or telling_line(output)
+        advice = suggest_remedy(output)
+        reason = " ".join(advice.split()) or find_error_line(output)
         tail = "\n".join("  | " + line for line in output.splitlines()[-25:])
         raise SetupError(
             f"{description} {outcome}:\n{tail}\n"
@@ -165,15 +169,15 @@ class Commands:
             f"{description} {outcome}: {reason} (all output: {self.log})",
         )
 
-    def talk(self, command: Sequence[str | Path]) -> str:
+    def run_with_live_output(self, command: Sequence[str | Path]) -> str:
         """Run a command with its stdout on the terminal; return its stderr if it fails, else ""."""
         with tempfile.TemporaryFile() as errors:
-            code = self._wait(command, self.env, None, errors.fileno(), None)
+            code = self._spawn_and_wait(command, self.env, None, errors.fileno(), None)
             errors.seek(0)
             stderr = errors.read().decode(errors="replace").strip()
         return (stderr or f"{command[0]} ended with code {code}") if code else ""
 
-    def _wait(
+    def _spawn_and_wait(
         self,
         command: Sequence[str | Path],
         env: Mapping[str, str],
@@ -230,7 +234,7 @@ def run_probe(
 
 
 @contextlib.contextmanager
-def locked(path: Path, task: str) -> Iterator[list[int]]:
+def hold_file_lock(path: Path, task: str) -> Iterator[list[int]]:
     """Hold an exclusive file lock, and yield the descriptors that child processes must inherit.
 
     The lock is released when the process ends. `task` names the work in the waiting message.
@@ -241,10 +245,12 @@ def locked(path: Path, task: str) -> Iterator[list[int]]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say(f"another {task} is at work: waiting for it (lock: {path})")
+            print_progress(f"another {task} is at work: waiting for it (lock: {path})")
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         except OSError:
-            say(f"note: {path.parent} is on a file system without locks; run one {task} at a time")
+            print_progress(
+                f"note: {path.parent} is on a file system without locks; run one {task} at a time"
+            )
         yield [descriptor]
     finally:
         os.close(descriptor)
@@ -294,7 +300,7 @@ def check_compiler(env: Mapping[str, str]) -> None:
         raise SetupError(f"{compiler} does not compile C++17:\n{result.stderr.strip()}\n{advice}")
 
 
-class Clock:
+class Stopwatch:
     """A stopwatch whose string form is the elapsed time in seconds, for progress lines."""
 
     def __init__(self) -> None:

@@ -13,12 +13,16 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from hpctrain.launch.install.command_runner import run_probe, say, telling_line
+from hpctrain.launch.install.command_runner import find_error_line, print_progress, run_probe
 
-HOMES = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
+CUDA_HOME_VARS = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
 """Environment variables that can point to a CUDA toolkit, the most specific first."""
-WITH_NCCL = {"HOROVOD_GPU": "CUDA", "HOROVOD_GPU_OPERATIONS": "NCCL", "HOROVOD_NCCL_LINK": "SHARED"}
-PROBE = """#include <cuda_runtime.h>
+NCCL_BUILD_ENV = {
+    "HOROVOD_GPU": "CUDA",
+    "HOROVOD_GPU_OPERATIONS": "NCCL",
+    "HOROVOD_NCCL_LINK": "SHARED",
+}
+PROBE_SOURCE = """#include <cuda_runtime.h>
 #include <nccl.h>
 #if CUDART_VERSION / 1000 != {major}
 #error this toolkit is not of CUDA {major}, which torch is built for
@@ -31,7 +35,7 @@ int main() {{
 """
 
 
-def choose(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str] | None]:
+def choose_gpu_build(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str] | None]:
     """Decide whether to build Horovod with NCCL; return a wheel-name tag and the build variables.
 
     The variables are None for a build that uses only host memory.
@@ -44,18 +48,20 @@ def choose(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str
         return "", {}  # the site's settings apply; their hash is part of the wheel's name
     if cuda is None:
         return "", None
-    home, problem = find(cuda, env)
+    home, problem = find_cuda_toolkit(cuda, env)
     if problem:
-        say(f"horovod: for host memory; for GPUs it needs a whole CUDA toolkit and NCCL: {problem}")
+        print_progress(
+            f"horovod: for host memory; for GPUs it needs a whole CUDA toolkit and NCCL: {problem}"
+        )
         return "host", None
-    say(f"horovod: for GPUs, with NCCL and the CUDA toolkit in {home}")
+    print_progress(f"horovod: for GPUs, with NCCL and the CUDA toolkit in {home}")
     path = os.pathsep.join([env["PATH"], f"{home}/bin"])
-    return "nccl", {**WITH_NCCL, "CUDA_HOME": home, "HOROVOD_CUDA_HOME": home, "PATH": path}
+    return "nccl", {**NCCL_BUILD_ENV, "CUDA_HOME": home, "HOROVOD_CUDA_HOME": home, "PATH": path}
 
 
-def find(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
+def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
     """Return the CUDA toolkit's folder, and a one-line reason if it is unusable (else "")."""
-    homes = [str(Path(env[name], "bin")) for name in HOMES if env.get(name)]
+    homes = [str(Path(env[name], "bin")) for name in CUDA_HOME_VARS if env.get(name)]
     nvcc = shutil.which("nvcc", path=os.pathsep.join([*homes, env.get("PATH", "")]))
     if nvcc is None:
         return "", "no nvcc on PATH"
@@ -63,12 +69,12 @@ def find(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
     nccl = env.get("HOROVOD_NCCL_HOME")
     folders = [f"-I{nccl}/include", f"-L{nccl}/lib"] if nccl else []
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
-        Path(folder, "probe.cu").write_text(PROBE.format(major=cuda.split(".")[0]))
+        Path(folder, "probe.cu").write_text(PROBE_SOURCE.format(major=cuda.split(".")[0]))
         for runtime in ("shared", "static"):
             command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
             result = run_probe(command, env, folder)
             if result.returncode != 0:
-                return "", telling_line(result.stderr)
+                return "", find_error_line(result.stderr)
             # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.
             top_dirs = (
                 line[7:] for line in result.stderr.splitlines() if line.startswith("#$ TOP=")

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from hpctrain.launch.install.command_runner import SetupError, find_executable, run_probe
 
-LAUNCHERS = ("mpirun", "mpiexec")
-COMPILERS = ("mpicxx", "mpic++", "mpiCC")
+MPI_LAUNCHERS = ("mpirun", "mpiexec")
+MPI_COMPILERS = ("mpicxx", "mpic++", "mpiCC")
 
-PROBE = """#include <mpi.h>
+PROBE_SOURCE = """#include <mpi.h>
 #include <cstdio>
 int main() {
   char text[MPI_MAX_LIBRARY_VERSION_STRING];
@@ -31,7 +31,7 @@ class SiteMpi:
     mpirun: Path
     mpicxx: Path
 
-    def identity(self) -> str:
+    def fingerprint(self) -> str:
         """Return a string that changes when another MPI is loaded or this one is upgraded."""
         parts = []
         for path in (self.mpirun, self.mpicxx):
@@ -41,7 +41,7 @@ class SiteMpi:
         return "\n".join(parts)
 
 
-def without(folder: Path, search_path: str) -> str:
+def remove_from_path(folder: Path, search_path: str) -> str:
     """Return a PATH without its entries inside `folder`, such as those of an activated .venv."""
     excluded = folder.resolve()
     entries = [
@@ -52,10 +52,10 @@ def without(folder: Path, search_path: str) -> str:
     return os.pathsep.join(entries)
 
 
-def find(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
+def find_site_mpi(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
     """Return the site's MPI installation or None, and a note if an incomplete one was found."""
-    path = without(venv, search_path)
-    mpirun, mpicxx = find_executable(LAUNCHERS, path), find_executable(COMPILERS, path)
+    path = remove_from_path(venv, search_path)
+    mpirun, mpicxx = find_executable(MPI_LAUNCHERS, path), find_executable(MPI_COMPILERS, path)
     if mpirun and mpicxx:
         return SiteMpi(Path(mpirun), Path(mpicxx)), ""
     if mpirun:
@@ -71,13 +71,13 @@ def find(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
     return None, ""
 
 
-def library_version(text: str) -> str:
+def parse_library_version(text: str) -> str:
     """Extract the MPI library's name and version from the output of MPI_Get_library_version."""
     first = text.strip().splitlines()[0] if text.strip() else ""
     return " ".join(first.split(",")[0].split())
 
 
-def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
+def query_mpicxx_library(mpicxx: Path | str, env: Mapping[str, str]) -> str:
     """Compile and run a probe with `mpicxx`; return the version of the MPI library that it links.
 
     Raises:
@@ -86,7 +86,7 @@ def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         program = source.with_suffix("")
-        source.write_text(PROBE)
+        source.write_text(PROBE_SOURCE)
         for command in ([str(mpicxx), str(source), "-o", str(program)], [str(program)]):
             result = run_probe(command, env)
             if result.returncode != 0:
@@ -95,14 +95,14 @@ def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
                     f"{result.returncode}:\n{(result.stderr or result.stdout).strip()}\n"
                     "Repair that MPI, or load another one, or take it off PATH."
                 )
-    return library_version(result.stdout)
+    return parse_library_version(result.stdout)
 
 
-def version_of_mpi4py(python: Path | str, env: Mapping[str, str]) -> str:
+def query_mpi4py_library(python: Path | str, env: Mapping[str, str]) -> str:
     """Return the version of the MPI library that mpi4py loads in `python`, or "" if none."""
     code = (
         "import mpi4py; mpi4py.rc.initialize = False\n"
         "from mpi4py import MPI; print(MPI.Get_library_version())"
     )
     result = run_probe([python, "-c", code], env)
-    return "" if result.returncode else library_version(result.stdout)
+    return "" if result.returncode else parse_library_version(result.stdout)

@@ -12,16 +12,16 @@ from pathlib import Path
 
 log = logging.getLogger(__name__)
 
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 """The errno values for a full disk and for an exceeded quota."""
 _BLOCK_BYTES = 1 << 22
 
 
-OWNER_ONLY = 0o600
+PRIVATE_MODE = 0o600
 """The permissions with which a file that may hold passwords is created."""
 
 
-def write_durably(path: Path, data: bytes, mode: int = 0o666) -> None:
+def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
     """Replace a file's content atomically and fsync it: readers see the old or the new. Local.
 
     Args:
@@ -34,7 +34,7 @@ def write_durably(path: Path, data: bytes, mode: int = 0o666) -> None:
     """
     temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(_made(temp, mode), "wb") as file:
+        with open(_create_exclusive(temp, mode), "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
@@ -42,10 +42,10 @@ def write_durably(path: Path, data: bytes, mode: int = 0o666) -> None:
     except OSError:
         temp.unlink(missing_ok=True)
         raise
-    sync_folder(path.parent)
+    fsync_folder(path.parent)
 
 
-def copy_durably(path: Path, size_bytes: int, before: Callable[[], None]) -> None:
+def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> None:
     """Truncate a file by atomically replacing it with a copy of its first bytes. Local.
 
     Args:
@@ -58,7 +58,7 @@ def copy_durably(path: Path, size_bytes: int, before: Callable[[], None]) -> Non
     """
     temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(path, "rb") as old, open(_made(temp), "wb") as new:
+        with open(path, "rb") as old, open(_create_exclusive(temp), "wb") as new:
             left_bytes = size_bytes
             while block := old.read(min(left_bytes, _BLOCK_BYTES)):
                 new.write(block)
@@ -70,10 +70,10 @@ def copy_durably(path: Path, size_bytes: int, before: Callable[[], None]) -> Non
     except BaseException:
         temp.unlink(missing_ok=True)
         raise
-    sync_folder(path.parent)
+    fsync_folder(path.parent)
 
 
-def _made(path: Path, mode: int = 0o666) -> int:
+def _create_exclusive(path: Path, mode: int = 0o666) -> int:
     """Create a new file and return its descriptor, never following an existing file or link."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
@@ -83,7 +83,9 @@ def _made(path: Path, mode: int = 0o666) -> int:
         return os.open(path, flags, mode)
 
 
-def still_at(path: Path, descriptor: int, before: Callable[[], None] = lambda: None) -> int:
+def reopen_if_replaced(
+    path: Path, descriptor: int, before: Callable[[], None] = lambda: None
+) -> int:
     """Return a descriptor that appends to `path`, reopening it if it was replaced. Local.
 
     If the user removed the file while the run writes it, it is recreated with its full content.
@@ -105,7 +107,7 @@ def still_at(path: Path, descriptor: int, before: Callable[[], None] = lambda: N
         temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
         try:
             source = f"/proc/self/fd/{descriptor}"
-            with open(source, "rb") as old, open(_made(temp), "wb") as new:
+            with open(source, "rb") as old, open(_create_exclusive(temp), "wb") as new:
                 shutil.copyfileobj(old, new)
             os.replace(temp, path)
         except OSError:
@@ -117,7 +119,7 @@ def still_at(path: Path, descriptor: int, before: Callable[[], None] = lambda: N
     return reopened
 
 
-def sync_file(path: Path) -> None:
+def fsync_file(path: Path) -> None:
     """Flush a file's content to the disk. Local."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -126,7 +128,7 @@ def sync_file(path: Path) -> None:
         os.close(descriptor)
 
 
-def sync_folder(path: Path) -> None:
+def fsync_folder(path: Path) -> None:
     """Flush a folder's directory entries to the disk, which makes a rename durable. Local."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -139,7 +141,7 @@ def sync_folder(path: Path) -> None:
         os.close(descriptor)
 
 
-def error_number(error: BaseException) -> int:
+def get_errno(error: BaseException) -> int:
     """Return the errno of an exception, or 0 if it has none. Local.
 
     safetensors raises its own exception type, whose message contains the errno.
@@ -150,10 +152,10 @@ def error_number(error: BaseException) -> int:
     return int(match[1]) if match else 0
 
 
-def reason(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an exception's OS message ("No space left on device"), else its type and text.
 
     Local.
     """
-    number = error_number(error)
+    number = get_errno(error)
     return os.strerror(number) if number else f"{type(error).__name__}: {error}"

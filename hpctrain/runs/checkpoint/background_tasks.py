@@ -13,45 +13,47 @@ import os
 import threading
 from collections.abc import Callable
 
-from hpctrain.runs.checkpoint.atomic_io import error_number, reason
-from hpctrain.runs.io_timeout import ended, until
+from hpctrain.runs.checkpoint.atomic_io import describe_error, get_errno
+from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
 
 log = logging.getLogger(__name__)
 
-DIVERGED = errno.EDOM
+NON_FINITE_ERRNO = errno.EDOM
 """The errno with which a task reports that the state contains inf or NaN."""
 
-_RANKS = 1 << 24
-_ERRORS = 1 << 8
+_MAX_RANKS = 1 << 24
+_MAX_ERRNO = 1 << 8
 
 
-class Jobs:
+class BackgroundTasks:
     """Runs one rank's background tasks in turn, and encodes their progress for an all-reduce."""
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
-        self.job = 0
+        self.task_id = 0
         """The number of the most recently started task."""
-        self.problem = ""
+        self.last_error = ""
         """The error message of this rank's last failed task."""
         self._thread: threading.Thread | None = None
-        self._done = 0
-        self._failed = 0
+        self._last_finished = 0
+        self._failure_code = 0
 
-    def begin(self, name: str, work: Callable[[], None] | None) -> None:
+    def start_task(self, name: str, work: Callable[[], None] | None) -> None:
         """Start the next task in a thread. `work` is None if this rank has no part in it. Local."""
-        self.job += 1
+        self.task_id += 1
         self._thread = None
         if work is None:
-            self._done = self.job
+            self._last_finished = self.task_id
             return
         # Daemon: a run that dies of an error must not wait for a slow disk.
-        self._thread = threading.Thread(target=self._run, args=(name, work), name=name, daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_task, args=(name, work), name=name, daemon=True
+        )
         try:
             self._thread.start()
         except RuntimeError:  # Python 3.12 starts no thread for a checkpoint at exit
             self._thread = None
-            self._run(name, work)
+            self._run_task(name, work)
 
     def join(self) -> None:
         """Block until this rank's part of the current task has finished. Local.
@@ -60,46 +62,46 @@ class Jobs:
             WriteError: The task has not finished within the I/O timeout.
         """
         if self._thread:
-            until(ended(self._thread), self._thread.name)
+            wait_for_io(make_thread_waiter(self._thread), self._thread.name)
 
-    def numbers(self) -> tuple[float, float]:
+    def progress_values(self) -> tuple[float, float]:
         """Return this rank's encoded (progress, failure) values for a max all-reduce. Local.
 
         Progress is negated, so that the maximum is that of the slowest rank.
         """
-        done = self._done  # read first: a task records its failure before its end
-        return float(-done), float(self._failed)
+        done = self._last_finished  # read first: a task records its failure before its end
+        return float(-done), float(self._failure_code)
 
-    def ended(self, progress: float) -> bool:
+    def all_ranks_finished(self, progress: float) -> bool:
         """Return True if the all-reduced progress shows the task finished on every rank. Local."""
-        return -int(progress) >= self.job
+        return -int(progress) >= self.task_id
 
-    def failure(self, failed: float) -> str:
+    def describe_failure(self, failed: float) -> str:
         """Decode the all-reduced failure value to "rank N: reason", or "" if no rank failed. Local.
 
         Only a failure of the current task counts.
         """
-        rest, rank = divmod(int(failed), _RANKS)
-        task_id, number = divmod(rest, _ERRORS)
-        if task_id != self.job:
+        rest, rank = divmod(int(failed), _MAX_RANKS)
+        task_id, number = divmod(rest, _MAX_ERRNO)
+        if task_id != self.task_id:
             return ""
         if rank == self.rank:
-            return f"rank {rank}: {self.problem}"
+            return f"rank {rank}: {self.last_error}"
         return f"rank {rank}: {os.strerror(number) if number else 'see its log'}"
 
-    def error_number(self, failed: float) -> int:
+    def failure_errno(self, failed: float) -> int:
         """Decode the all-reduced failure value to the current task's errno, or 0 if none. Local."""
-        task_id, number = divmod(int(failed) // _RANKS, _ERRORS)
-        return number if task_id == self.job else 0
+        task_id, number = divmod(int(failed) // _MAX_RANKS, _MAX_ERRNO)
+        return number if task_id == self.task_id else 0
 
-    def _run(self, name: str, work: Callable[[], None]) -> None:
+    def _run_task(self, name: str, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # every failure must reach the training loop
-            if error_number(error) != DIVERGED:
+            if get_errno(error) != NON_FINITE_ERRNO:
                 log.exception("%s failed", name)
-            self.problem = reason(error)
-            number = min(error_number(error), _ERRORS - 1)
+            self.last_error = describe_error(error)
+            number = min(get_errno(error), _MAX_ERRNO - 1)
             # The value is all-reduced as float64, whose 53 bits allow a million tasks.
-            self._failed = (self.job * _ERRORS + number) * _RANKS + self.rank
-        self._done = self.job
+            self._failure_code = (self.task_id * _MAX_ERRNO + number) * _MAX_RANKS + self.rank
+        self._last_finished = self.task_id

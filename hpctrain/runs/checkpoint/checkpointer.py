@@ -30,13 +30,13 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpctrain.clock import Every
+from hpctrain.clock import IntervalTrigger
 from hpctrain.errors import HpctrainError, NonFinite, WriteError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.atomic_io import NO_ROOM
-from hpctrain.runs.checkpoint.background_tasks import DIVERGED, Jobs
-from hpctrain.runs.checkpoint.non_finite_check import FiniteCheck
-from hpctrain.runs.checkpoint.snapshot import Snapshot, SnapshotMemory, write_files
+from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS
+from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, BackgroundTasks
+from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
+from hpctrain.runs.checkpoint.snapshot import Snapshot, SnapshotMemory, write_snapshot
 from hpctrain.runs.config import CheckpointConfig
 from hpctrain.state import State
 
@@ -44,12 +44,12 @@ log = logging.getLogger(__name__)
 
 SavePhase = Literal["idle", "writing", "committing", "discarding"]
 
-N_NUMBERS = 3
+N_PROGRESS_VALUES = 3
 """The length of the list that `Checkpointer.progress_values()` returns."""
 
-_BY_ITSELF_S = 600.0
-_VISIBLE_WITHIN_S = 60.0
-_NO_ROOM = {os.strerror(number) for number in NO_ROOM}
+_DEFAULT_INTERVAL_S = 600.0
+_VISIBILITY_TIMEOUT_S = 60.0
+_DISK_FULL_MESSAGES = {os.strerror(number) for number in DISK_FULL_ERRNOS}
 
 
 @dataclass(frozen=True)
@@ -103,12 +103,12 @@ class Checkpointer:
         """The step of the newest checkpoint that is known to be valid."""
         self.save_s = 0.0
         """The longest time from copy to commit so far, or 0. Used to stop before a time limit."""
-        self.last: SaveOutcome | None = None
+        self.last_outcome: SaveOutcome | None = None
         self.before_change: Callable[[], None] = lambda: None
         """Called on rank 0 before a checkpoint is published or deleted; raises to prevent that. An
         OSError does not prevent a deletion, which may free the space that was missing.
         """
-        self.finite_check: FiniteCheck | None = None
+        self.finite_check: NonFiniteCheck | None = None
         """Prevents a state with inf or NaN from being saved."""
         self.may_recover = False
         """True if training continues after inf or NaN, as when a leader restores a replica."""
@@ -116,34 +116,34 @@ class Checkpointer:
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
         self._clock = clock
-        self._host = SnapshotMemory(rank, size)
-        self._jobs = Jobs(rank)
-        self._saves = 0
+        self._snapshot_memory = SnapshotMemory(rank, size)
+        self._tasks = BackgroundTasks(rank)
+        self._n_started = 0
         self._overdue = False
-        self._by_step = Every(config.every_steps)
-        self._by_step.due(saved_step or 0)
-        self._every_s = config.every_s or (math.inf if config.every_steps else _BY_ITSELF_S)
+        self._step_trigger = IntervalTrigger(config.every_steps)
+        self._step_trigger.should_fire(saved_step or 0)
+        self._every_s = config.every_s or (math.inf if config.every_steps else _DEFAULT_INTERVAL_S)
         self._last_save_s = clock()
-        self._wanted = 0.0
+        self._requested_save = 0.0
         self._failure = ""
-        self._last_saves = 0
+        self._n_final_saves = 0
         """The number of checkpoints attempted since the run's last step."""
         self._step = 0
         self._started_s = 0.0
         self._stall_s = 0.0
         self._bytes = 0
 
-    def reserve(self, parts: dict[str, State]) -> None:
+    def preallocate(self, parts: dict[str, State]) -> None:
         """Allocate the snapshot's host memory now, so the first checkpoint stalls less. Local."""
-        self._host.take(0, parts)
+        self._snapshot_memory.take_snapshot(0, parts)
 
-    def numbers(self) -> list[float]:
+    def progress_values(self) -> list[float]:
         """Return this rank's checkpoint progress as floats for a max all-reduce. Local.
 
         The last value is rank 0's request for a checkpoint when the time interval has passed.
         """
         due = self.rank == 0 and self._clock() - self._last_save_s >= self._every_s
-        return [*self._jobs.numbers(), float(self._saves + 1) if due else 0.0]
+        return [*self._tasks.progress_values(), float(self._n_started + 1) if due else 0.0]
 
     def advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
         """Advance the checkpoint state machine with the all-reduced `progress_values`. Local.
@@ -157,20 +157,20 @@ class Checkpointer:
             WriteError: On all ranks, if a checkpoint failed and `on_error` is "stop".
             NonFinite: On all ranks, if the state contained inf or NaN.
         """
-        outcome = self._advance(reduced)
+        outcome = self._advance_phase(reduced)
         if outcome and not outcome.ok:
             is_fatal = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
             if is_fatal:
-                raise self._error(outcome)
+                raise self._make_error(outcome)
         return outcome
 
-    def due(self, step: int) -> bool:
+    def should_save(self, step: int) -> bool:
         """Return True if a checkpoint is due after `step`. Local; identical on all ranks.
 
         Call it once per step. A checkpoint that falls due while the previous one is being written
         is postponed until that one has finished.
         """
-        if self._by_step.due(step) or self._wanted == self._saves + 1:
+        if self._step_trigger.should_fire(step) or self._requested_save == self._n_started + 1:
             if self.phase != "idle" and not self._overdue:
                 log.info("checkpoint of step %d waits: step %d is under way", step, self._step)
             self._overdue = True
@@ -189,17 +189,17 @@ class Checkpointer:
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
         self._started_s = self._clock()
-        snapshot = self._host.take(step, parts, additions)
+        snapshot = self._snapshot_memory.take_snapshot(step, parts, additions)
         self._step, self._bytes = step, snapshot.nbytes
-        self._saves += 1
+        self._n_started += 1
         self._overdue = False
         self._last_save_s = self._started_s
         self._failure, self._diverged, self._diverged_key = "", False, None
-        self._begin("writing", lambda: self._write(snapshot))
+        self._start_phase("writing", lambda: self._write_snapshot(snapshot))
         self._stall_s = self._clock() - self._started_s
         return self._stall_s
 
-    def drain(self, reduce_max: Callable[[np.ndarray], None]) -> SaveOutcome | None:
+    def wait_for_save(self, reduce_max: Callable[[np.ndarray], None]) -> SaveOutcome | None:
         """Wait for the checkpoint in progress, if any, and return its outcome. Collective.
 
         A failed checkpoint is returned, not raised.
@@ -209,13 +209,13 @@ class Checkpointer:
         """
         outcome = None
         while self.phase != "idle":
-            self._jobs.join()
-            vector = np.array(self.numbers())
+            self._tasks.join()
+            vector = np.array(self.progress_values())
             reduce_max(vector)
-            outcome = self._advance(vector.tolist())
+            outcome = self._advance_phase(vector.tolist())
         return outcome
 
-    def due_at_end(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
+    def should_save_final(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
         """Return True if a run that ends after `step` needs a final checkpoint. Local.
 
         It does if it `stopped` early, if `at_end` is set, if the previous checkpoint failed, or if
@@ -224,126 +224,126 @@ class Checkpointer:
         has changed since the last checkpoint without a step. The result is identical on all ranks.
         """
         if moved:
-            self._last_saves = 1
+            self._n_final_saves = 1
             return True
-        missing = self._overdue or (self.last is not None and not self.last.ok)
+        missing = self._overdue or (self.last_outcome is not None and not self.last_outcome.ok)
         is_needed = (stopped or self.config.at_end or missing) and self.saved_step != step
-        due = is_needed and self._last_saves < (2 if self._lacks_room else 1)
-        self._last_saves += due
+        due = is_needed and self._n_final_saves < (2 if self._is_disk_full else 1)
+        self._n_final_saves += due
         return due
 
-    def require_last(self) -> None:
+    def raise_if_last_failed(self) -> None:
         """Raise an error if the run's last checkpoint failed, regardless of `on_error`. Local.
 
         Raises:
             WriteError: On all ranks. The message names the newest valid checkpoint.
             NonFinite: On all ranks, if the state contained inf or NaN.
         """
-        if self.last is not None and not self.last.ok:
-            raise self._error(self.last)
+        if self.last_outcome is not None and not self.last_outcome.ok:
+            raise self._make_error(self.last_outcome)
 
     @property
-    def on_disk(self) -> str:
+    def resume_hint(self) -> str:
         """A sentence for error messages that names the newest valid checkpoint, if there is one."""
         if self.saved_step is None:
             return "No checkpoint is on disk"
         return f"The checkpoint of step {self.saved_step} is good on disk"
 
-    def _advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
-        progress, failed, self._wanted = reduced
-        if self.phase == "idle" or not self._jobs.ended(progress):
+    def _advance_phase(self, reduced: Sequence[float]) -> SaveOutcome | None:
+        progress, failed, self._requested_save = reduced
+        if self.phase == "idle" or not self._tasks.all_ranks_finished(progress):
             return None
         if self.phase == "discarding":
-            return self._end(ok=False)
-        self._failure = self._jobs.failure(failed)
-        if self._jobs.error_number(failed) == DIVERGED:
+            return self._finish_save(ok=False)
+        self._failure = self._tasks.describe_failure(failed)
+        if self._tasks.failure_errno(failed) == NON_FINITE_ERRNO:
             where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
             self._failure, self._diverged = f"inf or NaN in the state ({where})", True
         if self._failure:
-            self._begin("discarding", self._discard if self.rank == 0 else None)
+            self._start_phase("discarding", self._discard_checkpoint if self.rank == 0 else None)
             return None
         if self.phase == "writing":
-            self._begin("committing", self._commit if self.rank == 0 else None)
+            self._start_phase("committing", self._commit_checkpoint if self.rank == 0 else None)
             return None
-        return self._end(ok=True)
+        return self._finish_save(ok=True)
 
-    def _begin(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
+    def _start_phase(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
         self.phase = phase
-        self._jobs.begin(f"{phase} the checkpoint of step {self._step}", work)
+        self._tasks.start_task(f"{phase} the checkpoint of step {self._step}", work)
 
-    def _end(self, ok: bool) -> SaveOutcome:
+    def _finish_save(self, ok: bool) -> SaveOutcome:
         self.phase = "idle"
         save_s = self._clock() - self._started_s
         self.save_s = max(self.save_s, save_s)
         if ok:
             self.saved_step = self._step
-        self.last = SaveOutcome(
+        self.last_outcome = SaveOutcome(
             self._step, ok, self._stall_s, save_s, self._bytes, self._failure, self._diverged
         )
-        return self.last
+        return self.last_outcome
 
     @property
-    def _temporary(self) -> Path:
-        return self.folder / f"{manifest.folder_name(self._step)}.tmp-{self.attempt}"
+    def _temp_folder(self) -> Path:
+        return self.folder / f"{manifest.step_folder_name(self._step)}.tmp-{self.attempt}"
 
-    def _write(self, snapshot: Snapshot) -> None:
-        tensors = snapshot.replicated | snapshot.own
-        if self.finite_check and (key := self.finite_check.first_diverged(tensors)):
+    def _write_snapshot(self, snapshot: Snapshot) -> None:
+        tensors = snapshot.replicated | snapshot.local
+        if self.finite_check and (key := self.finite_check.find_non_finite(tensors)):
             self._diverged_key = key
             log.info("step %d is not saved: %s holds inf or NaN", snapshot.step, key)
-            raise OSError(DIVERGED, key)
-        write_files(snapshot, self._temporary)
+            raise OSError(NON_FINITE_ERRNO, key)
+        write_snapshot(snapshot, self._temp_folder)
 
-    def _commit(self) -> None:
+    def _commit_checkpoint(self) -> None:
         """Check all ranks' files, write the manifest, publish the checkpoint and prune. Rank 0."""
         files: dict[str, Any] = {}
         for rank in range(self.size):
-            path = self._temporary / f"{manifest.rank_name(rank)}.json"
+            path = self._temp_folder / f"{manifest.rank_stem(rank)}.json"
             _wait_until_visible(path)
             files |= json.loads(path.read_bytes())["files"]
-            files[path.name] = manifest.fingerprint(path)
+            files[path.name] = manifest.hash_file(path)
         for name, expected in files.items():
-            size_bytes = (self._temporary / name).stat().st_size
+            size_bytes = (self._temp_folder / name).stat().st_size
             if size_bytes != expected["bytes"]:
                 raise OSError(f"{name} has {size_bytes} bytes; {expected['bytes']} were written")
-        manifest.write_manifest(self._temporary, self._step, self.size, files)
+        manifest.write_manifest(self._temp_folder, self._step, self.size, files)
         self.before_change()
-        manifest.publish(self._temporary, self._step, self.attempt)
+        manifest.publish_checkpoint(self._temp_folder, self._step, self.attempt)
         try:
-            self._prune(self.config.keep)
+            self._delete_old_checkpoints(self.config.keep)
         except OSError as error:
             # The new checkpoint is complete; too many old ones are no reason to call it failed.
             log.warning("an old checkpoint could not be deleted: %s", error)
 
-    def _discard(self) -> None:
-        shutil.rmtree(self._temporary, ignore_errors=True)
-        if self._last_saves and self._lacks_room:
-            self._prune(self.config.keep - 1)
+    def _discard_checkpoint(self) -> None:
+        shutil.rmtree(self._temp_folder, ignore_errors=True)
+        if self._n_final_saves and self._is_disk_full:
+            self._delete_old_checkpoints(self.config.keep - 1)
 
-    def _prune(self, keep: int) -> None:
+    def _delete_old_checkpoints(self, keep: int) -> None:
         with suppress(OSError):
             self.before_change()
-        manifest.prune(self.folder, keep, self.attempt, self._refused)
+        manifest.prune_checkpoints(self.folder, keep, self.attempt, self._refused)
 
     @property
-    def _lacks_room(self) -> bool:
-        return self._failure.partition(": ")[2] in _NO_ROOM
+    def _is_disk_full(self) -> bool:
+        return self._failure.partition(": ")[2] in _DISK_FULL_MESSAGES
 
-    def _error(self, outcome: SaveOutcome) -> HpctrainError:
+    def _make_error(self, outcome: SaveOutcome) -> HpctrainError:
         if outcome.diverged:
             return NonFinite(
-                f"step {outcome.step} was not saved: {outcome.reason}. {self.on_disk}. Lower the "
+                f"step {outcome.step} was not saved: {outcome.reason}. {self.resume_hint}. Lower the "
                 "learning rate, clip the gradients or check the data before you start the run again"
             )
         return WriteError(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
-            f"{outcome.reason}. {self.on_disk}, and what was trained since is lost. Free space or "
+            f"{outcome.reason}. {self.resume_hint}, and what was trained since is lost. Free space or "
             "correct the permissions, then run the same command again with --resume auto"
         )
 
 
 def _wait_until_visible(path: Path) -> None:
     # A rank's file is on disk before it reports success, but NFS may show it here seconds later.
-    deadline = time.monotonic() + _VISIBLE_WITHIN_S
+    deadline = time.monotonic() + _VISIBILITY_TIMEOUT_S
     while not path.exists() and time.monotonic() < deadline:
         time.sleep(0.2)

@@ -27,37 +27,37 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.errors import DataError, UsageError, require_format
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.checkpoint.atomic_io import reason, sync_folder, write_durably
-from hpctrain.runs.discovery import nearby
-from hpctrain.runs.io_timeout import told
+from hpctrain.errors import DataError, UsageError, check_format
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.checkpoint.atomic_io import describe_error, fsync_folder, write_atomic
+from hpctrain.runs.discovery import suggest_runs
+from hpctrain.runs.io_timeout import warn_if_slow
 
 log = logging.getLogger(__name__)
 
 FORMAT = "hpctrain-checkpoint"
 VERSION = 1
 """The format version of all files of a checkpoint. It is checked before anything else."""
-LAID_OUT = 2
+VERSION_CHANNELS_LAST = 2
 """The version of state.json if flat vectors hold weights channels-last (`state.CHANNELS_LAST`). A
 reader of version 1 would misinterpret those vectors.
 """
-EXTENDED = 3
+VERSION_EXTENDED = 3
 """The version of state.json if a component has extra state or differs between ranks (`state.EXTRA`,
 `state.PER_RANK`). A reader of version 2 would drop that state.
 """
-MANIFEST = "manifest.json"
-STATE = "state.json"
-REPLICATED = "replicated.safetensors"
+MANIFEST_FILE = "manifest.json"
+STATE_FILE = "state.json"
+REPLICATED_FILE = "replicated.safetensors"
 
-_COMPLETE = re.compile(r"step-(\d{8,})(\.old-\d+)?")
-_LEFTOVER = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
-_MEMBER = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
+_COMPLETE_RE = re.compile(r"step-(\d{8,})(\.old-\d+)?")
+_LEFTOVER_RE = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
+_MEMBER_FILE_RE = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
 _CHUNK_BYTES = 1 << 22
 
 
 @dataclass(frozen=True)
-class Refusal:
+class RejectedCheckpoint:
     """The name of a checkpoint that failed verification, and the reason."""
 
     name: str
@@ -72,33 +72,33 @@ class VerifiedCheckpoint:
     step: int
     size: int
     """The world size at which the checkpoint was written."""
-    refused: tuple[Refusal, ...] = ()
+    rejected: tuple[RejectedCheckpoint, ...] = ()
 
 
-def folder_name(step: int) -> str:
+def step_folder_name(step: int) -> str:
     """Return the folder name of the checkpoint of `step`, such as "step-00000100". Local."""
     return f"step-{step:08d}"
 
 
-def rank_name(rank: int) -> str:
+def rank_stem(rank: int) -> str:
     """Return the stem of one rank's checkpoint file names, such as "rank-00002". Local."""
     return f"rank-{rank:05d}"
 
 
-def checkpoints(folder: Path) -> list[Path]:
+def list_checkpoints(folder: Path) -> list[Path]:
     """List the complete checkpoints in a folder, newest first, without verifying them. Local.
 
     Returns an empty list if the folder does not exist.
     """
     if not folder.is_dir():
         return []
-    matches = [(path, _COMPLETE.fullmatch(path.name)) for path in folder.iterdir()]
+    matches = [(path, _COMPLETE_RE.fullmatch(path.name)) for path in folder.iterdir()]
     # Of two of the same step the one without ".old" comes first: it is the newer.
     order = [(int(match[1]), match[2] is None, path) for path, match in matches if match]
     return [path for _, _, path in sorted(order, reverse=True)]
 
 
-def fingerprint(path: Path) -> dict[str, Any]:
+def hash_file(path: Path) -> dict[str, Any]:
     """Return a file's size and hash as `{"bytes": size, "sha256": hex digest}`. Local."""
     digest = hashlib.sha256()
     size_bytes = 0
@@ -116,11 +116,11 @@ def write_manifest(folder: Path, step: int, size: int, files: dict[str, Any]) ->
         OSError: The file cannot be written.
     """
     body = {"format": FORMAT, "version": VERSION, "step": step, "size": size, "files": files}
-    text = json.dumps({**body, "sha256": _own_sha256(body)}, indent=1)
-    write_durably(folder / MANIFEST, text.encode())
+    text = json.dumps({**body, "sha256": _hash_manifest(body)}, indent=1)
+    write_atomic(folder / MANIFEST_FILE, text.encode())
 
 
-def verify(folder: Path) -> VerifiedCheckpoint:
+def verify_checkpoint(folder: Path) -> VerifiedCheckpoint:
     """Check every file of a checkpoint against the sizes and hashes in its manifest. Local.
 
     Every file is read once.
@@ -129,22 +129,22 @@ def verify(folder: Path) -> VerifiedCheckpoint:
         DataError: A file is missing, truncated, changed or unlisted. The message names the first.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    file = folder / MANIFEST
+    file = folder / MANIFEST_FILE
     manifest = _read_manifest(file)
     files: dict[str, Any] = manifest["files"]
-    needed = {STATE, *(f"{rank_name(rank)}.json" for rank in range(manifest["size"]))}
-    needed |= {path.name for path in folder.iterdir() if _MEMBER.fullmatch(path.name)}
-    with told(f"checking {folder}"):
+    needed = {STATE_FILE, *(f"{rank_stem(rank)}.json" for rank in range(manifest["size"]))}
+    needed |= {path.name for path in folder.iterdir() if _MEMBER_FILE_RE.fullmatch(path.name)}
+    with warn_if_slow(f"checking {folder}"):
         for name in sorted(needed | set(files)):
-            if not _MEMBER.fullmatch(name):
+            if not _MEMBER_FILE_RE.fullmatch(name):
                 raise DataError(f"{file}: lists {name!r}, which is not part of the format")
             if name not in files:
                 raise DataError(f"{file}: does not list {name}")
-            _check_file(folder / name, files[name])
+            _check_size_and_hash(folder / name, files[name])
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
 
 
-def latest(folder: Path) -> VerifiedCheckpoint | None:
+def find_latest(folder: Path) -> VerifiedCheckpoint | None:
     """Return the newest valid checkpoint, or None if the folder has no checkpoints. Local, rank 0.
 
     A damaged checkpoint is logged with its file and reason, and the next older one is tried.
@@ -153,14 +153,16 @@ def latest(folder: Path) -> VerifiedCheckpoint | None:
         DataError: There are checkpoints, but all are damaged. The message lists them.
         NewerFormatError: A newer hpctrain wrote the newest undamaged checkpoint.
     """
-    rejected: list[Refusal] = []
-    for path in checkpoints(folder):
+    rejected: list[RejectedCheckpoint] = []
+    for path in list_checkpoints(folder):
         try:
-            valid = verify(path)
+            valid = verify_checkpoint(path)
         except DataError as error:
-            rejected.append(Refusal(path.name, str(error)))
+            rejected.append(RejectedCheckpoint(path.name, str(error)))
         except OSError as error:
-            rejected.append(Refusal(path.name, f"{error.filename or path}: {reason(error)}"))
+            rejected.append(
+                RejectedCheckpoint(path.name, f"{error.filename or path}: {describe_error(error)}")
+            )
         else:
             return VerifiedCheckpoint(valid.path, valid.step, valid.size, tuple(rejected))
         log.warning("checkpoint %s is not used: %s", path.name, rejected[-1].reason)
@@ -173,7 +175,7 @@ def latest(folder: Path) -> VerifiedCheckpoint | None:
     return None
 
 
-def named(path: Path) -> VerifiedCheckpoint:
+def find_at_path(path: Path) -> VerifiedCheckpoint:
     """Return the verified checkpoint at a user-given path: a step's folder, or a run's newest.
 
     Local.
@@ -182,31 +184,31 @@ def named(path: Path) -> VerifiedCheckpoint:
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    if path.is_dir() and (_COMPLETE.fullmatch(path.name) or (path / MANIFEST).is_file()):
-        return verify(path)
+    if path.is_dir() and (_COMPLETE_RE.fullmatch(path.name) or (path / MANIFEST_FILE).is_file()):
+        return verify_checkpoint(path)
     for folder in (path / "checkpoints", path):
-        if checkpoint := latest(folder):
+        if checkpoint := find_latest(folder):
             return checkpoint
     problem = "holds no checkpoint" if path.is_dir() else "is no folder"
     raise UsageError(
         f"{path} {problem}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
-        f"such as {Path('runs') / 'a' / 'checkpoints' / folder_name(100)}; {nearby(path)}"
+        f"such as {Path('runs') / 'a' / 'checkpoints' / step_folder_name(100)}; {suggest_runs(path)}"
     )
 
 
-def clean(folder: Path) -> None:
+def remove_leftovers(folder: Path) -> None:
     """Delete the half-written and half-deleted checkpoints of dead attempts. Local, rank 0.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """
     for path in sorted(folder.iterdir()) if folder.is_dir() else []:
-        match = _COMPLETE.fullmatch(path.name)
-        replaced = match and match[2] and (folder / folder_name(int(match[1]))).exists()
-        if _LEFTOVER.fullmatch(path.name) or replaced:
+        match = _COMPLETE_RE.fullmatch(path.name)
+        replaced = match and match[2] and (folder / step_folder_name(int(match[1]))).exists()
+        if _LEFTOVER_RE.fullmatch(path.name) or replaced:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def publish(temporary: Path, step: int, attempt: int) -> None:
+def publish_checkpoint(temporary: Path, step: int, attempt: int) -> None:
     """Rename a complete temporary checkpoint folder to its final name, durably. Local, rank 0.
 
     An older checkpoint of the same step, such as a rejected one, is replaced.
@@ -214,19 +216,21 @@ def publish(temporary: Path, step: int, attempt: int) -> None:
     Raises:
         OSError: The rename or the fsync fails.
     """
-    sync_folder(temporary)
-    final = temporary.with_name(folder_name(step))
+    fsync_folder(temporary)
+    final = temporary.with_name(step_folder_name(step))
     if final.exists():
         old = final.with_name(f"{final.name}.old-{attempt}")
         final.rename(old)
         temporary.rename(final)
-        _delete(old, attempt)
+        _delete_checkpoint(old, attempt)
     else:
         temporary.rename(final)
-    sync_folder(final.parent)
+    fsync_folder(final.parent)
 
 
-def prune(folder: Path, keep: int, attempt: int, rejected: Collection[str] = ()) -> None:
+def prune_checkpoints(
+    folder: Path, keep: int, attempt: int, rejected: Collection[str] = ()
+) -> None:
     """Delete all but the newest `keep` checkpoints. Local, rank 0.
 
     Those in `rejected` are neither counted nor deleted, since the user may want to inspect them.
@@ -234,12 +238,12 @@ def prune(folder: Path, keep: int, attempt: int, rejected: Collection[str] = ())
     Raises:
         OSError: A checkpoint cannot be deleted.
     """
-    valid = [path for path in checkpoints(folder) if path.name not in rejected]
+    valid = [path for path in list_checkpoints(folder) if path.name not in rejected]
     for path in valid[max(keep, 1) :]:
-        _delete(path, attempt)
+        _delete_checkpoint(path, attempt)
 
 
-def _delete(path: Path, attempt: int) -> None:
+def _delete_checkpoint(path: Path, attempt: int) -> None:
     # Renamed first: a kill half-way through must not leave a checkpoint that looks damaged.
     step = path.name.split(".")[0]
     trash = path.with_name(f"{step}.del-{attempt}")
@@ -248,13 +252,13 @@ def _delete(path: Path, attempt: int) -> None:
     shutil.rmtree(trash)
 
 
-def _own_sha256(body: dict[str, Any]) -> str:
+def _hash_manifest(body: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
 
 
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
-        manifest = json.loads(read_small(path))
+        manifest = json.loads(read_bounded(path))
         kind, version = manifest["format"], manifest["version"]
     except FileNotFoundError:
         raise DataError(f"{path}: is missing, so the checkpoint is not complete") from None
@@ -262,17 +266,17 @@ def _read_manifest(path: Path) -> dict[str, Any]:
         raise DataError(f"{path}: is damaged ({error})") from None
     if kind != FORMAT:
         raise DataError(f"{path}: is damaged (format {kind!r}, not {FORMAT!r})")
-    require_format(version, VERSION, path)
-    if manifest.pop("sha256", None) != _own_sha256(manifest):
+    check_format(version, VERSION, path)
+    if manifest.pop("sha256", None) != _hash_manifest(manifest):
         raise DataError(f"{path}: is damaged (its sha256 does not match)")
     return dict(manifest)
 
 
-def _check_file(path: Path, expected: dict[str, Any]) -> None:
+def _check_size_and_hash(path: Path, expected: dict[str, Any]) -> None:
     if path.is_symlink() or not path.is_file():
         raise DataError(f"{path}: is missing or not a plain file")
     size_bytes = path.stat().st_size
     if size_bytes != expected["bytes"]:
         raise DataError(f"{path}: has {size_bytes} bytes; the manifest says {expected['bytes']}")
-    if fingerprint(path)["sha256"] != expected["sha256"]:
+    if hash_file(path)["sha256"] != expected["sha256"]:
         raise DataError(f"{path}: is damaged (its sha256 does not match the manifest)")

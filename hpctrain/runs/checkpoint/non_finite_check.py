@@ -13,7 +13,7 @@ from hpctrain.state import State
 _CHECKED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
-class FiniteCheck:
+class NonFiniteCheck:
     """Finds unintended inf or NaN in model and optimizer tensors. Every method is local.
 
     Some values are not finite on purpose. Buffers, such as attention masks, may hold inf at any
@@ -28,16 +28,16 @@ class FiniteCheck:
     def __init__(self, initial: Mapping[str, State], parts: Collection[str]) -> None:
         self._parts = frozenset(parts)
         self._initial = {
-            f"{part}/{name}": _non_finite(placed.tensor)
+            f"{part}/{name}": _classify_non_finite(placed.tensor)
             for part in self._parts & initial.keys()
             for name, placed in initial[part].tensors.items()
         }
 
-    def first_diverged(self, tensors: Mapping[str, Tensor]) -> str | None:
+    def find_non_finite(self, tensors: Mapping[str, Tensor]) -> str | None:
         """Return the key ("part/name") of the first tensor with unintended inf or NaN, or None."""
         for key, tensor in tensors.items():
             part, _, name = key.partition("/")
-            if part not in self._parts or not (kind := _non_finite(tensor)):
+            if part not in self._parts or not (kind := _classify_non_finite(tensor)):
                 continue
             initial, is_buffer = self._initial.get(key), name.startswith("buffer.")
             if kind == "nan":
@@ -49,7 +49,7 @@ class FiniteCheck:
         return None
 
 
-def _non_finite(tensor: Tensor) -> str:
+def _classify_non_finite(tensor: Tensor) -> str:
     """Return "nan" if the tensor contains NaN, else "inf" if it contains inf, else "".
 
     It takes one pass over the tensor and makes no copy.

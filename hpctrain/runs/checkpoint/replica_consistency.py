@@ -15,14 +15,14 @@ from dataclasses import dataclass
 
 import torch
 
-from hpctrain.models.checksum import checksums
-from hpctrain.runs.io_timeout import ended, until
-from hpctrain.state import EXTRA, OWN, OWN_LAYOUT, PER_RANK, Placed, State
+from hpctrain.models.checksum import checksum_each
+from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
+from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class Expectation:
+class ConsistencySpec:
     """Specifies which tensors of a checkpoint component must be identical on all ranks.
 
     Attributes:
@@ -35,7 +35,7 @@ class Expectation:
     sharded: bool = False
 
 
-class Comparison:
+class ConsistencyCheck:
     """Compares checksums of the replicated tensors across ranks, for one checkpoint.
 
     Create it before the snapshot is copied, and call `finish` afterwards. Meanwhile, a thread
@@ -52,13 +52,15 @@ class Comparison:
         self,
         comm: Communicator,
         parts: Mapping[str, State],
-        expected: Mapping[str, Expectation],
+        expected: Mapping[str, ConsistencySpec],
         report: Callable[[str], None],
     ) -> None:
         self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
-        self._sums: dict[str, dict[str, str]] = {part: {} for part in expected}
-        self._thread = threading.Thread(target=self._sum_on_host, name="checksums", daemon=True)
-        self._is_summed = False
+        self._checksums: dict[str, dict[str, str]] = {part: {} for part in expected}
+        self._thread = threading.Thread(
+            target=self._checksum_in_background, name="checksums", daemon=True
+        )
+        self._is_host_done = False
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             self._thread.start()
 
@@ -68,21 +70,21 @@ class Comparison:
         Collective.
         """
         if self._thread.is_alive():
-            until(ended(self._thread), "computing the checksums of a checkpoint")
-        if not self._is_summed:  # without a thread, or to raise its error here
-            self._sum(on_host=True)
-        self._sum(on_host=False)
+            wait_for_io(make_thread_waiter(self._thread), "computing the checksums of a checkpoint")
+        if not self._is_host_done:  # without a thread, or to raise its error here
+            self._compute_checksums(on_host=True)
+        self._compute_checksums(on_host=False)
         counters = {part: json.dumps(self._parts[part].counters) for part in self._expected}
-        root_sums, root_counters = self._comm.broadcast_json([self._sums, counters])
+        root_sums, root_counters = self._comm.broadcast_json([self._checksums, counters])
         additions: dict[str, State] = {}
         differing: dict[str, list[str]] = {}
-        for part, sums in self._sums.items():
+        for part, sums in self._checksums.items():
             state = self._parts[part]
             names = [name for name, value in sums.items() if value != root_sums[part].get(name)]
-            local = {f"{OWN}.{name}": state.tensors[name].tensor for name in names}
+            local = {f"{LOCAL}.{name}": state.tensors[name].tensor for name in names}
             if sums.keys() != root_sums[part].keys() or counters[part] != root_counters[part]:
                 layout = json.dumps({"counters": state.counters, "tensors": list(sums)}).encode()
-                local[OWN_LAYOUT] = torch.frombuffer(bytearray(layout), dtype=torch.uint8)
+                local[LOCAL_LAYOUT] = torch.frombuffer(bytearray(layout), dtype=torch.uint8)
             additions[part] = State(
                 {name: Placed(t, "per_rank", "reset") for name, t in local.items()}
             )
@@ -91,10 +93,10 @@ class Comparison:
         by_rank = self._comm.allgather_json(differing)
         for part in self._expected:
             if ranks := {rank: d[part] for rank, d in enumerate(by_rank) if part in d}:
-                additions[part].counters[PER_RANK] = self._judge(part, ranks)
+                additions[part].counters[PER_RANK] = self._report_mismatches(part, ranks)
         return additions
 
-    def _judge(self, part: str, differing: Mapping[int, list[str]]) -> str:
+    def _report_mismatches(self, part: str, differing: Mapping[int, list[str]]) -> str:
         """Report tensors that must be identical but differ. Collective.
 
         Returns the name of the first differing tensor that is a shard, or "".
@@ -104,17 +106,17 @@ class Comparison:
         wrong = {rank: [n for n in names if n in equal] for rank, names in differing.items()}
         if wrong := {rank: names for rank, names in wrong.items() if names}:
             name = next(iter(wrong.values()))[0]
-            self._report(f"{self._suspects(part, name)} ({name.removeprefix('param.')})")
+            self._report(f"{self._describe_outliers(part, name)} ({name.removeprefix('param.')})")
         others = (name for names in differing.values() for name in names if name not in equal)
         shards = (name for name in others if not name.startswith(("buffer.", f"{EXTRA}.")))
         return next(shards, "") if expected.sharded else ""
 
-    def _suspects(self, part: str, name: str) -> str:
+    def _describe_outliers(self, part: str, name: str) -> str:
         """Name the ranks whose checksum of a tensor differs from the most common one.
 
         Collective.
         """
-        sums = self._comm.allgather_json(self._sums[part].get(name))
+        sums = self._comm.allgather_json(self._checksums[part].get(name))
         majority, hosts = max(sums, key=sums.count), self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
         suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
@@ -123,16 +125,16 @@ class Comparison:
             f"{sums.index(majority)}"
         )
 
-    def _sum_on_host(self) -> None:
+    def _checksum_in_background(self) -> None:
         with suppress(Exception):
-            self._sum(on_host=True)
-            self._is_summed = True
+            self._compute_checksums(on_host=True)
+            self._is_host_done = True
 
-    def _sum(self, *, on_host: bool) -> None:
-        for part, sums in self._sums.items():
+    def _compute_checksums(self, *, on_host: bool) -> None:
+        for part, sums in self._checksums.items():
             tensors = {
                 name: placed.tensor
                 for name, placed in self._parts[part].tensors.items()
                 if placed.placement == "replicated" and placed.tensor.is_cpu == on_host
             }
-            sums.update(zip(tensors, checksums(tensors.values()), strict=True))
+            sums.update(zip(tensors, checksum_each(tensors.values()), strict=True))

@@ -11,28 +11,28 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.runs.checkpoint.manifest import STATE
-from hpctrain.runs.checkpoint.snapshot import decode
-from hpctrain.runs.checkpoint.tensor_reader import Files, read_json
-from hpctrain.runs.io_timeout import told
+from hpctrain.runs.checkpoint.manifest import STATE_FILE
+from hpctrain.runs.checkpoint.snapshot import decode_counter
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, read_index
+from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import (
     CONTENT,
     EXTRA,
-    OWN,
-    OWN_LAYOUT,
+    LOCAL,
+    LOCAL_LAYOUT,
     PER_RANK,
     Counter,
-    Pieces,
+    PieceLayout,
     Placed,
-    Span,
     State,
-    plain_name,
+    StridedRange,
     shard_bounds,
+    strip_wrappers,
 )
 
 
-@told("reading the checkpoint")
-def load(
+@warn_if_slow("reading the checkpoint")
+def load_states(
     folder: Path,
     rank: int,
     size: int,
@@ -60,11 +60,13 @@ def load(
             state that is sharded over another number of ranks.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    state, files = read_json(folder / STATE), Files(folder, lazy)
+    state, files = read_index(folder / STATE_FILE), CheckpointReader(folder, lazy)
     same_size = size == state["size"]
-    parts = {part: _replicated(files, part, c, same_size) for part, c in state["parts"].items()}
+    parts = {
+        part: _load_replicated(files, part, c, same_size) for part, c in state["parts"].items()
+    }
     if not same_size:
-        _require_resizable(folder, parts, state["size"], size)
+        _check_resizable(folder, parts, state["size"], size)
     initial = initial or {}
     if missing := sorted(initial.keys() - parts.keys()):
         raise ConfigError(
@@ -79,17 +81,19 @@ def load(
         )
     old, new = (s.get("replicas", State()).counters for s in (parts, initial))
     if same_size:
-        tensors = _same_size(files, rank, size, same_replicas=new == old)
+        tensors = _load_rank_tensors(files, rank, size, same_replicas=new == old)
     else:
-        tensors = _resized(files, state["size"], rank, size)
-    tensors |= _repieced(files, state["size"], rank, initial, _count(new) / _count(old))
+        tensors = _reshard_tensors(files, state["size"], rank, size)
+    tensors |= _load_pieces(
+        files, state["size"], rank, initial, _count_replicas(new) / _count_replicas(old)
+    )
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return {part: _with_plain_names(_with_own(state)) for part, state in parts.items()}
+    return {part: _strip_wrapper_names(_apply_local_state(state)) for part, state in parts.items()}
 
 
-def _require_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
+def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
     """Raise `ConfigError` if a component's per-rank state cannot move to another world size."""
     for part, state in parts.items():
         if name := state.counters.get(PER_RANK):
@@ -101,15 +105,15 @@ def _require_resizable(folder: Path, parts: Mapping[str, State], before: int, no
             )
 
 
-def _with_own(state: State) -> State:
+def _apply_local_state(state: State) -> State:
     """Replace rank 0's tensors and counters with this rank's differing ones, where it saved any.
 
     `replica_consistency.py` describes how they are stored.
     """
-    local, counters = state.below(OWN).tensors, state.counters
-    tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{OWN}.")}
+    local, counters = state.below(LOCAL).tensors, state.counters
+    tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{LOCAL}.")}
     names: Collection[str] = tensors
-    if layout := local.pop(OWN_LAYOUT.removeprefix(f"{OWN}."), None):
+    if layout := local.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None):
         content = json.loads(layout.tensor.numpy().tobytes())
         counters, names = content["counters"], set(content["tensors"])
     elif text := local.pop("text", None):  # as releases up to 0.2.0 wrote it
@@ -124,12 +128,14 @@ def load_counters(folder: Path) -> dict[str, State]:
     Raises:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    parts = read_json(folder / STATE)["parts"]
-    decoded = {part: {n: decode(v) for n, v in c["counters"].items()} for part, c in parts.items()}
+    parts = read_index(folder / STATE_FILE)["parts"]
+    decoded = {
+        part: {n: decode_counter(v) for n, v in c["counters"].items()} for part, c in parts.items()
+    }
     return {part: State(counters=counters) for part, counters in decoded.items()}
 
 
-def load_part(folder: Path, part: str) -> State:
+def load_component(folder: Path, part: str) -> State:
     """Load one component from a verified checkpoint as if for a single rank. Local.
 
     Replicas that differ are averaged. Nothing else of the checkpoint is read.
@@ -138,27 +144,27 @@ def load_part(folder: Path, part: str) -> State:
         DataError: There is no such component, or the old ranks' tensors are inconsistent.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    index = read_json(folder / STATE)
+    index = read_index(folder / STATE_FILE)
     if part not in index["parts"]:
-        raise DataError(f"{folder / STATE}: has no part {part!r}: {', '.join(index['parts'])}")
-    files = Files(folder)
-    state = _replicated(files, part, index["parts"][part], same_size=index["size"] == 1)
-    for key, placed in _resized(files, index["size"], 0, 1, part=part).items():
+        raise DataError(f"{folder / STATE_FILE}: has no part {part!r}: {', '.join(index['parts'])}")
+    files = CheckpointReader(folder)
+    state = _load_replicated(files, part, index["parts"][part], same_size=index["size"] == 1)
+    for key, placed in _reshard_tensors(files, index["size"], 0, 1, part=part).items():
         state.tensors[key.split("/", 1)[1]] = placed
     for name, shape in state.counters.items():
         if name.startswith("shape."):  # a parameter that was sharded over the ranks
             key = f"param.{name.removeprefix('shape.')}"
-            if f"{part}/{key}" not in files.table(0):
+            if f"{part}/{key}" not in files.entries(0):
                 continue  # a replicated DTensor or a buffer
-            entry = files.table(0)[f"{part}/{key}"]
+            entry = files.entries(0)[f"{part}/{key}"]
             lengths = [int(length) for length in str(shape).split()]
-            pieces = Pieces(0, 1, (Span.whole(0, math.prod(lengths)),))
+            pieces = PieceLayout(0, 1, (StridedRange.contiguous(0, math.prod(lengths)),))
             target = Placed(torch.empty(0), "pieces", entry["resize"], pieces)
-            full = _assembled(files, f"{part}/{key}", index["size"], 0, target, 1.0)
+            full = _assemble_pieces(files, f"{part}/{key}", index["size"], 0, target, 1.0)
             assert full is not None
             full = full.to(getattr(torch, entry["dtype"]))
             state.tensors[key] = Placed(full.reshape(lengths))
-    return _with_plain_names(state)
+    return _strip_wrapper_names(state)
 
 
 def load_model(folder: Path) -> State:
@@ -167,64 +173,70 @@ def load_model(folder: Path) -> State:
     The several models of a custom training loop are returned as the state of their `nn.ModuleList`.
     `folder` and the errors are those of `load_component`.
     """
-    parts = read_json(folder / STATE)["parts"]
+    parts = read_index(folder / STATE_FILE)["parts"]
     models = [part for part in parts if part.startswith("model.")]
     if len(models) > 1:
         merged = State()
         for part in models:
-            state, number = load_part(folder, part), part.removeprefix("model.")
+            state, number = load_component(folder, part), part.removeprefix("model.")
             for name, placed in state.tensors.items():
                 kind, _, inner = name.partition(".")
                 if kind != EXTRA:
                     merged.tensors[f"{kind}.{number}.{inner}"] = placed
         return merged
-    state = load_part(folder, models[0] if models else "model")
+    state = load_component(folder, models[0] if models else "model")
     if "average" in parts:
-        state.tensors |= load_part(folder, "average").tensors
+        state.tensors |= load_component(folder, "average").tensors
     return state
 
 
-def _with_plain_names(state: State) -> State:
+def _strip_wrapper_names(state: State) -> State:
     """Remove the prefixes of wrappers such as torch.compile, which earlier releases saved.
 
     The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
     """
     packed = (CONTENT, EXTRA)
     counters = {
-        plain_name(name): plain_name(value) if type(value) is str and name not in packed else value
+        strip_wrappers(name): strip_wrappers(value)
+        if type(value) is str and name not in packed
+        else value
         for name, value in state.counters.items()
     }
-    return State({plain_name(name): placed for name, placed in state.tensors.items()}, counters)
+    return State({strip_wrappers(name): placed for name, placed in state.tensors.items()}, counters)
 
 
-def _replicated(files: Files, part: str, content: dict[str, Any], same_size: bool) -> State:
+def _load_replicated(
+    files: CheckpointReader, part: str, content: dict[str, Any], same_size: bool
+) -> State:
     """Load a component's counters and replicated tensors, which rank 0 wrote."""
-    state = State(counters={name: decode(v) for name, v in content["counters"].items()})
+    state = State(counters={name: decode_counter(v) for name, v in content["counters"].items()})
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
-            state.tensors[name] = files.placed(None, f"{part}/{name}", entry)
+            state.tensors[name] = files.load_placed(None, f"{part}/{name}", entry)
     return state
 
 
-def _same_size(files: Files, rank: int, size: int, *, same_replicas: bool) -> dict[str, Placed]:
+def _load_rank_tensors(
+    files: CheckpointReader, rank: int, size: int, *, same_replicas: bool
+) -> dict[str, Placed]:
     """Load this rank's non-replicated tensors, except `pieces`, at an unchanged world size."""
     tensors = {}
-    for key, entry in files.table(rank).items():
+    for key, entry in files.entries(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
             continue
-        tensors[key] = files.placed(entry.get("owner", rank), key, entry)
+        tensors[key] = files.load_placed(entry.get("owner", rank), key, entry)
     if not same_replicas:
-        tensors |= _resized(files, size, rank, size, only="replica")
+        tensors |= _reshard_tensors(files, size, rank, size, only="replica")
     return tensors
 
 
-def _count(replicas: Mapping[str, Counter]) -> int:
+def _count_replicas(replicas: Mapping[str, Counter]) -> int:
     """Return the number of replicas from the counters of the "replicas" component; 1 if absent."""
     return len(set(str(replicas.get("of_rank", "0")).split()))
 
 
-def _repieced(
-    files: Files, old_size: int, rank: int, initial: dict[str, State], share: float
+def _load_pieces(
+    files: CheckpointReader, old_size: int, rank: int, initial: dict[str, State], share: float
 ) -> dict[str, Placed]:
     """Load this rank's `pieces` tensors, combining the old groups that map to its group.
 
@@ -236,19 +248,19 @@ def _repieced(
         for name, placed in state.tensors.items():
             if placed.pieces is not None:
                 key = f"{part}/{name}"
-                entry = files.table(rank).get(key, {}) if rank < old_size else {}
-                if placed.resize == "keep" and pieces_of(entry) == placed.pieces:
-                    result[key] = files.placed(rank, key, entry, placed.pieces)
+                entry = files.entries(rank).get(key, {}) if rank < old_size else {}
+                if placed.resize == "keep" and parse_piece_layout(entry) == placed.pieces:
+                    result[key] = files.load_placed(rank, key, entry, placed.pieces)
                     continue
-                tensor = _assembled(files, key, old_size, rank, placed, share)
+                tensor = _assemble_pieces(files, key, old_size, rank, placed, share)
                 if tensor is not None:
                     tensor = tensor.to(placed.tensor.dtype)
                     result[key] = Placed(tensor, "pieces", placed.resize, placed.pieces)
     return result
 
 
-def _assembled(
-    files: Files, key: str, old_size: int, rank: int, target: Placed, share: float
+def _assemble_pieces(
+    files: CheckpointReader, key: str, old_size: int, rank: int, target: Placed, share: float
 ) -> torch.Tensor | None:
     """Rebuild a group's flat vector from the old ranks' pieces, and cut out those of `target`.
 
@@ -259,9 +271,13 @@ def _assembled(
     if target.resize != "sum":
         share = 1.0
     # Open other ranks' files only if necessary: 500 ranks would open 250,000.
-    if share == 1.0 and rank < old_size and pieces_of(files.table(rank).get(key, {})) == pieces:
-        return files.read(rank, key)
-    old = [pieces_of(files.table(writer).get(key, {})) for writer in range(old_size)]
+    if (
+        share == 1.0
+        and rank < old_size
+        and parse_piece_layout(files.entries(rank).get(key, {})) == pieces
+    ):
+        return files.read_tensor(rank, key)
+    old = [parse_piece_layout(files.entries(writer).get(key, {})) for writer in range(old_size)]
     if not any(old):
         return None
     length = max((s.stop for layout in (*old, pieces) if layout for s in layout.spans), default=0)
@@ -274,7 +290,7 @@ def _assembled(
             continue
         if target.resize == "keep" and layout.party != pieces.party % n_groups:
             continue
-        values = files.read(writer, key)
+        values = files.read_tensor(writer, key)
         offset = 0
         for span in layout.spans:
             indices = span.indices()
@@ -287,17 +303,17 @@ def _assembled(
     return torch.cat([torch.empty(0, device="cpu"), *parts])
 
 
-def pieces_of(entry: dict[str, Any]) -> Pieces | None:
+def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
     """Return the `PieceLayout` in a tensor's checkpoint metadata, or None for other placements."""
     if entry.get("placement") != "pieces":
         return None
     layout = entry["pieces"]
-    spans = tuple(Span(**span) for span in layout["spans"])
-    return Pieces(layout["party"], layout["parties"], spans, layout["spare"])
+    spans = tuple(StridedRange(**span) for span in layout["spans"])
+    return PieceLayout(layout["party"], layout["parties"], spans, layout["spare"])
 
 
-def _resized(
-    files: Files,
+def _reshard_tensors(
+    files: CheckpointReader,
     old_size: int,
     rank: int,
     size: int,
@@ -308,7 +324,7 @@ def _resized(
 
     `only` restricts the result to one placement, and `part` to one component.
     """
-    tables = [files.table(old) for old in range(old_size)]
+    tables = [files.entries(old) for old in range(old_size)]
     keys = dict.fromkeys(key for table in tables for key in table)
     result = {}
     for key in keys:
@@ -321,14 +337,16 @@ def _resized(
         if part is not None and not key.startswith(f"{part}/"):
             continue
         if entry["placement"] == "shard":
-            tensor = _recut(files, key, entries, rank, size)
+            tensor = _resplit_shards(files, key, entries, rank, size)
         else:
-            tensor = _combined(files, key, entries, len(tables), rank, size)
+            tensor = _reduce_old_ranks(files, key, entries, len(tables), rank, size)
         result[key] = Placed(tensor, entry["placement"], entry["resize"], owner=entry.get("owner"))
     return result
 
 
-def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int) -> torch.Tensor:
+def _resplit_shards(
+    files: CheckpointReader, key: str, entries: dict[int, Any], rank: int, size: int
+) -> torch.Tensor:
     """Return this rank's shard of a flat vector, read from the old shards that overlap it."""
     lengths = {old: int(entry["shape"][0]) for old, entry in entries.items()}
     start, end = shard_bounds(sum(lengths.values()), rank, size)
@@ -337,7 +355,7 @@ def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int
     for old, length in lengths.items():
         first, last = max(start - offset, 0), min(end - offset, length)
         if first < last:
-            pieces.append(files.read(old, key)[first:last])
+            pieces.append(files.read_tensor(old, key)[first:last])
         offset += length
     if pieces:
         return torch.cat(pieces)
@@ -345,8 +363,8 @@ def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int
     return torch.empty(0, dtype=getattr(torch, dtype))
 
 
-def _combined(
-    files: Files, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
+def _reduce_old_ranks(
+    files: CheckpointReader, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
 ) -> torch.Tensor:
     """Return a tensor's mean over the old ranks, or its sum over those that map to this rank."""
     entry = next(iter(entries.values()))
@@ -365,8 +383,8 @@ def _combined(
         if e.get("owner", old) == old and (mean or old % size == rank)
     ]
     if len(sources) == 1 and not mean:
-        return files.read(sources[0], key)
+        return files.read_tensor(sources[0], key)
     total = torch.zeros(entry["shape"], dtype=total_dtype, device="cpu")
     for old in sources:
-        total += files.read(old, key)
+        total += files.read_tensor(old, key)
     return (total / len(sources) if mean else total).to(dtype)

@@ -14,15 +14,22 @@ import torch
 from safetensors.torch import save_file
 
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.atomic_io import sync_file, write_durably
-from hpctrain.runs.checkpoint.manifest import REPLICATED, STATE, VERSION
+from hpctrain.runs.checkpoint.atomic_io import fsync_file, write_atomic
+from hpctrain.runs.checkpoint.manifest import REPLICATED_FILE, STATE_FILE, VERSION
 from hpctrain.state import CHANNELS_LAST, EXTRA, PER_RANK, Counter, Placed, State
 
-_SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
+_SUMMABLE_DTYPES = (
+    torch.float32,
+    torch.float64,
+    torch.float16,
+    torch.bfloat16,
+    torch.int32,
+    torch.int64,
+)
 
 
 @dataclass(frozen=True)
-class Entry:
+class TensorEntry:
     """One tensor's metadata in a checkpoint's JSON index. `shape` is that on the writing rank.
 
     The field names are keys in checkpoint files.
@@ -50,15 +57,15 @@ class Snapshot:
     size: int
     replicated: dict[str, torch.Tensor]
     """The replicated tensors by "part/name". Empty except on rank 0, which writes them for all."""
-    own: dict[str, torch.Tensor]
+    local: dict[str, torch.Tensor]
     """This rank's per_rank, shard and pieces tensors, and the replica tensors that it owns."""
-    table: dict[str, Entry]
+    entries: dict[str, TensorEntry]
     counters: dict[str, dict[str, Counter]]
 
     @property
     def nbytes(self) -> int:
         """The total size in bytes of the tensors that this rank writes."""
-        tensors = [*self.replicated.values(), *self.own.values()]
+        tensors = [*self.replicated.values(), *self.local.values()]
         return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
@@ -75,7 +82,7 @@ class SnapshotMemory:
         self.size = size
         self._buffers: dict[str, torch.Tensor] = {}
 
-    def take(
+    def take_snapshot(
         self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
     ) -> Snapshot:
         """Copy the tensors and counters that this rank writes to host memory. Local.
@@ -91,14 +98,14 @@ class SnapshotMemory:
             ValueError: A name, placement, resize rule or counter cannot be stored.
         """
         snapshot = Snapshot(step, self.rank, self.size, {}, {}, {}, {})
-        gpus = self._add(snapshot, parts)
-        gpus |= self._add(snapshot, additions())
-        self._buffers = snapshot.replicated | snapshot.own
+        gpus = self._copy_states(snapshot, parts)
+        gpus |= self._copy_states(snapshot, additions())
+        self._buffers = snapshot.replicated | snapshot.local
         for gpu in gpus:
             torch.cuda.synchronize(gpu)
         return snapshot
 
-    def _add(self, snapshot: Snapshot, parts: dict[str, State]) -> set[torch.device]:
+    def _copy_states(self, snapshot: Snapshot, parts: dict[str, State]) -> set[torch.device]:
         """Copy states into the snapshot, and return the GPUs from which copies are under way."""
         gpus = set()
         for part, state in parts.items():
@@ -107,23 +114,23 @@ class SnapshotMemory:
             snapshot.counters.setdefault(part, {}).update(state.counters)
             for name, placed in state.tensors.items():
                 key = f"{part}/{name}"
-                check_placed(key, placed)
+                check_placement(key, placed)
                 tensor, is_replicated = placed.tensor, placed.placement == "replicated"
                 if is_replicated and self.rank != 0:
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")
                 pieces = None if placed.pieces is None else asdict(placed.pieces)
-                snapshot.table[key] = Entry(
+                snapshot.entries[key] = TensorEntry(
                     placed.placement, placed.resize, dtype, list(tensor.shape), pieces, placed.owner
                 )
                 if placed.owner in (None, self.rank):
-                    copies = snapshot.replicated if is_replicated else snapshot.own
-                    copies[key] = self._copy(key, tensor)
+                    copies = snapshot.replicated if is_replicated else snapshot.local
+                    copies[key] = self._copy_to_host(key, tensor)
                     if tensor.is_cuda:
                         gpus.add(tensor.device)
         return gpus
 
-    def _copy(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
+    def _copy_to_host(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
         buffer = self._buffers.get(key)
         if buffer is None or buffer.shape != tensor.shape or buffer.dtype != tensor.dtype:
             # Pinning memory opens a context on the current GPU, which the script may not have set.
@@ -134,7 +141,7 @@ class SnapshotMemory:
         return buffer.copy_(tensor.detach(), non_blocking=tensor.is_cuda)
 
 
-def check_placed(key: str, placed: Placed) -> None:
+def check_placement(key: str, placed: Placed) -> None:
     """Raise an error if a tensor's resize rule cannot be applied at another world size. Local.
 
     Raises:
@@ -145,13 +152,13 @@ def check_placed(key: str, placed: Placed) -> None:
         raise ValueError(f"{key}: {placed.placement} takes keep or reset; got {placed.resize}")
     if placed.placement == "shard" and tensor.dim() != 1:
         raise ValueError(f"{key}: a shard is a 1-D piece of a flat vector; got {tensor.dim()}-D")
-    if placed.resize == "sum" and tensor.dtype not in _SUMMABLE:
+    if placed.resize == "sum" and tensor.dtype not in _SUMMABLE_DTYPES:
         raise ValueError(f"{key}: sum needs a float or a 32/64-bit int; got {tensor.dtype}")
     if placed.resize == "mean" and tensor.dim() and not tensor.dtype.is_floating_point:
         raise ValueError(f"{key}: mean needs floating-point numbers or a count; got {tensor.dtype}")
 
 
-def write_files(snapshot: Snapshot, folder: Path) -> None:
+def write_snapshot(snapshot: Snapshot, folder: Path) -> None:
     """Write and fsync this rank's checkpoint files in the temporary `folder`. Local.
 
     `rank-XXXXX.json` is written last, and holds the sizes and hashes of the other files.
@@ -160,26 +167,26 @@ def write_files(snapshot: Snapshot, folder: Path) -> None:
         OSError, safetensors.SafetensorError: the disk is full or the folder is not writable.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    stem = manifest.rank_name(snapshot.rank)
+    stem = manifest.rank_stem(snapshot.rank)
     written = []
     if snapshot.rank == 0:
-        write_durably(folder / STATE, _state_json(snapshot))
-        written.append(STATE)
+        write_atomic(folder / STATE_FILE, _encode_state_json(snapshot))
+        written.append(STATE_FILE)
     if snapshot.replicated:
-        write_tensors(folder / REPLICATED, snapshot.replicated)
-        written.append(REPLICATED)
-    if snapshot.own:
-        write_tensors(folder / f"{stem}.safetensors", snapshot.own)
+        write_tensors(folder / REPLICATED_FILE, snapshot.replicated)
+        written.append(REPLICATED_FILE)
+    if snapshot.local:
+        write_tensors(folder / f"{stem}.safetensors", snapshot.local)
         written.append(f"{stem}.safetensors")
     entries = {
-        key: _as_json(entry)
-        for key, entry in snapshot.table.items()
-        if key in snapshot.own or entry.owner is not None
+        key: _entry_to_dict(entry)
+        for key, entry in snapshot.entries.items()
+        if key in snapshot.local or entry.owner is not None
     }
-    files = {name: manifest.fingerprint(folder / name) for name in written}
+    files = {name: manifest.hash_file(folder / name) for name in written}
     header = {"format": VERSION, "rank": snapshot.rank, "step": snapshot.step}
     content = {**header, "files": files, "tensors": entries}
-    write_durably(folder / f"{stem}.json", json.dumps(content, indent=1).encode())
+    write_atomic(folder / f"{stem}.json", json.dumps(content, indent=1).encode())
 
 
 def write_tensors(
@@ -195,31 +202,33 @@ def write_tensors(
     mode = path.stat().st_mode
     save_file(tensors, path, metadata)
     path.chmod(mode)
-    sync_file(path)
+    fsync_file(path)
 
 
-def _state_json(snapshot: Snapshot) -> bytes:
+def _encode_state_json(snapshot: Snapshot) -> bytes:
     """Serialize state.json, with the lowest format version that can represent the snapshot."""
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
-        encoded = {name: encode(f"{part}/{name}", value) for name, value in counters.items()}
+        encoded = {
+            name: encode_counter(f"{part}/{name}", value) for name, value in counters.items()
+        }
         parts[part] = {"counters": encoded, "tensors": {}}
-    for key, entry in snapshot.table.items():
+    for key, entry in snapshot.entries.items():
         part, name = key.split("/", 1)
-        parts[part]["tensors"][name] = _as_json(entry)
+        parts[part]["tensors"][name] = _entry_to_dict(entry)
     names = {name for counters in snapshot.counters.values() for name in counters}
     is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
-    version = manifest.LAID_OUT if is_channels_last else VERSION
-    version = manifest.EXTENDED if names & {EXTRA, PER_RANK} else version
+    version = manifest.VERSION_CHANNELS_LAST if is_channels_last else VERSION
+    version = manifest.VERSION_EXTENDED if names & {EXTRA, PER_RANK} else version
     content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 
 
-def _as_json(entry: Entry) -> dict[str, Any]:
+def _entry_to_dict(entry: TensorEntry) -> dict[str, Any]:
     return {name: value for name, value in asdict(entry).items() if value is not None}
 
 
-def encode(key: str, value: Counter) -> Any:
+def encode_counter(key: str, value: Counter) -> Any:
     """Convert a counter to a JSON value that round-trips, including its type, inf and NaN. Local.
 
     Raises:
@@ -233,6 +242,6 @@ def encode(key: str, value: Counter) -> Any:
     return value
 
 
-def decode(value: Any) -> Counter:
+def decode_counter(value: Any) -> Counter:
     """Convert a counter's JSON value back to Python, restoring inf and NaN. Local."""
     return float(value["float"]) if isinstance(value, dict) else value

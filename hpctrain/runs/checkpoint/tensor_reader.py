@@ -12,12 +12,18 @@ from typing import Any
 
 import torch
 
-from hpctrain.errors import DataError, require_format
-from hpctrain.runs.checkpoint.manifest import EXTENDED, REPLICATED, STATE, VERSION, rank_name
-from hpctrain.state import Pieces, Placed
+from hpctrain.errors import DataError, check_format
+from hpctrain.runs.checkpoint.manifest import (
+    REPLICATED_FILE,
+    STATE_FILE,
+    VERSION,
+    VERSION_EXTENDED,
+    rank_stem,
+)
+from hpctrain.state import PieceLayout, Placed
 
 
-class Stored(Placed):
+class LazyTensor(Placed):
     """A checkpoint tensor that stays on disk: each access to `tensor` reads it into new memory.
 
     A resume that copies one tensor after the other therefore never holds the whole checkpoint.
@@ -28,7 +34,7 @@ class Stored(Placed):
     _shape: torch.Size
 
     def __init__(
-        self, read: Callable[[], torch.Tensor], entry: dict[str, Any], pieces: Pieces | None
+        self, read: Callable[[], torch.Tensor], entry: dict[str, Any], pieces: PieceLayout | None
     ) -> None:
         fields = {name: entry.get(name) for name in ("placement", "resize", "owner")}
         vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
@@ -43,7 +49,7 @@ class Stored(Placed):
         return self._shape
 
 
-class Files:
+class CheckpointReader:
     """Reads tensors from a checkpoint's files, opening each file once on first use. Local.
 
     Args:
@@ -53,38 +59,40 @@ class Files:
 
     def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
         self.folder, self._lazy = folder, frozenset(lazy)
-        self._tables: dict[int, dict[str, Any]] = {}
-        self._opened: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
+        self._entries_by_rank: dict[int, dict[str, Any]] = {}
+        self._open_files: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
 
-    def table(self, rank: int) -> dict[str, Any]:
+    def entries(self, rank: int) -> dict[str, Any]:
         """Return the metadata of the tensors that a rank wrote, by "part/name"."""
-        if rank not in self._tables:
-            self._tables[rank] = read_json(self.folder / f"{rank_name(rank)}.json")["tensors"]
-        return self._tables[rank]
+        if rank not in self._entries_by_rank:
+            self._entries_by_rank[rank] = read_index(self.folder / f"{rank_stem(rank)}.json")[
+                "tensors"
+            ]
+        return self._entries_by_rank[rank]
 
-    def read(self, rank: int, key: str) -> torch.Tensor:
+    def read_tensor(self, rank: int, key: str) -> torch.Tensor:
         """Read one tensor from the safetensors file of the given rank."""
-        return self._read(rank, key, self.table(rank)[key])
+        return self._read_from_file(rank, key, self.entries(rank)[key])
 
-    def placed(
-        self, rank: int | None, key: str, entry: dict[str, Any], pieces: Pieces | None = None
+    def load_placed(
+        self, rank: int | None, key: str, entry: dict[str, Any], pieces: PieceLayout | None = None
     ) -> Placed:
         """Load a tensor with its placement from a rank's file, or the replicated file for None."""
-        read = partial(self._read, rank, key, entry)
+        read = partial(self._read_from_file, rank, key, entry)
         if key.partition("/")[0] in self._lazy:
-            return Stored(read, entry, pieces)
+            return LazyTensor(read, entry, pieces)
         return Placed(read(), entry["placement"], entry["resize"], pieces, entry.get("owner"))
 
-    def _read(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
+    def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
         # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
         # reading one after the checkpoint has been deleted on NFS ends the process.
-        name = REPLICATED if rank is None else f"{rank_name(rank)}.safetensors"
-        if name not in self._opened:
+        name = REPLICATED_FILE if rank is None else f"{rank_stem(rank)}.safetensors"
+        if name not in self._open_files:
             file = open(self.folder / name, "rb")  # noqa: SIM115 (it stays open for later reads)
             weakref.finalize(self, file.close)
             length = int.from_bytes(file.read(8), "little")
-            self._opened[name] = file, 8 + length, json.loads(file.read(length))
-        file, data_start, header = self._opened[name]
+            self._open_files[name] = file, 8 + length, json.loads(file.read(length))
+        file, data_start, header = self._open_files[name]
         start, end = header[key]["data_offsets"]
         dtype = getattr(torch, entry["dtype"])
         tensor = torch.empty(header[key]["shape"], dtype=dtype, device="cpu")
@@ -95,12 +103,14 @@ class Files:
         return tensor
 
 
-def read_json(path: Path) -> dict[str, Any]:
+def read_index(path: Path) -> dict[str, Any]:
     """Read a checkpoint's state.json or rank-XXXXX.json, and check its format version. Local.
 
     Raises:
         NewerFormat: A newer hpctrain wrote it.
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
-    require_format(content.get("format"), EXTENDED if path.name == STATE else VERSION, path)
+    check_format(
+        content.get("format"), VERSION_EXTENDED if path.name == STATE_FILE else VERSION, path
+    )
     return content

@@ -25,64 +25,64 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import UsageError, WriteError
-from hpctrain.runs.checkpoint.atomic_io import reason
-from hpctrain.runs.io_timeout import SAYS_AFTER_S
-from hpctrain.runs.lock.owner import GONE, UNKNOWN, Holder
+from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.io_timeout import WARN_AFTER_S
+from hpctrain.runs.lock.owner import FILE_GONE_ERRNOS, UNKNOWN_OWNER, LockOwner
 from hpctrain.runs.run_folder import RunFolder
 
 log = logging.getLogger(__name__)
 
-CLAIMS = "claims"
+LEASES_DIR = "claims"
 
 
 @dataclass(frozen=True)
-class Pace:
+class LeaseTiming:
     """The heartbeat interval and the timeouts of a run folder's lease."""
 
-    beat_s: float = 5.0
+    heartbeat_s: float = 5.0
     """The interval at which the owner renews its lease."""
     valid_s: float = 2.0
     """The owner may write for this long after a renewal; later it must renew first."""
-    silent_s: float = 90.0
+    expiry_s: float = 90.0
     """A heartbeat that is unchanged for this long belongs to a dead job. On sites with relaxed NFS
     consistency, a file's cached content can be 60 s old.
     """
-    patience_s: float = 60.0
+    wait_s: float = 60.0
     """The time that a batch job waits for a running owner. An interactive launch fails at once."""
-    look_s: float = 0.5
+    poll_s: float = 0.5
     """The interval at which a waiting job polls the heartbeat."""
 
 
-PACE = Pace()
+DEFAULT_TIMING = LeaseTiming()
 
 
-class FolderTaken(UsageError):
+class RunLockedError(UsageError):
     """Another running job holds the lease on the run folder."""
 
 
-class ClaimLost(WriteError):
+class LeaseLostError(WriteError):
     """The run folder was removed or taken over by another job, so this job must stop writing."""
 
 
 class Lease:
     """This job's lock on a run folder, from `acquire_lease`. A thread renews it until `release`."""
 
-    def __init__(self, run: Path, number: int, timing: Pace) -> None:
+    def __init__(self, run: Path, number: int, timing: LeaseTiming) -> None:
         self.run = run
         self.number = number
         """The lease's sequence number in this run folder, starting at 1."""
-        self._pace = timing
-        self._beat = _claim(run, number) / "heartbeat"
+        self._timing = timing
+        self._heartbeat_file = _lease_folder(run, number) / "heartbeat"
         self._count = 0
         self._renewed_s = float("-inf")
         self._lost = False
         self._lock = threading.Lock()
         self._released = threading.Event()
         # Daemon: a run that dies of an error must not wait for a slow disk.
-        self._thread = threading.Thread(target=self._keep, name="claim", daemon=True)
+        self._thread = threading.Thread(target=self._renew_periodically, name="claim", daemon=True)
         self._thread.start()
 
-    def hold(self) -> None:
+    def check_held(self) -> None:
         """Check that this job still holds the lease, renewing it if necessary. Local, any thread.
 
         Call it before writing to the run folder.
@@ -91,20 +91,20 @@ class Lease:
             LeaseLostError: Another job has taken the folder over, or the folder was removed.
             OSError: The file system cannot be queried at the moment.
         """
-        if time.monotonic() - self._renewed_s >= self._pace.valid_s:
+        if time.monotonic() - self._renewed_s >= self._timing.valid_s:
             self._renew()
         if self._lost:
-            successor = Holder.read(self._beat.with_name("ended.json"))
-            if successor is None and not self._beat.parent.is_dir():
-                raise ClaimLost(
+            successor = LockOwner.from_file(self._heartbeat_file.with_name("ended.json"))
+            if successor is None and not self._heartbeat_file.parent.is_dir():
+                raise LeaseLostError(
                     f"{self.run}: was removed or moved while this job wrote it, by a user or a "
                     "purge of old files; this job ends. Put back what you have of it (checkpoints/ "
                     "is enough) and run the same command again with --resume auto"
                 )
-            raise ClaimLost(
+            raise LeaseLostError(
                 f"{self.run}: {successor or 'another job'} has taken this run over; this job "
                 "writes nothing more and ends. Either it was requeued or continued by its "
-                f"successor, or it gave no sign of life for {self._pace.silent_s:g} s"
+                f"successor, or it gave no sign of life for {self._timing.expiry_s:g} s"
             )
 
     def release(self) -> None:
@@ -113,20 +113,22 @@ class Lease:
         with self._lock:
             self._lost = True
             try:
-                self._beat.unlink(missing_ok=True)
+                self._heartbeat_file.unlink(missing_ok=True)
             except OSError as error:
-                log.warning("%s: the lease could not be released: %s", self.run, reason(error))
+                log.warning(
+                    "%s: the lease could not be released: %s", self.run, describe_error(error)
+                )
 
-    def _keep(self) -> None:
+    def _renew_periodically(self) -> None:
         warned = False
         while not self._lost:
             try:
                 self._renew()
             except OSError as error:
                 if not warned:
-                    log.warning("%s: the lease is not renewed: %s", self.run, reason(error))
+                    log.warning("%s: the lease is not renewed: %s", self.run, describe_error(error))
                 warned = True
-            self._released.wait(self._pace.beat_s)
+            self._released.wait(self._timing.heartbeat_s)
 
     def _renew(self) -> None:
         """Increment the heartbeat counter, or mark the lease as lost if its file is gone."""
@@ -135,13 +137,13 @@ class Lease:
                 return
             start_s = time.monotonic()
             try:
-                file = os.open(self._beat, os.O_WRONLY)
+                file = os.open(self._heartbeat_file, os.O_WRONLY)
                 try:
-                    os.write(file, _text(self._count + 1))
+                    os.write(file, _encode_heartbeat(self._count + 1))
                 finally:
                     os.close(file)
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in FILE_GONE_ERRNOS:
                     raise
                 self._lost = True
             else:
@@ -149,11 +151,11 @@ class Lease:
                 self._renewed_s = start_s
 
 
-def take(
+def acquire_lease(
     run: Path,
     notify: Callable[[str], None],
     *,
-    pace: Pace = PACE,
+    timing: LeaseTiming = DEFAULT_TIMING,
     environment: Mapping[str, str] = os.environ,
 ) -> Lease:
     """Lock a run folder for this job, waiting for or revoking an earlier lease. Local, rank 0.
@@ -169,52 +171,58 @@ def take(
         UsageError: The run was asked to stop while this job waited for it.
         OSError: The folder cannot be read or written.
     """
-    me = Holder.this(environment, str(run.resolve()))
-    for poll in range(max(round(pace.silent_s / pace.look_s), 2)):
-        (run / CLAIMS).mkdir(parents=True, exist_ok=True)
-        number = newest(run)
+    me = LockOwner.for_current_process(environment, str(run.resolve()))
+    for poll in range(max(round(timing.expiry_s / timing.poll_s), 2)):
+        (run / LEASES_DIR).mkdir(parents=True, exist_ok=True)
+        number = latest_lease_number(run)
         # This node's view of the folder can be seconds old. The server rejects a number that is
         # in use, and that lease is examined next.
-        while number == 0 or _ended(run, number, me, notify, pace, environment):
-            if _create(run, number + 1, me):
-                return Lease(run, number + 1, pace)
+        while number == 0 or _revoke_lease(run, number, me, notify, timing, environment):
+            if _try_create_lease(run, number + 1, me):
+                return Lease(run, number + 1, timing)
             number += 1
         # The whole folder was removed meanwhile, or this node's cached view is out of date.
-        if poll == round(SAYS_AFTER_S / pace.look_s):
+        if poll == round(WARN_AFTER_S / timing.poll_s):
             notify(f"{run}: waiting for an existing lease to become visible on this node")
-        time.sleep(pace.look_s)
-    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_claim(run, number)))
+        time.sleep(timing.poll_s)
+    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_lease_folder(run, number)))
 
 
-def newest(run: Path) -> int:
+def latest_lease_number(run: Path) -> int:
     """Return the highest lease number in a run folder, or 0 if it was never locked. Local."""
     try:
-        return max((int(name) for name in os.listdir(run / CLAIMS) if name.isdigit()), default=0)
+        return max(
+            (int(name) for name in os.listdir(run / LEASES_DIR) if name.isdigit()), default=0
+        )
     except OSError as error:
-        if error.errno in GONE:
+        if error.errno in FILE_GONE_ERRNOS:
             return 0
         raise
 
 
-def holder_of(run: Path) -> Holder | None:
+def find_lock_owner(run: Path) -> LockOwner | None:
     """Return the process that holds the run folder's lease, or None if it is free or dead. Local.
 
     An owner on another host counts as alive, since that cannot be checked from here.
     """
-    folder = _claim(run, newest(run))
+    folder = _lease_folder(run, latest_lease_number(run))
     try:
-        owner = Holder.read(folder / "owner.json") if _heartbeat(folder) is not None else None
+        owner = (
+            LockOwner.from_file(folder / "owner.json")
+            if _read_heartbeat(folder) is not None
+            else None
+        )
     except OSError:
         return None
-    return owner if owner and owner.alive() is not False else None
+    return owner if owner and owner.is_alive() is not False else None
 
 
-def _ended(
+def _revoke_lease(
     run: Path,
     number: int,
-    me: Holder,
+    me: LockOwner,
     notify: Callable[[str], None],
-    timing: Pace,
+    timing: LeaseTiming,
     environment: Mapping[str, str],
 ) -> bool:
     """Wait until lease `number` may be revoked, and revoke it. Return False if it does not exist.
@@ -222,47 +230,47 @@ def _ended(
     Raises:
         RunLockedError: Its owner is still running.
     """
-    folder = _claim(run, number)
+    folder = _lease_folder(run, number)
     if not folder.is_dir():
         return False
-    owner = Holder.read(folder / "owner.json")
+    owner = LockOwner.from_file(folder / "owner.json")
     if owner is None:  # never rewritten, so a purge of old files may have removed it
-        owner = UNKNOWN
-        if _heartbeat(folder) is None:
+        owner = UNKNOWN_OWNER
+        if _read_heartbeat(folder) is None:
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
-    may_be_alive = owner.alive() is not False and not _is_copy(folder, owner)
-    if may_be_alive and not owner.continued_by(me, environment):
-        _listen(
-            run, folder, owner, notify, timing, patience_s=timing.patience_s if me.job_id else 0.0
+    may_be_alive = owner.is_alive() is not False and not _is_copied_lease(folder, owner)
+    if may_be_alive and not owner.is_succeeded_by(me, environment):
+        _wait_for_owner(
+            run, folder, owner, notify, timing, wait_s=timing.wait_s if me.job_id else 0.0
         )
-    if _heartbeat(folder) is None:
+    if _read_heartbeat(folder) is None:
         return folder.is_dir()
     with suppress(FileNotFoundError):
         (folder / "ended.json").write_text(me.to_json())
     (folder / "heartbeat").unlink(missing_ok=True)
-    if owner.alive() is not False:
+    if owner.is_alive() is not False:
         time.sleep(timing.valid_s)  # after this, an owner that is alive has stopped writing
     return folder.is_dir()
 
 
-def _is_copy(folder: Path, owner: Holder) -> bool:
+def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
     """Return True if the lease was copied with its run folder and its owner locks the original."""
-    original = Path(owner.folder, CLAIMS, folder.name, "owner.json")
+    original = Path(owner.folder, LEASES_DIR, folder.name, "owner.json")
     try:
         # Compare inodes, not paths: the same folder can be mounted in two places.
         copied = original.stat().st_ino != (folder / "owner.json").stat().st_ino
-        return copied and Holder.read(original) == owner
+        return copied and LockOwner.from_file(original) == owner
     except OSError:
         return False
 
 
-def _listen(
+def _wait_for_owner(
     run: Path,
     folder: Path,
-    owner: Holder,
+    owner: LockOwner,
     notify: Callable[[str], None],
-    timing: Pace,
-    patience_s: float,
+    timing: LeaseTiming,
+    wait_s: float,
 ) -> None:
     """Poll a lease's heartbeat until it is released, it expires, or its owner is known to be dead.
 
@@ -273,50 +281,50 @@ def _listen(
     stop_file = RunFolder(run).stop_file
     had_stop_file = stop_file.exists()
     start_s = time.monotonic()
-    last, changes, silent_s, notified = _heartbeat(folder), 0, 0.0, False
-    while last is not None and owner.alive() is not False:
+    last, changes, silent_s, notified = _read_heartbeat(folder), 0, 0.0, False
+    while last is not None and owner.is_alive() is not False:
         # The first change may be an old write that became visible on this node late.
-        is_alive = owner.alive() or (changes >= 2 and silent_s <= 2 * timing.beat_s)
-        if is_alive and time.monotonic() - start_s >= patience_s:
-            raise FolderTaken(
+        is_alive = owner.is_alive() or (changes >= 2 and silent_s <= 2 * timing.heartbeat_s)
+        if is_alive and time.monotonic() - start_s >= wait_s:
+            raise RunLockedError(
                 f"{run}: this run is still running ({owner}); stop it with `hpctrain stop {run}`, "
                 "or give another folder with --out"
             )
-        if not is_alive and silent_s >= timing.silent_s:
+        if not is_alive and silent_s >= timing.expiry_s:
             break
         if not notified:
             notify(f"{run}: {owner} has this run; waiting to see whether it ends or is dead")
             notified = True
         poll_start_s = time.monotonic()
-        time.sleep(timing.look_s)
-        before, last = last, _heartbeat(folder)
+        time.sleep(timing.poll_s)
+        before, last = last, _read_heartbeat(folder)
         if last != before:
             changes, silent_s = changes + 1, 0.0
         else:
             # Time spent blocked on the file system does not count against the owner.
-            silent_s += min(time.monotonic() - poll_start_s, 2 * timing.look_s)
+            silent_s += min(time.monotonic() - poll_start_s, 2 * timing.poll_s)
     if stop_file.exists() and not had_stop_file:
         raise UsageError(
             f"{run}: was asked to stop while this job waited for it, so this one ends as well; "
             "start it again to resume"
         )
-    if silent_s >= timing.silent_s:
+    if silent_s >= timing.expiry_s:
         notify(
-            f"{run}: {owner} gave no sign of life for {timing.silent_s:g} s; this job takes over"
+            f"{run}: {owner} gave no sign of life for {timing.expiry_s:g} s; this job takes over"
         )
 
 
-def _create(run: Path, number: int, me: Holder) -> bool:
+def _try_create_lease(run: Path, number: int, me: LockOwner) -> bool:
     """Create lease `number` atomically. Return False if another process has created it first."""
-    prepared, folder = run / CLAIMS / f".{me.token}", _claim(run, number)
+    prepared, folder = run / LEASES_DIR / f".{me.token}", _lease_folder(run, number)
     try:
         prepared.mkdir()
         (prepared / "owner.json").write_text(me.to_json())
-        (prepared / "heartbeat").write_bytes(_text(0))
+        (prepared / "heartbeat").write_bytes(_encode_heartbeat(0))
         prepared.rename(folder)
     except OSError as error:
         # If NFS retransmits the rename, the server reports its earlier success as a failure.
-        owner = Holder.read(folder / "owner.json")
+        owner = LockOwner.from_file(folder / "owner.json")
         if owner and owner.token == me.token:
             return True
         shutil.rmtree(prepared, ignore_errors=True)
@@ -326,18 +334,18 @@ def _create(run: Path, number: int, me: Holder) -> bool:
     return True
 
 
-def _claim(run: Path, number: int) -> Path:
-    return run / CLAIMS / f"{number:08d}"
+def _lease_folder(run: Path, number: int) -> Path:
+    return run / LEASES_DIR / f"{number:08d}"
 
 
-def _text(count: int) -> bytes:
+def _encode_heartbeat(count: int) -> bytes:
     return b"%020d\n" % count
 
 
-def _heartbeat(claim: Path) -> bytes | None:
+def _read_heartbeat(claim: Path) -> bytes | None:
     try:
         return (claim / "heartbeat").read_bytes()
     except OSError as error:
-        if error.errno in GONE:
+        if error.errno in FILE_GONE_ERRNOS:
             return None
         raise

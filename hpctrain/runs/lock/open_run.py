@@ -9,44 +9,51 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from hpctrain.errors import say
+from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.file_formats import require_known_run
-from hpctrain.runs.io_timeout import told
-from hpctrain.runs.lock.lease import CLAIMS, PACE, FolderTaken, Lease, newest, take
-from hpctrain.runs.lock.select_folder import RUNS, FolderChoice, choose
-from hpctrain.runs.log_files import logging_to
-from hpctrain.runs.model_export import BEST
-from hpctrain.runs.run_folder import RunFolder, cannot_write
+from hpctrain.runs.file_formats import check_run_formats
+from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.runs.lock.lease import (
+    DEFAULT_TIMING,
+    LEASES_DIR,
+    Lease,
+    RunLockedError,
+    acquire_lease,
+    latest_lease_number,
+)
+from hpctrain.runs.lock.select_folder import RUNS_DIR, FolderChoice, select_run_folder
+from hpctrain.runs.log_files import log_to_file
+from hpctrain.runs.model_export import BEST_MODEL_FILE
+from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class ClaimedRun:
+class LockedRun:
     """The locked run folder and the checkpoint to resume from, if any. Identical on all ranks."""
 
     folder: RunFolder
     note: str
     checkpoint: manifest.VerifiedCheckpoint | None
-    hold: Callable[[], None] = lambda: None
+    check_lease: Callable[[], None] = lambda: None
     """`Lease.check_held` on rank 0, which raises if the lease is lost. A no-op on other ranks."""
 
-    def require(self) -> None:
+    def check_writable(self) -> None:
         """Check that this job still holds the lock on the run folder. Local.
 
         Raises:
             WriteError: Another job has taken the folder over, or it cannot be written.
         """
         try:
-            self.hold()
+            self.check_lease()
         except OSError as error:
-            raise cannot_write(self.folder.path, error) from None
+            raise make_write_error(self.folder.path, error) from None
 
 
 @contextmanager
-def claimed(
-    name: str, out: Path | None, resume: str, comm: Communicator, base: Path = RUNS
-) -> Iterator[ClaimedRun]:
+def open_locked_run(
+    name: str, out: Path | None, resume: str, comm: Communicator, base: Path = RUNS_DIR
+) -> Iterator[LockedRun]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
     Rank 0 locks and searches, and broadcasts the result. Leaving the block closes the logs and
@@ -70,50 +77,52 @@ def claimed(
     with ExitStack() as stack:
         payload = checkpoint = lease = None
         if comm.rank == 0:
-            choice, lease = _claim(name, out, resume, base)
-            stack.callback(_leave, lease)
-            require_known_run(choice.folder.path)
-            manifest.clean(choice.folder.checkpoints)
-            for leftover in choice.folder.path.glob(f"{BEST}.tmp-*"):
+            choice, lease = _select_and_lock(name, out, resume, base)
+            stack.callback(_release_and_clean_up, lease)
+            check_run_formats(choice.folder.path)
+            manifest.remove_leftovers(choice.folder.checkpoints)
+            for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                 leftover.unlink(missing_ok=True)
-            checkpoint = manifest.latest(choice.folder.checkpoints) if choice.resumes else None
+            checkpoint = manifest.find_latest(choice.folder.checkpoints) if choice.resumes else None
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
         path, attempt, note = comm.broadcast_json(payload)
         folder = RunFolder(Path(path).absolute(), attempt)
-        run = ClaimedRun(folder, note, _told(checkpoint, comm))
+        run = LockedRun(folder, note, _broadcast_checkpoint(checkpoint, comm))
         if lease:
-            run = replace(run, hold=lease.hold)
-        log_file = folder.log(comm.rank)
-        stack.enter_context(logging_to(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
+            run = replace(run, check_lease=lease.check_held)
+        log_file = folder.rank_log_path(comm.rank)
+        stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
         yield run
 
 
-def agree_on(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
+def resolve_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
     """Find and verify the checkpoint at a user-given path on rank 0, and broadcast it. Collective.
 
     Raises:
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    checkpoint = _told(manifest.named(path) if comm.rank == 0 else None, comm)
+    checkpoint = _broadcast_checkpoint(
+        manifest.find_at_path(path) if comm.rank == 0 else None, comm
+    )
     assert checkpoint is not None
     return checkpoint
 
 
-def _told(
+def _broadcast_checkpoint(
     local: manifest.VerifiedCheckpoint | None, comm: Communicator
 ) -> manifest.VerifiedCheckpoint | None:
     """Broadcast rank 0's checkpoint description (path, step, world size), or None. Collective."""
-    pairs = [(entry.name, entry.reason) for entry in local.refused] if local else []
+    pairs = [(entry.name, entry.reason) for entry in local.rejected] if local else []
     payload = comm.broadcast_json(local and (str(local.path), local.step, local.size, pairs))
     if payload is None:
         return None
     path, step, size, pairs = payload
-    rejected = tuple(manifest.Refusal(*pair) for pair in pairs)
+    rejected = tuple(manifest.RejectedCheckpoint(*pair) for pair in pairs)
     return manifest.VerifiedCheckpoint(Path(path).absolute(), step, size, rejected)
 
 
-def run_of(path: Path) -> Path | None:
+def find_parent_run(path: Path) -> Path | None:
     """Return the run folder that is or contains `path`, or None if it has no config.toml. Local."""
     for folder in (path, *path.resolve().parents[:2]):
         if RunFolder(folder).config.is_file():
@@ -121,31 +130,33 @@ def run_of(path: Path) -> Path | None:
     return None
 
 
-@told("locking the run folder")
-def _claim(name: str, out: Path | None, resume: str, base: Path) -> tuple[FolderChoice, Lease]:
+@warn_if_slow("locking the run folder")
+def _select_and_lock(
+    name: str, out: Path | None, resume: str, base: Path
+) -> tuple[FolderChoice, Lease]:
     """Select the run folder and acquire its lease. Local, rank 0.
 
     The folder is examined again under the lease, since another job may have written until then.
     """
     # Wait for a running owner only if the user named the folder and allows resuming in it.
     is_explicit = resume != "never" and (out is not None or resume != "auto")
-    timing = PACE if is_explicit else replace(PACE, patience_s=0.0)
+    timing = DEFAULT_TIMING if is_explicit else replace(DEFAULT_TIMING, wait_s=0.0)
     busy: list[Path] = []
     while True:
-        choice = choose(name, out, resume, base, busy)
+        choice = select_run_folder(name, out, resume, base, busy)
         path = choice.folder.path
         try:
-            lease = take(path.absolute(), say, pace=timing)
-        except FolderTaken:
+            lease = acquire_lease(path.absolute(), warn_user, timing=timing)
+        except RunLockedError:
             if out is not None or resume != "auto":
                 raise
             busy.append(path)
             continue
         except OSError as error:
-            raise cannot_write(path, error) from None
+            raise make_write_error(path, error) from None
         try:
             if out is not None or choice.resumes:
-                choice = choose(name, path, resume)
+                choice = select_run_folder(name, path, resume)
             choice.folder.stop_file.unlink(missing_ok=True)  # it was meant for an earlier attempt
         except BaseException:
             lease.release()
@@ -153,12 +164,12 @@ def _claim(name: str, out: Path | None, resume: str, base: Path) -> tuple[Folder
         return choice, lease
 
 
-def _leave(lease: Lease) -> None:
+def _release_and_clean_up(lease: Lease) -> None:
     """Release the lease, and remove the run folder if the launch failed before writing to it."""
     run, resolved = lease.run, lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
-        if newest(run) == 1 and set(names) <= {"logs", CLAIMS}:
+        if latest_lease_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
             # Move the entries away first, so that a job that locks the folder now creates new ones.
             unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()

@@ -14,18 +14,18 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
-from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.status import start_of, this_process
+from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.status import get_process_fields, get_start_ticks
 
-SUCCEEDS = "HPCTRAIN_SUCCEEDS"
+PREDECESSOR_ENV = "HPCTRAIN_SUCCEEDS"
 """The environment variable in which job scripts pass the id of the job that this one continues."""
 
-GONE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
+FILE_GONE_ERRNOS = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
 """The errno values that a file server returns for a file that another node has removed."""
 
 
 @dataclass(frozen=True)
-class Holder:
+class LockOwner:
     """A process that holds, held or requests a run folder's lock.
 
     The fields are owner.json's keys.
@@ -46,14 +46,21 @@ class Holder:
     """The run folder that the process writes to, or "" from a release that did not record it."""
 
     @classmethod
-    def this(cls, environment: Mapping[str, str] = os.environ, folder: str = "") -> Holder:
+    def for_current_process(
+        cls, environment: Mapping[str, str] = os.environ, folder: str = ""
+    ) -> LockOwner:
         """Describe the current process as a lock owner, with a new random token. Local."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
-        restarts, process = int(restart) if restart.isdigit() else 0, this_process(environment)
-        return cls(uuid.uuid4().hex, machine=_machine(), restart=restarts, folder=folder, **process)
+        restarts, process = (
+            int(restart) if restart.isdigit() else 0,
+            get_process_fields(environment),
+        )
+        return cls(
+            uuid.uuid4().hex, machine=_get_machine_id(), restart=restarts, folder=folder, **process
+        )
 
     @classmethod
-    def read(cls, path: Path) -> Holder | None:
+    def from_file(cls, path: Path) -> LockOwner | None:
         """Read a lock owner from a JSON file, or return None if the file does not exist. Local.
 
         A file that a power failure left empty or damaged gives `UNKNOWN_OWNER`.
@@ -62,14 +69,14 @@ class Holder:
             OSError: The file cannot be read.
         """
         try:
-            content = json.loads(read_small(path))
+            content = json.loads(read_bounded(path))
             return cls(**{f.name: content[f.name] for f in fields(cls) if f.name in content})
         except OSError as error:
-            if error.errno in GONE:
+            if error.errno in FILE_GONE_ERRNOS:
                 return None
             raise
         except (ValueError, KeyError, TypeError):
-            return UNKNOWN
+            return UNKNOWN_OWNER
 
     def to_json(self) -> str:
         """Serialize the lock owner as the content of owner.json. Local."""
@@ -81,15 +88,17 @@ class Holder:
         job = f", job {self.job_id}" if self.job_id else ""
         return f"process {self.pid} on {self.host}{job}"
 
-    def alive(self) -> bool | None:
+    def is_alive(self) -> bool | None:
         """Return whether the owner's process is alive, or None if this host cannot check. Local."""
         if not self.machine or self.pid_start is None:
             return None
-        if (self.host, self.machine) != (socket.gethostname(), _machine()):
+        if (self.host, self.machine) != (socket.gethostname(), _get_machine_id()):
             return None
-        return start_of(self.pid) == self.pid_start
+        return get_start_ticks(self.pid) == self.pid_start
 
-    def continued_by(self, other: Holder, environment: Mapping[str, str] = os.environ) -> bool:
+    def is_succeeded_by(
+        self, other: LockOwner, environment: Mapping[str, str] = os.environ
+    ) -> bool:
         """Return True if `other`, the current process, is this job's restart or successor. Local.
 
         PBS does not count reruns. But two launches within one PBS job share its first node, where
@@ -97,19 +106,19 @@ class Holder:
         """
         if self.job_id is None:
             return False
-        if environment.get(SUCCEEDS) == self.job_id:
+        if environment.get(PREDECESSOR_ENV) == self.job_id:
             return True
         rerun = other.restart > self.restart or (
-            "PBS_JOBID" in environment and self.alive() is None
+            "PBS_JOBID" in environment and self.is_alive() is None
         )
         return other.job_id == self.job_id and rerun
 
 
-UNKNOWN = Holder("", "an unknown host", "", 0, None, None, 0)
+UNKNOWN_OWNER = LockOwner("", "an unknown host", "", 0, None, None, 0)
 """The placeholder for an owner whose owner.json is missing or damaged."""
 
 
-def _machine() -> str:
+def _get_machine_id() -> str:
     """Return this machine's boot id and PID namespace as one string, or "" if unavailable."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()

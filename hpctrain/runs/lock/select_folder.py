@@ -10,12 +10,12 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.lock.lease import CLAIMS, newest
-from hpctrain.runs.metrics.reverse_reader import newest_first
-from hpctrain.runs.run_folder import RunFolder, cannot_write, log_path
-from hpctrain.runs.status import Status, is_running, read_status
+from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
+from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.run_folder import RunFolder, log_path, make_write_error
+from hpctrain.runs.status import RunStatus, is_running, read_status
 
-RUNS = Path("runs")
+RUNS_DIR = Path("runs")
 """The parent folder of the runs that are launched without `--out`."""
 
 
@@ -30,8 +30,8 @@ class FolderChoice:
     """A one-line description of the choice, for the user."""
 
 
-def choose(
-    name: str, out: Path | None, resume: str, base: Path = RUNS, busy: Collection[Path] = ()
+def select_run_folder(
+    name: str, out: Path | None, resume: str, base: Path = RUNS_DIR, busy: Collection[Path] = ()
 ) -> FolderChoice:
     """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
 
@@ -55,28 +55,30 @@ def choose(
         WriteError: The folder cannot be created.
     """
     if resume not in ("auto", "never"):
-        return _continue_named(Path(resume), out)
+        return _select_resume_path(Path(resume), out)
     if out is None:
-        old = newest_unfinished(name, base, busy) if resume == "auto" else None
+        old = find_resumable_run(name, base, busy) if resume == "auto" else None
         if old is not None:
-            return _opened(old, True, f"continues {old}")
-        new = _create_numbered(name, base)
+            return _make_folder_choice(old, True, f"continues {old}")
+        new = _create_numbered_folder(name, base)
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
         return FolderChoice(RunFolder(new), False, f"new run {new}{hint}")
     try:
-        occupied = out.exists() and (not out.is_dir() or any(map(_is_content, os.listdir(out))))
+        occupied = out.exists() and (
+            not out.is_dir() or any(map(_is_significant_entry, os.listdir(out)))
+        )
     except OSError as error:
-        raise cannot_write(out, error) from None
-    if occupied and not _is_run(out):
+        raise make_write_error(out, error) from None
+    if occupied and not _is_run_folder(out):
         raise UsageError(f"--out {out}: exists and is not a run folder; give a new or empty one")
-    if occupied and resume == "never" and not _failed_at_start(out):
+    if occupied and resume == "never" and not _failed_before_first_step(out):
         raise UsageError(
             f"--out {out}: already holds a run; continue it with --resume auto, or give another "
             "folder (or remove this one)"
         )
     if occupied and has_checkpoint(out):
-        return _opened(out, True, f"continues {out}")
-    if occupied and _has_saved(out):
+        return _make_folder_choice(out, True, f"continues {out}")
+    if occupied and _had_checkpoints(out):
         raise UsageError(
             f"--out {out}: the checkpoints of this run are gone, so it cannot be resumed; "
             "give a new folder, or remove this one"
@@ -84,45 +86,51 @@ def choose(
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise cannot_write(out, error) from None
-    return _opened(out, False, f"new run {out}")
+        raise make_write_error(out, error) from None
+    return _make_folder_choice(out, False, f"new run {out}")
 
 
-def _is_content(name: str) -> bool:
+def _is_significant_entry(name: str) -> bool:
     """Return True unless a folder entry is hidden, a file manager's file or the lease folder."""
-    return not name.startswith(".") and name.lower() not in (CLAIMS, "thumbs.db", "desktop.ini")
+    return not name.startswith(".") and name.lower() not in (LEASES_DIR, "thumbs.db", "desktop.ini")
 
 
 def has_checkpoint(path: Path) -> bool:
     """Return True if the run folder holds a complete checkpoint, without verifying it. Local."""
-    folders = manifest.checkpoints(path / "checkpoints")
-    return any((folder / manifest.MANIFEST).exists() for folder in folders)
+    folders = manifest.list_checkpoints(path / "checkpoints")
+    return any((folder / manifest.MANIFEST_FILE).exists() for folder in folders)
 
 
-def _has_saved(path: Path) -> bool:
+def _had_checkpoints(path: Path) -> bool:
     """Return True if the run once wrote a checkpoint. A completed run may have written none."""
     metrics_path = RunFolder(path).metrics
     if metrics_path.exists():
-        return any(b'"ok": true' in line for _, line in newest_first(metrics_path, b'"checkpoint"'))
+        return any(
+            b'"ok": true' in line for _, line in read_reversed(metrics_path, b'"checkpoint"')
+        )
     status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
     return status is not None and status.state in ("complete", "stopped") and status.step > 0
 
 
-def _is_run(path: Path) -> bool:
+def _is_run_folder(path: Path) -> bool:
     # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
     # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
     markers = (path / "status.json", path / "config.toml", log_path(path, 0))
-    return any(marker.exists() for marker in markers) or newest(path) > 0 or has_checkpoint(path)
+    return (
+        any(marker.exists() for marker in markers)
+        or latest_lease_number(path) > 0
+        or has_checkpoint(path)
+    )
 
 
-def _failed_at_start(path: Path) -> bool:
+def _failed_before_first_step(path: Path) -> bool:
     """Return True if the run failed before its first step, so a new run may reuse the folder."""
     status = read_status(path)
     failed = status is not None and (status.state, status.step) == ("failed", 0)
     return failed and not has_checkpoint(path)
 
 
-def _continue_named(path: Path, out: Path | None) -> FolderChoice:
+def _select_resume_path(path: Path, out: Path | None) -> FolderChoice:
     """Select the run folder that `--resume PATH` names, after checking that it has a checkpoint."""
     if out is not None and out.resolve() != path.resolve():
         raise UsageError(f"--resume {path} continues in that folder; omit --out {out}")
@@ -131,29 +139,29 @@ def _continue_named(path: Path, out: Path | None) -> FolderChoice:
             f"--resume {path}: not a run folder with a checkpoint; give the folder that holds "
             "config.toml and checkpoints/, or auto, or never"
         )
-    return _opened(path, True, f"continues {path}")
+    return _make_folder_choice(path, True, f"continues {path}")
 
 
-def _opened(path: Path, resumes: bool, note: str) -> FolderChoice:
+def _make_folder_choice(path: Path, resumes: bool, note: str) -> FolderChoice:
     """Build the choice with the next attempt number; reject a running run that has no lease."""
     status = read_status(path)
-    if status and _guards(status):
+    if status and _is_running_without_lease(status):
         raise UsageError(
             f"{path}: this run is still running (process {status.pid} on {status.host}); stop it "
             f"with `hpctrain stop {path}`, or give another folder with --out"
         )
     # Without status.json, count leases: a dead attempt's temporary file names must not be reused.
-    attempt = status.attempt + 1 if status else max(newest(path), 1)
+    attempt = status.attempt + 1 if status else max(latest_lease_number(path), 1)
     suffix = f", attempt {attempt}" if attempt > 1 else ""
     return FolderChoice(RunFolder(path, attempt), resumes, note + suffix)
 
 
-def _guards(status: Status) -> bool:
+def _is_running_without_lease(status: RunStatus) -> bool:
     """Return True if status.json shows a running process of a release that took no leases."""
     return status.format is None and bool(is_running(status))
 
 
-def _numbered(name: str, base: Path) -> list[tuple[int, Path]]:
+def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
     """Return the number and path of every `base/name-NNN` folder, highest number first."""
     pattern = re.compile(re.escape(name) + r"-(\d{3,})")
     paths = base.iterdir() if base.is_dir() else ()
@@ -161,18 +169,20 @@ def _numbered(name: str, base: Path) -> list[tuple[int, Path]]:
     return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 
 
-def newest_unfinished(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
+def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
     """Return the newest numbered run in `base` that can be resumed and is not `busy`. Local."""
-    for _, path in _numbered(name, base):
+    for _, path in _list_numbered_runs(name, base):
         status = read_status(path)
-        unfinished = not status or (status.state != "complete" and not _guards(status))
+        unfinished = not status or (
+            status.state != "complete" and not _is_running_without_lease(status)
+        )
         if unfinished and path not in busy and has_checkpoint(path):
             return path
     return None
 
 
-def _create_numbered(name: str, base: Path) -> Path:
-    existing = _numbered(name, base)
+def _create_numbered_folder(name: str, base: Path) -> Path:
+    existing = _list_numbered_runs(name, base)
     number = existing[0][0] + 1 if existing else 1
     while True:
         path = base / f"{name}-{number:03d}"
@@ -184,6 +194,6 @@ def _create_numbered(name: str, base: Path) -> Path:
                 raise UsageError(f"{base}: is not a folder; give a place with --out") from None
             number += 1  # another launch created it after the listing
         except OSError as error:
-            raise cannot_write(path, error) from None
+            raise make_write_error(path, error) from None
         else:
             return path

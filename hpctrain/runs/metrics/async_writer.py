@@ -6,24 +6,24 @@ import logging
 import threading
 from collections.abc import Callable
 
-from hpctrain.runs.checkpoint.atomic_io import reason
-from hpctrain.runs.io_timeout import ended, until
+from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
 
 log = logging.getLogger(__name__)
 
-Work = Callable[[], None]
-_WHAT = "writing the metrics and status files"
+Task = Callable[[], None]
+_ACTIVITY = "writing the metrics and status files"
 
-Ask = Callable[[Work], None]
+Submit = Callable[[Task], None]
 """A function that schedules a write task, in a background thread or immediately."""
 
 
-def at_once(work: Work) -> None:
+def run_inline(work: Task) -> None:
     """Run a write task immediately; the fallback if there is no `BackgroundWriter`. Local."""
     work()
 
 
-class Writer:
+class BackgroundWriter:
     """Runs write tasks in a background thread, one at a time, in the order of submission.
 
     A task is a function that writes everything its owner has pending. If it is submitted again
@@ -36,82 +36,84 @@ class Writer:
             skipped until it is submitted again.
     """
 
-    def __init__(self, hold: Work) -> None:
-        self._hold = hold
-        self._asked: dict[Work, None] = {}
-        self._given = 0
+    def __init__(self, check_lease: Task) -> None:
+        self._check_lease = check_lease
+        self._queue: dict[Task, None] = {}
+        self._n_submitted = 0
         """The number of submissions so far. `_n_finished` counts those that are complete."""
-        self._done = 0
+        self._n_finished = 0
         self._closing = False
         self._error: Exception | None = None
         self._warned = False
-        self._changed = threading.Condition()
+        self._condition = threading.Condition()
         # Daemon: a run that dies of an error must not wait for a slow disk.
-        self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
+        self._thread = threading.Thread(target=self._worker_loop, name="writer", daemon=True)
 
-    def ask(self, task: Work) -> None:
+    def submit(self, task: Task) -> None:
         """Queue a write task without waiting for any file I/O. Local, any thread.
 
         Raises:
             Exception: The exception of an earlier task.
         """
-        with self._changed:
-            self._asked[task] = None
-            self._given += 1
-            self._changed.notify_all()
-        self._tell()
+        with self._condition:
+            self._queue[task] = None
+            self._n_submitted += 1
+            self._condition.notify_all()
+        self._raise_if_failed()
 
-    def wait(self) -> None:
+    def wait_for_tasks(self) -> None:
         """Block until all tasks submitted so far have run. Local, any thread but the worker.
 
         Raises:
             Exception: The exception of a task.
             WriteError: The file system does not respond.
         """
-        n_submitted = self._given
+        n_submitted = self._n_submitted
 
         def done(timeout_s: float) -> bool:
-            with self._changed:
-                return self._changed.wait_for(lambda: self._done >= n_submitted, timeout_s)
+            with self._condition:
+                return self._condition.wait_for(lambda: self._n_finished >= n_submitted, timeout_s)
 
-        until(done, _WHAT)
-        self._tell()
+        wait_for_io(done, _ACTIVITY)
+        self._raise_if_failed()
 
-    def __enter__(self) -> Writer:
+    def __enter__(self) -> BackgroundWriter:
         self._thread.start()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        with self._changed:
+        with self._condition:
             self._closing = True
-            self._changed.notify_all()
-        until(ended(self._thread), _WHAT)
+            self._condition.notify_all()
+        wait_for_io(make_thread_waiter(self._thread), _ACTIVITY)
         if self._error is not error:
-            self._tell()
+            self._raise_if_failed()
 
-    def _tell(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._error is not None:
             raise self._error
 
-    def _run(self) -> None:
+    def _worker_loop(self) -> None:
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._asked or self._closing)
-                if not self._asked:
+            with self._condition:
+                self._condition.wait_for(lambda: self._queue or self._closing)
+                if not self._queue:
                     return
-                tasks, self._asked, n_submitted = self._asked, {}, self._given
+                tasks, self._queue, n_submitted = self._queue, {}, self._n_submitted
             for task in tasks:
-                self._do(task)
-            with self._changed:
-                self._done = n_submitted
-                self._changed.notify_all()
+                self._run_task(task)
+            with self._condition:
+                self._n_finished = n_submitted
+                self._condition.notify_all()
 
-    def _do(self, task: Work) -> None:
+    def _run_task(self, task: Task) -> None:
         try:
-            self._hold()
+            self._check_lease()
         except OSError as error:
             if not self._warned:
-                log.warning("the lease is not renewed: %s; writes are postponed", reason(error))
+                log.warning(
+                    "the lease is not renewed: %s; writes are postponed", describe_error(error)
+                )
             self._warned = True
             return
         except Exception as error:  # raised again in the training loop

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from hpctrain.batch.policy import Decision
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.metrics.async_writer import Ask, Work, at_once
-from hpctrain.runs.metrics.jsonl import JsonLines
+from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
+from hpctrain.runs.metrics.jsonl import JsonlWriter
 
 
-class Plan(JsonLines):
+class BatchPlanWriter(JsonlWriter):
     """Appends batch-size decisions to batch_plan.jsonl. A context manager for rank 0 only.
 
     Args:
@@ -29,11 +29,11 @@ class Plan(JsonLines):
     """
 
     def __init__(
-        self, path: Path, step: int, ask: Ask = at_once, hold: Work = lambda: None
+        self, path: Path, step: int, submit: Submit = run_inline, check_lease: Task = lambda: None
     ) -> None:
-        super().__init__(path, step=step - 1, ask=ask, hold=hold)
+        super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 
-    def write(self, step: int, samples: int, decision: Decision) -> None:
+    def write_decision(self, step: int, samples: int, decision: Decision) -> None:
         """Append one decision of the batch policy, with the statistics behind it. Local."""
         line = {"step": step, "samples": samples, "batch_global": decision.batch_global}
         line["format"] = FORMATS["batch_plan.jsonl"]

@@ -17,24 +17,24 @@ from typing import Any, TypeVar
 from pydantic_core import from_json
 
 from hpctrain.errors import WriteError
-from hpctrain.runs.bounded_read import open_file, read_lines
-from hpctrain.runs.checkpoint.atomic_io import copy_durably, reason, still_at
-from hpctrain.runs.lock.lease import ClaimLost
-from hpctrain.runs.metrics.async_writer import Ask, Work, at_once
-from hpctrain.runs.metrics.reverse_reader import newest_first
-from hpctrain.runs.run_folder import cannot_write
+from hpctrain.runs.bounded_read import open_regular_file, read_lines
+from hpctrain.runs.checkpoint.atomic_io import describe_error, reopen_if_replaced, truncate_atomic
+from hpctrain.runs.lock.lease import LeaseLostError
+from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
+from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.run_folder import make_write_error
 
 log = logging.getLogger(__name__)
 
 Line = dict[str, Any]
-MEASURED = ("loss", "rmse", "accuracy")
+EVAL_METRICS = ("loss", "rmse", "accuracy")
 """The built-in evaluation metrics: the loss, and rmse or accuracy depending on the task."""
-Lines = TypeVar("Lines", bound="JsonLines")
+_Writer = TypeVar("Lines", bound="JsonLines")
 
-_PENDING_LINES = 50_000
+_MAX_PENDING_LINES = 50_000
 
 
-class JsonLines:
+class JsonlWriter:
     """Appends lines to a JSON lines file. A context manager for rank 0 only.
 
     Each line is flushed to the operating system. While the disk is full or slow, the last 50,000
@@ -53,25 +53,30 @@ class JsonLines:
     """
 
     def __init__(
-        self, path: Path, *, step: int = 0, ask: Ask = at_once, hold: Work = lambda: None
+        self,
+        path: Path,
+        *,
+        step: int = 0,
+        submit: Submit = run_inline,
+        check_lease: Task = lambda: None,
     ) -> None:
         self.path = path
-        self._ask = ask
-        self._hold = hold
+        self._submit = submit
+        self._check_lease = check_lease
         self._lock = threading.Lock()
         self._pending: list[bytes] = []
-        self._lost = 0
+        self._n_dropped = 0
         self._warned = False
         try:
-            _cut(path.resolve(), step, hold)
+            _truncate_after_step(path.resolve(), step, check_lease)
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         except OSError as error:
-            raise cannot_write(path, error) from None
+            raise make_write_error(path, error) from None
 
     def append(self, line: Line) -> None:
         """Buffer one line as JSON, and schedule its write to the file. Local."""
-        self._keep([], to_json(line).encode() + b"\n")
-        self._ask(self.write_pending)
+        self._buffer_lines([], encode_line(line).encode() + b"\n")
+        self._submit(self.write_pending)
 
     def write_pending(self) -> None:
         """Write the buffered lines to the file, or keep them if that fails. Local, one thread."""
@@ -81,7 +86,7 @@ class JsonLines:
             return
         block = b"".join(lines)
         try:
-            self._file = still_at(self.path, self._file, self._hold)
+            self._file = reopen_if_replaced(self.path, self._file, self._check_lease)
             before = os.fstat(self._file).st_size
             written = os.write(self._file, block)
             if written < len(block):
@@ -89,20 +94,20 @@ class JsonLines:
                 os.ftruncate(self._file, before)
                 raise OSError(28, os.strerror(28), str(self.path))
         except OSError as error:
-            self._keep(lines)
+            self._buffer_lines(lines)
             if not self._warned:
-                log.warning("%s: %s; lines wait in memory", self.path, reason(error))
+                log.warning("%s: %s; lines wait in memory", self.path, describe_error(error))
             self._warned = True
         else:
             self._warned = False
 
-    def sync(self) -> None:
+    def flush_to_disk(self) -> None:
         """Write the buffered lines and fsync the file. Local, one thread."""
         self.write_pending()
         try:
             os.fsync(self._file)
         except OSError as error:
-            log.warning("%s: %s", self.path, reason(error))
+            log.warning("%s: %s", self.path, describe_error(error))
 
     def close(self) -> None:
         """Flush the buffered lines to the disk and close the file. Local.
@@ -112,17 +117,17 @@ class JsonLines:
         """
         if self._file < 0:
             return
-        self.sync()
+        self.flush_to_disk()
         os.close(self._file)
         self._file = -1
-        if missing := len(self._pending) + self._lost:
+        if missing := len(self._pending) + self._n_dropped:
             raise WriteError(f"{self.path}: {missing} lines could not be written (disk full?)")
 
-    def __enter__(self: Lines) -> Lines:
+    def __enter__(self: _Writer) -> _Writer:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, ClaimLost):
+        if isinstance(error, LeaseLostError):
             self._pending = []  # the file now belongs to another job
         try:
             self.close()
@@ -131,47 +136,50 @@ class JsonLines:
                 raise
             log.warning("%s", unwritten)  # do not mask the error that ended the run
 
-    def _keep(self, first: list[bytes], *last: bytes) -> None:
+    def _buffer_lines(self, first: list[bytes], *last: bytes) -> None:
         """Add `first` before and `last` after the buffered lines; drop the oldest if too many."""
         with self._lock:
             pending = self._pending
             pending[:0] = first
             pending += last
-            if excess := max(len(pending) - _PENDING_LINES, 0):
+            if excess := max(len(pending) - _MAX_PENDING_LINES, 0):
                 del pending[:excess]
-                self._lost += excess
+                self._n_dropped += excess
 
 
-def to_json(line: Line) -> str:
+def encode_line(line: Line) -> str:
     """Serialize a line as JSON, with inf and NaN as null and listed under `non_finite`. Local."""
     replaced: dict[str, str] = {}
-    finite = {key: _finite(value, key, replaced) for key, value in line.items()}
+    finite = {key: _nullify_non_finite(value, key, replaced) for key, value in line.items()}
     return json.dumps({**finite, "non_finite": replaced} if replaced else finite, allow_nan=False)
 
 
-def _finite(value: Any, name: str, replaced: dict[str, str]) -> Any:
+def _nullify_non_finite(value: Any, name: str, replaced: dict[str, str]) -> Any:
     """Replace inf and NaN with None, also in nested dictionaries, and list them in `replaced`."""
     if isinstance(value, dict):
-        return {key: _finite(inner, f"{name}.{key}", replaced) for key, inner in value.items()}
+        return {
+            key: _nullify_non_finite(inner, f"{name}.{key}", replaced)
+            for key, inner in value.items()
+        }
     if isinstance(value, float) and not math.isfinite(value):
         replaced[name] = str(value)
         return None
     return value
 
 
-def read(path: Path) -> Iterator[Line]:
+def read_jsonl(path: Path) -> Iterator[Line]:
     """Yield the parsed lines of a JSON lines file, skipping incomplete and damaged ones. Local.
 
     Raises:
         OSError: The file is missing or cannot be read.
     """
-    with open_file(path) as file:
+    with open_regular_file(path) as file:
         for raw in read_lines(file):
-            if (line := parse(raw)) is not None:
+            if (line := parse_line(raw)) is not None:
                 yield line
 
 
-def parse(raw: bytes) -> Line | None:
+def parse_line(raw: bytes) -> Line | None:
     """Parse one line of a JSON lines file; return None if it is incomplete or damaged. Local."""
     if not raw.endswith(b"\n"):
         return None
@@ -182,7 +190,7 @@ def parse(raw: bytes) -> Line | None:
     return line if isinstance(line, dict) and isinstance(line.get("step", 0), int) else None
 
 
-def _cut(path: Path, step: int, check_lease: Work) -> None:
+def _truncate_after_step(path: Path, step: int, check_lease: Task) -> None:
     """Remove the lines of steps after `step`, and any damaged lines among them.
 
     The remaining lines are copied to a new file. A node that was unreachable may still have cached
@@ -191,9 +199,9 @@ def _cut(path: Path, step: int, check_lease: Work) -> None:
     if not path.exists():
         return
     end = path.stat().st_size
-    for start, raw in newest_first(path):
-        line = parse(raw)
+    for start, raw in read_reversed(path):
+        line = parse_line(raw)
         if line is not None and line.get("step", 0) <= step:
             break
         end = start
-    copy_durably(path, end, check_lease)
+    truncate_atomic(path, end, check_lease)

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.metrics.async_writer import Ask, Work, at_once
-from hpctrain.runs.metrics.jsonl import MEASURED, JsonLines, Line
+from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS, JsonlWriter, Line
 
-Kind = Literal["step", "eval", "checkpoint", "note", "totals"]
+LineKind = Literal["step", "eval", "checkpoint", "note", "totals"]
 
-_ALWAYS = {
+_COMMON_FIELDS = {
     "kind": ("", "step, eval, checkpoint, note or totals"),
     "time_s": ("s", "Unix time at which the line was written"),
     "attempt": ("", "the launch of the run that wrote it, from 1"),
@@ -28,9 +28,9 @@ _ALWAYS = {
     "format": ("", "format version of this line, from 1; absent in the first release"),
 }
 _PER_STEP = "mean per step since the previous step line"
-FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
+FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
     "step": {
-        **_ALWAYS,
+        **_COMMON_FIELDS,
         "loss": (
             "",
             "mean training loss of this step's global batch, before its update; with "
@@ -68,7 +68,7 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
         "metrics": ("", "values passed to `record`, by name: means since the previous line"),
     },
     "eval": {
-        **_ALWAYS,
+        **_COMMON_FIELDS,
         "loss": (
             "",
             "mean validation loss of the average of all replicas; for a regression, half the sum "
@@ -78,7 +78,7 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
         "accuracy": ("", "fraction of the validation set that this average classifies correctly"),
         **{
             f"replica_{metric}_{stat}": ("", f"{stat} over replicas, each at its own parameters")
-            for metric in MEASURED
+            for metric in EVAL_METRICS
             for stat in ("min", "mean", "max")
         },
         "leader_loss": ("", "of the leader replica"),
@@ -91,7 +91,7 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
         "eval_s": ("s", "duration of the evaluation"),
     },
     "checkpoint": {
-        **_ALWAYS,
+        **_COMMON_FIELDS,
         "ok": ("", "whether it is complete on disk"),
         "saved_step": ("steps", "the step it holds"),
         "stall_s": ("s", "time for which it blocked training (rank 0)"),
@@ -100,12 +100,12 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
         "reason": ("", "why it failed"),
     },
     "note": {
-        **_ALWAYS,
+        **_COMMON_FIELDS,
         "text": ("", "a message, such as where a run was resumed"),
         "settings": ("", "the settings that changed when the run was resumed"),
     },
     "totals": {
-        **_ALWAYS,
+        **_COMMON_FIELDS,
         "step_s": ("s", "duration of the steps of all attempts so far, mean over ranks"),
         "compute_s": ("s", "of that, forward, backward and update"),
         "exchange_s": ("s", "of that, waiting for the exchange"),
@@ -120,38 +120,40 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
 """The unit and meaning of each field, by kind of line. A line has all the fields of its kind."""
 
 
-_TYPES: dict[str, type] = {
+_FIELD_TYPES: dict[str, type] = {
     "kind": str, "text": str, "reason": str, "bytes_source": str, "ok": bool, "settings": list,
     "sync": dict, "regulariser": dict, "metrics": dict, "non_finite": dict,
 }  # fmt: skip
 """The types of the fields that are not numbers."""
 
 
-def shown(name: str, value: float) -> str:
+def format_metric(name: str, value: float) -> str:
     """Format a metric for display: accuracy as a percentage, others with 4 digits. Local, pure."""
     return f"{100 * value:.2f} %" if name == "accuracy" else f"{value:.4g}"
 
 
-def checked(line: Line | None) -> Line | None:
+def sanitize_line(line: Line | None) -> Line | None:
     """Return a line of metrics.jsonl without its wrongly typed fields. Local.
 
     Users or later releases may have written such fields. Returns None if the line has no valid
     `kind` and `step`.
     """
-    if line is None or not all(_fits(name, line.get(name)) for name in ("kind", "step")):
+    if line is None or not all(_has_valid_type(name, line.get(name)) for name in ("kind", "step")):
         return None
-    return {name: value for name, value in line.items() if value is None or _fits(name, value)}
+    return {
+        name: value for name, value in line.items() if value is None or _has_valid_type(name, value)
+    }
 
 
-def _fits(name: str, value: object) -> bool:
-    if name in _TYPES:
-        return isinstance(value, _TYPES[name])
+def _has_valid_type(name: str, value: object) -> bool:
+    if name in _FIELD_TYPES:
+        return isinstance(value, _FIELD_TYPES[name])
     if isinstance(value, bool) or not isinstance(value, int | float):
         return False
     return -1e300 < value < 1e300
 
 
-class Recorder(JsonLines):
+class MetricsWriter(JsonlWriter):
     """Appends lines to metrics.jsonl. A context manager for rank 0 only.
 
     Args:
@@ -169,13 +171,13 @@ class Recorder(JsonLines):
         *,
         attempt: int = 1,
         step: int = 0,
-        ask: Ask = at_once,
-        hold: Work = lambda: None,
+        submit: Submit = run_inline,
+        check_lease: Task = lambda: None,
     ) -> None:
-        super().__init__(path, step=step, ask=ask, hold=hold)
+        super().__init__(path, step=step, submit=submit, check_lease=check_lease)
         self.attempt = attempt
 
-    def write(self, kind: Kind, step: int, **fields: Any) -> Line:
+    def write(self, kind: LineKind, step: int, **fields: Any) -> Line:
         """Append a line with the given fields, null for the rest of `FIELDS[kind]`. Local.
 
         Returns:

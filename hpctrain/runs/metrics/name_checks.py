@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpctrain.runs.text_escaping import one_line
+from hpctrain.runs.text_escaping import escape_line
 
 MAX_NAMES = 10_000
 """The maximum number of distinct metric names in one launch of a run."""
@@ -10,7 +10,7 @@ MAX_NAME_LENGTH = 500
 """The maximum length of a metric name, in characters."""
 
 
-class MetricNames:
+class MetricNameFilter:
     """Limits the length and number of user-defined metric names. All methods are local.
 
     A rejected name causes a warning, since an error would lose the training since the last
@@ -18,29 +18,29 @@ class MetricNames:
     """
 
     def __init__(self) -> None:
-        self._admitted: dict[str, str] = {}
+        self._accepted: dict[str, str] = {}
         self._warnings: dict[str, str] = {}
         """The first warning for each limit, or "" once `pop_warnings` has returned it."""
 
-    def admit(self, name: str) -> str | None:
+    def accept_name(self, name: str) -> str | None:
         """Return the name with control characters as symbols, or None if it exceeds a limit."""
-        if name in self._admitted:
-            return self._admitted[name]
-        plain = one_line(name)
+        if name in self._accepted:
+            return self._accepted[name]
+        plain = escape_line(name)
         if len(plain) > MAX_NAME_LENGTH:
             self._warnings.setdefault(
                 "length",
                 f'the metric "{plain[:40]}..." is not recorded: its name has {len(plain):,} '
                 f"characters, and the limit is {MAX_NAME_LENGTH}. Use shorter names",
             )
-        elif len(self._admitted) >= MAX_NAMES:
+        elif len(self._accepted) >= MAX_NAMES:
             self._warnings.setdefault(
                 "count",
                 f'the metric "{plain}" and all further new names are not recorded: the limit is '
                 f"{MAX_NAMES:,} names. Keep step and sample numbers out of the names",
             )
         else:
-            self._admitted[name] = plain
+            self._accepted[name] = plain
             return plain
         return None
 
@@ -49,7 +49,7 @@ class MetricNames:
         """True if there are new warnings about rejected metric names."""
         return any(self._warnings.values())
 
-    def take_warnings(self) -> dict[str, str]:
+    def pop_warnings(self) -> dict[str, str]:
         """Return and clear the new warnings about rejected names, at most one per limit."""
         new = {limit: text for limit, text in self._warnings.items() if text}
         self._warnings = dict.fromkeys(self._warnings, "")

@@ -6,12 +6,12 @@ import io
 from collections.abc import Iterator
 from pathlib import Path
 
-from hpctrain.runs.bounded_read import open_file, require_short_line
+from hpctrain.runs.bounded_read import check_line_length, open_regular_file
 
 _BLOCK_BYTES = 1 << 17
 
 
-def newest_first(
+def read_reversed(
     path: Path, substring: bytes = b"", last_bytes: int | None = None
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the byte offset and content of each line of a file, from the last to the first. Local.
@@ -23,7 +23,7 @@ def newest_first(
     Raises:
         OSError: The file is missing or cannot be read.
     """
-    with open_file(path) as file:
+    with open_regular_file(path) as file:
         unread = file.seek(0, io.SEEK_END)
         end = 0 if last_bytes is None else max(unread - last_bytes, 0)
         rest = b""
@@ -35,7 +35,7 @@ def newest_first(
             # Up to its first line break a block holds the end of a line that starts before it.
             first_line_start = block.find(b"\n") + 1 if unread else 0
             if unread and not first_line_start:
-                require_short_line(file, len(block))
+                check_line_length(file, len(block))
                 rest = block
                 continue
             rest = block[:first_line_start]

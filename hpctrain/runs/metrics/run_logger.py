@@ -17,31 +17,31 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import Decision
-from hpctrain.clock import Every, Reached
+from hpctrain.clock import IntervalTrigger, TrainingProgress
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, WriteError
-from hpctrain.runs.checkpoint.atomic_io import error_number, reason
+from hpctrain.runs.checkpoint.atomic_io import describe_error, get_errno
 from hpctrain.runs.checkpoint.checkpointer import SaveOutcome
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
-from hpctrain.runs.metrics.async_writer import Writer
-from hpctrain.runs.metrics.batch_plan import Plan
-from hpctrain.runs.metrics.metrics_file import Kind, Recorder
-from hpctrain.runs.metrics.run_totals import BYTES, SECONDS, read_totals
-from hpctrain.runs.metrics.tensorboard import TensorBoard
-from hpctrain.runs.model_export import BEST, write_model
-from hpctrain.runs.progress_display import Progress, Summary
-from hpctrain.runs.run_folder import Ending, RunFolder, shortest_path
+from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.metrics.batch_plan import BatchPlanWriter
+from hpctrain.runs.metrics.metrics_file import LineKind, MetricsWriter
+from hpctrain.runs.metrics.run_totals import BYTE_FIELDS, TIME_FIELDS, read_totals
+from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
+from hpctrain.runs.model_export import BEST_MODEL_FILE, write_model
+from hpctrain.runs.progress_display import ProgressDisplay, RunSummary
+from hpctrain.runs.run_folder import FinalState, RunFolder, relative_to_cwd
 from hpctrain.transport.communicator import BytesSource
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 log = logging.getLogger(__name__)
 
-_LAST_WORD_S = 5.0
+_ABORT_FLUSH_TIMEOUT_S = 5.0
 
 
-class Journal:
+class RunLogger:
     """Logs a run's steps, evaluations, checkpoints and final status. All methods are local.
 
     Args:
@@ -58,20 +58,20 @@ class Journal:
 
     def __init__(
         self,
-        progress: Progress,
+        progress: ProgressDisplay,
         size: int,
         every_steps: int,
         run_folder: RunFolder | None = None,
-        recorder: Recorder | None = None,
-        plan: Plan | None = None,
-        tensorboard: TensorBoard | None = None,
-        writer: Writer | None = None,
+        recorder: MetricsWriter | None = None,
+        plan: BatchPlanWriter | None = None,
+        tensorboard: TensorBoardWriter | None = None,
+        writer: BackgroundWriter | None = None,
         rank: int = 0,
     ) -> None:
         self._rank = rank
         self._progress = progress
         self._size = size
-        self._due = Every(every_steps)
+        self._log_trigger = IntervalTrigger(every_steps)
         self._run_folder = run_folder
         self._recorder = recorder
         self._plan = plan
@@ -80,21 +80,21 @@ class Journal:
         self._ended = False
         self._best: Mapping[str, Tensor] = {}
         """The best model's tensors, until they are on disk."""
-        self._best_changes = threading.Lock()
-        self._best_error = 0
+        self._best_lock = threading.Lock()
+        self._best_errno = 0
         """The errno of the last failure to write the best model."""
-        self._told = Sums()
+        self._logged_sums = SumStats()
         """The all-reduced sums at the time of the last step line."""
-        self._latest: dict[str, object] = {}
+        self._step_fields: dict[str, object] = {}
         """The last step's local fields: learning rate, batch size and the methods' metrics."""
-        self._unwritten: Sums | None = None
+        self._unlogged_sums: SumStats | None = None
         """The newest all-reduced sums, until they have been logged."""
-        self._steps = 0
+        self._n_steps = 0
         self._totals: dict[str, float] = {}
         """The totals of the earlier attempts; set on rank 0 by `load_totals`."""
-        self._config = ""
+        self._pending_config = ""
         """A resumed run's configuration text, until the run has taken a step with it."""
-        self._changed: Sequence[str] = ()
+        self._changed_settings: Sequence[str] = ()
 
     @property
     def folder(self) -> Path | None:
@@ -102,10 +102,14 @@ class Journal:
 
         None in a dry run.
         """
-        return shortest_path(self._run_folder.path) if self._run_folder else None
+        return relative_to_cwd(self._run_folder.path) if self._run_folder else None
 
-    def resume(
-        self, clock: Reached, checkpoint: VerifiedCheckpoint, config: str, changed: Sequence[str]
+    def log_resume(
+        self,
+        clock: TrainingProgress,
+        checkpoint: VerifiedCheckpoint,
+        config: str,
+        changed: Sequence[str],
     ) -> None:
         """Log that the run resumes from a checkpoint, and which newer ones were rejected.
 
@@ -115,16 +119,16 @@ class Journal:
             config: The text to write to config.toml after the next step.
             changed: Descriptions of the settings that differ from the previous attempt's.
         """
-        for entry in checkpoint.refused:
-            self.note(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
+        for entry in checkpoint.rejected:
+            self.log_note(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
         source = f"{checkpoint.path.name}, written by {checkpoint.size} rank(s)"
-        self.note(clock, f"continues after step {clock.step} from {source}")
-        self._config, self._changed = config, changed
+        self.log_note(clock, f"continues after step {clock.step} from {source}")
+        self._pending_config, self._changed_settings = config, changed
 
-    def step(
+    def log_step(
         self,
-        clock: Reached,
-        sums: Sums | None,
+        clock: TrainingProgress,
+        sums: SumStats | None,
         batch_global: int,
         passes: int,
         lr: float,
@@ -149,9 +153,9 @@ class Journal:
             regulariser: The regularizers' metrics.
             noise: Returns the gradient noise metrics. Called only if a line is written.
         """
-        if self._config:
-            self._tell_settings(clock)
-        self._latest = {
+        if self._pending_config:
+            self._commit_resumed_config(clock)
+        self._step_fields = {
             "lr": lr,
             "batch_global": batch_global,
             "passes": passes,
@@ -161,87 +165,98 @@ class Journal:
             **exchange,
         }
         if sums is not None:
-            self._unwritten = sums
-            if self._due.due(clock.step) or self._steps == 0 or clock.done:
+            self._unlogged_sums = sums
+            if self._log_trigger.should_fire(clock.step) or self._n_steps == 0 or clock.done:
                 self._write_step(clock, noise)
-        self._steps += 1
-        self._progress.tick(clock.step, clock.progress)
-        self.running(clock)
+        self._n_steps += 1
+        self._progress.update(clock.step, clock.progress)
+        self.update_status(clock)
 
-    def line(self, clock: Reached, **fields: object) -> None:
+    def log_custom_step(self, clock: TrainingProgress, **fields: object) -> None:
         """Write a step line with the given fields to metrics.jsonl, for a custom training loop."""
-        self._write("step", clock, **fields)
+        self._log_line("step", clock, **fields)
 
-    def last_step(
-        self, clock: Reached, sums: Sums | None, noise: Callable[[], Mapping[str, float | None]]
+    def log_final_step(
+        self,
+        clock: TrainingProgress,
+        sums: SumStats | None,
+        noise: Callable[[], Mapping[str, float | None]],
     ) -> None:
         """Log the metrics of the last step when the run stops early.
 
         `sums` holds the statistics not yet passed to `log_step`; `noise` is the same as there.
         """
-        if self._steps:
-            self._unwritten = sums or self._unwritten
+        if self._n_steps:
+            self._unlogged_sums = sums or self._unlogged_sums
             self._write_step(clock, noise)
 
-    def _write_step(self, clock: Reached, noise: Callable[[], Mapping[str, float | None]]) -> None:
+    def _write_step(
+        self, clock: TrainingProgress, noise: Callable[[], Mapping[str, float | None]]
+    ) -> None:
         """Write a step line from the newest all-reduced sums, unless they are already logged."""
-        sums, self._unwritten = self._unwritten, None
+        sums, self._unlogged_sums = self._unlogged_sums, None
         if self._recorder and sums and sums.samples:
-            self._write(
+            self._log_line(
                 "step",
                 clock,
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
-                **self._latest,
+                **self._step_fields,
                 **noise(),
-                **self._rates(sums),
+                **self._compute_step_means(sums),
             )
 
-    def decision(self, clock: Reached, decision: Decision, *, tell: bool) -> None:
+    def log_batch_decision(
+        self, clock: TrainingProgress, decision: Decision, *, announce: bool
+    ) -> None:
         """Append a batch-size decision to batch_plan.jsonl; with `announce`, also log a note."""
         if self._plan:
-            self._plan.write(clock.step, clock.samples, decision)
-        if tell:
-            self.note(clock, f"batch: {decision.reason}")
+            self._plan.write_decision(clock.step, clock.samples, decision)
+        if announce:
+            self.log_note(clock, f"batch: {decision.reason}")
 
-    def evaluation(
+    def log_evaluation(
         self,
-        clock: Reached,
+        clock: TrainingProgress,
         results: dict[str, float],
         eval_s: float,
         metrics: Mapping[str, float] | None = None,
         best: Mapping[str, object] | None = None,
     ) -> None:
         """Log an evaluation's results, with user-defined metrics and the best value so far."""
-        self._write("eval", clock, **results, eval_s=eval_s, metrics=metrics or None, **best or {})
+        self._log_line(
+            "eval", clock, **results, eval_s=eval_s, metrics=metrics or None, **best or {}
+        )
 
-    def keep_best(self, tensors: Mapping[str, Tensor]) -> None:
+    def save_best_model(self, tensors: Mapping[str, Tensor]) -> None:
         """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
         if self._run_folder and self._recorder:
-            with self._best_changes:
+            with self._best_lock:
                 self._best = tensors
-            self._run_folder.ask(self._write_best)
+            self._run_folder.submit(self._write_best_model)
 
-    def _write_best(self) -> None:
+    def _write_best_model(self) -> None:
         tensors = self._best
         if not tensors or self._run_folder is None:
             return
         try:
-            write_model(tensors, self._run_folder.path / BEST)
+            write_model(tensors, self._run_folder.path / BEST_MODEL_FILE)
         except OSError as error:
-            if not self._best_error:
-                log.warning("%s: %s; the model waits in memory", BEST, reason(error))
-            self._best_error = error_number(error)
+            if not self._best_errno:
+                log.warning(
+                    "%s: %s; the model waits in memory", BEST_MODEL_FILE, describe_error(error)
+                )
+            self._best_errno = get_errno(error)
             return
-        self._best_error = 0
-        with self._best_changes:
+        self._best_errno = 0
+        with self._best_lock:
             if self._best is tensors:
                 self._best = {}
 
-    def checkpoint(self, clock: Reached, outcome: SaveOutcome | None) -> None:
+    def log_checkpoint(self, clock: TrainingProgress, outcome: SaveOutcome | None) -> None:
         """Log the outcome of a finished checkpoint to metrics.jsonl. Does nothing for None."""
         if outcome is not None:
-            self._write(
+            self._log_line(
                 "checkpoint",
                 clock,
                 ok=outcome.ok,
@@ -252,41 +267,41 @@ class Journal:
                 reason=outcome.reason or None,
             )
 
-    def note(self, clock: Reached, text: str) -> None:
+    def log_note(self, clock: TrainingProgress, text: str) -> None:
         """Write a text message to metrics.jsonl, the log file and the progress display."""
-        self._write("note", clock, text=text)
+        self._log_line("note", clock, text=text)
         log.info("%s", text)
 
-    def warn(self, clock: Reached, text: str) -> None:
+    def warn(self, clock: TrainingProgress, text: str) -> None:
         """Write a warning to metrics.jsonl, and print it even if the progress display is off."""
         if self._recorder:
             self._recorder.write("note", clock.step, epoch=clock.epoch, text=text)
             log.warning("warning: %s", text)
 
-    def _tell_settings(self, clock: Reached) -> None:
+    def _commit_resumed_config(self, clock: TrainingProgress) -> None:
         """Write config.toml and log the changed settings, after a resumed run's first step."""
         if self._run_folder:
-            self._run_folder.keep_config(self._config)
-        self._config = ""
-        if self._changed:
-            text = f"{', '.join(self._changed)} from step {clock.step}"
-            self._write("note", clock, text=text, settings=list(self._changed))
+            self._run_folder.write_config(self._pending_config)
+        self._pending_config = ""
+        if self._changed_settings:
+            text = f"{', '.join(self._changed_settings)} from step {clock.step}"
+            self._log_line("note", clock, text=text, settings=list(self._changed_settings))
             log.info("%s", text)
 
-    def say(self, lines: Sequence[str]) -> None:
+    def print_lines(self, lines: Sequence[str]) -> None:
         """Print lines, such as the startup header, without writing them to metrics.jsonl."""
-        self._progress.say(lines)
+        self._progress.print_lines(lines)
 
-    def load_totals(self, clock: Reached) -> None:
+    def load_totals(self, clock: TrainingProgress) -> None:
         """Read the time and traffic totals of earlier attempts. Call it before the first step."""
         if self._run_folder and self._rank == 0:
             self._totals = read_totals(self._run_folder.metrics, clock)
 
-    def summary(
+    def log_summary(
         self,
-        clock: Reached,
+        clock: TrainingProgress,
         results: dict[str, float],
-        attempt: Sums,
+        attempt: SumStats,
         source: BytesSource,
         next_steps: Sequence[str],
     ) -> None:
@@ -295,15 +310,15 @@ class Journal:
         `attempt` holds this attempt's sums over all ranks.
         """
         totals = defaultdict(float, self._totals)
-        for name in SECONDS:
+        for name in TIME_FIELDS:
             totals[name] += getattr(attempt, name) / self._size
-        for name in BYTES:
+        for name in BYTE_FIELDS:
             totals[name] = round(totals[name] + getattr(attempt, name))
-        if self._recorder and self._steps:
+        if self._recorder and self._n_steps:
             progress = {"samples": clock.samples, "epoch": clock.epoch}
             self._recorder.write("totals", clock.step, **progress, **totals)
-        self._progress.summary(
-            Summary(
+        self._progress.print_summary(
+            RunSummary(
                 results=results,
                 steps=clock.step,
                 samples=clock.samples - int(totals["after_samples"]),
@@ -316,32 +331,34 @@ class Journal:
                 bytes_sent_inter=int(totals["bytes_sent_inter"]),
                 bytes_source=source,
                 folder=str(self.folder),
-                following=next_steps,
+                next_steps=next_steps,
                 after_step=int(totals["after_step"]),
             )
         )
 
-    def end(self, clock: Reached, exit_code: int) -> None:
+    def log_exit(self, clock: TrainingProgress, exit_code: int) -> None:
         """Write the final state to status.json: complete, stopped or failed, by the exit code."""
         self._ended = True
         if self._recorder and self._run_folder:
-            states: dict[int, Ending] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
+            states: dict[int, FinalState] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
             state = states.get(exit_code, "failed")
-            self._run_folder.end(state, clock.step, clock.samples, clock.epoch, exit_code)
+            self._run_folder.write_final_status(
+                state, clock.step, clock.samples, clock.epoch, exit_code
+            )
 
-    def cut_short(self, clock: Reached, exit_code: int) -> None:
+    def log_abort(self, clock: TrainingProgress, exit_code: int) -> None:
         """Record in status.json that this rank is about to abort the job.
 
         Rank 0 waits at most 5 s.
         """
         if self._rank:
             if self._run_folder and exit_code not in (EXIT_COMPLETE, EXIT_STOPPED):
-                self._run_folder.cut_short(self._rank, exit_code)
+                self._run_folder.record_abort(self._rank, exit_code)
         elif not self._ended:
-            self.end(clock, exit_code)
-            thread = threading.Thread(target=self._write_out, daemon=True)
+            self.log_exit(clock, exit_code)
+            thread = threading.Thread(target=self._flush_pending_writes, daemon=True)
             thread.start()
-            thread.join(_LAST_WORD_S)
+            thread.join(_ABORT_FLUSH_TIMEOUT_S)
 
     def flush(self) -> None:
         """Block until everything logged is on disk, and check the run folder's lease. Any thread.
@@ -354,18 +371,18 @@ class Journal:
             OSError: The best model could not be written.
         """
         best = self._best
-        self._write_out()
+        self._flush_pending_writes()
         if best and self._best is best:
-            number = self._best_error or errno.EIO
-            raise OSError(number, os.strerror(number), BEST)
+            number = self._best_errno or errno.EIO
+            raise OSError(number, os.strerror(number), BEST_MODEL_FILE)
 
-    def _write_out(self) -> None:
+    def _flush_pending_writes(self) -> None:
         if self._writer:
-            self._writer.ask(self._write_best)
+            self._writer.submit(self._write_best_model)
             for lines in (self._recorder, self._plan):
                 if lines:
-                    self._writer.ask(lines.sync)
-            self._writer.wait()
+                    self._writer.submit(lines.flush_to_disk)
+            self._writer.wait_for_tasks()
 
     def close(self) -> None:
         """Flush and close the log files. Call it before the run is marked complete or stopped.
@@ -376,36 +393,38 @@ class Journal:
         try:
             self.flush()
         except OSError as error:
-            raise WriteError(f"{self.folder}/{BEST} is not written: {reason(error)}") from None
+            raise WriteError(
+                f"{self.folder}/{BEST_MODEL_FILE} is not written: {describe_error(error)}"
+            ) from None
         for lines in (self._recorder, self._plan):
             if lines:
                 lines.close()
 
-    def _rates(self, sums: Sums) -> dict[str, float | None]:
+    def _compute_step_means(self, sums: SumStats) -> dict[str, float | None]:
         """Return the mean timings, bytes and throughput per step since the last step line."""
-        previous, self._told = self._told, sums
+        previous, self._logged_sums = self._logged_sums, sums
         steps = (sums.steps_timed - previous.steps_timed) / self._size
         if steps == 0:
             return {}
-        seconds = {n: (getattr(sums, n) - getattr(previous, n)) / steps for n in SECONDS}
+        seconds = {n: (getattr(sums, n) - getattr(previous, n)) / steps for n in TIME_FIELDS}
         means: dict[str, float | None] = {n: s / self._size for n, s in seconds.items()}
-        for name in BYTES:
+        for name in BYTE_FIELDS:
             means[name] = round((getattr(sums, name) - getattr(previous, name)) / steps)
         step_s = means["step_s"]
         samples = (sums.samples_timed - previous.samples_timed) / steps
         means["samples_per_s"] = samples / step_s if step_s else None
         return means
 
-    def _write(self, kind: Kind, clock: Reached, **values: object) -> None:
+    def _log_line(self, kind: LineKind, clock: TrainingProgress, **values: object) -> None:
         if self._recorder is None:
             return
         samples = clock.samples if clock.samples or not clock.step else None  # without a loader
         line = self._recorder.write(kind, clock.step, samples=samples, epoch=clock.epoch, **values)
-        self._progress.show(line)
+        self._progress.show_metrics(line)
         if self._tensorboard:
-            self._tensorboard.show(line)
+            self._tensorboard.log_metrics(line)
 
-    def running(self, clock: Reached) -> None:
+    def update_status(self, clock: TrainingProgress) -> None:
         """Write the current progress to status.json, at most every few seconds."""
         if self._recorder and self._run_folder:
-            self._run_folder.running(clock.step, clock.samples, clock.epoch)
+            self._run_folder.update_status(clock.step, clock.samples, clock.epoch)

@@ -11,42 +11,42 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpctrain.runs.metrics.jsonl import Line, parse
-from hpctrain.runs.metrics.metrics_file import checked
-from hpctrain.runs.metrics.reverse_reader import newest_first
+from hpctrain.runs.metrics.jsonl import Line, parse_line
+from hpctrain.runs.metrics.metrics_file import sanitize_line
+from hpctrain.runs.metrics.reverse_reader import read_reversed
 
 if TYPE_CHECKING:
-    from hpctrain.clock import Reached
+    from hpctrain.clock import TrainingProgress
 
-SECONDS = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
-BYTES = ("bytes_sent_intra", "bytes_sent_inter")
-SUMMED = (*SECONDS, *BYTES)
+TIME_FIELDS = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
+BYTE_FIELDS = ("bytes_sent_intra", "bytes_sent_inter")
+SUMMED_FIELDS = (*TIME_FIELDS, *BYTE_FIELDS)
 """The fields that hold means per step in a step line, and sums in a totals line."""
-START = ("after_step", "after_samples")
+START_FIELDS = ("after_step", "after_samples")
 """The fields of a totals line that give the step and sample count after which its sums begin."""
 
 
-def read_totals(path: Path, reached: Reached) -> dict[str, float]:
+def read_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
     """Sum the timings and bytes in metrics.jsonl over all steps up to `reached`. Local.
 
     Returns the fields of a totals line. The file is read backwards, up to the last such line.
     """
-    totals = dict.fromkeys((*SUMMED, *START), 0.0)
+    totals = dict.fromkeys((*SUMMED_FIELDS, *START_FIELDS), 0.0)
     end, means = reached.step, None
 
     def add(line: Line, n_steps: int) -> None:
-        for name in SUMMED:
+        for name in SUMMED_FIELDS:
             totals[name] += (line.get(name) or 0.0) * n_steps
 
     with suppress(OSError):  # a folder that has checkpoints only
-        for _, raw in newest_first(path):
-            line = checked(parse(raw))
+        for _, raw in read_reversed(path):
+            line = sanitize_line(parse_line(raw))
             if not line or line["kind"] not in ("step", "totals") or line["step"] > end:
                 continue
             if line["kind"] == "totals":
                 add(means or {}, end - line["step"])
                 add(line, 1)
-                return totals | {name: line.get(name) or 0.0 for name in START}
+                return totals | {name: line.get(name) or 0.0 for name in START_FIELDS}
             add(means or line, end - line["step"])
             end, means = line["step"], line
     if means is None:

@@ -10,18 +10,18 @@ from collections import deque
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.checkpoint.atomic_io import reason
-from hpctrain.runs.metrics.async_writer import Ask, at_once
+from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.metrics.async_writer import Submit, run_inline
 from hpctrain.runs.metrics.jsonl import Line
-from hpctrain.runs.run_folder import cannot_write
+from hpctrain.runs.run_folder import make_write_error
 
 log = logging.getLogger(__name__)
 
-_NOT_PLOTTED = {"kind", "time_s", "attempt", "step", "saved_step", "format"}
-_WAITING_LINES = 50_000
+_SKIPPED_FIELDS = {"kind", "time_s", "attempt", "step", "saved_step", "format"}
+_MAX_PENDING_LINES = 50_000
 
 
-class TensorBoard:
+class TensorBoardWriter:
     """Writes each number in a metrics line as the TensorBoard scalar "kind/field". Rank 0 only.
 
     If the disk is full, it warns once and stops writing; metrics.jsonl has all the values. torch's
@@ -38,7 +38,7 @@ class TensorBoard:
         WriteError: The folder cannot be written.
     """
 
-    def __init__(self, folder: Path, step: int = 0, ask: Ask = at_once) -> None:
+    def __init__(self, folder: Path, step: int = 0, submit: Submit = run_inline) -> None:
         try:
             from tensorboard.compat.proto.event_pb2 import Event, SessionLog
             from tensorboard.compat.proto.summary_pb2 import Summary
@@ -53,58 +53,58 @@ class TensorBoard:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._records = RecordWriter(open(folder / name, "ab"))  # noqa: SIM115
-            self._write(file_version="brain.Event:2")
-            self._write(step=step + 1, session_log=SessionLog(status=SessionLog.START))
+            self._write_event(file_version="brain.Event:2")
+            self._write_event(step=step + 1, session_log=SessionLog(status=SessionLog.START))
             self._records.flush()
         except OSError as error:
-            raise cannot_write(folder, error) from None
-        self._folder, self._ended = folder, False
-        self._ask = ask
-        self._waiting: deque[Line] = deque(maxlen=_WAITING_LINES)
+            raise make_write_error(folder, error) from None
+        self._folder, self._is_disabled = folder, False
+        self._submit = submit
+        self._pending: deque[Line] = deque(maxlen=_MAX_PENDING_LINES)
 
-    def show(self, line: Line) -> None:
+    def log_metrics(self, line: Line) -> None:
         """Queue the numeric fields of a metrics line to be written as TensorBoard scalars.
 
         Local.
         """
-        self._waiting.append(line)
-        self._ask(self._plot)
+        self._pending.append(line)
+        self._submit(self._write_pending)
 
-    def _plot(self) -> None:
+    def _write_pending(self) -> None:
         try:
-            while self._waiting:
-                self._add(self._waiting.popleft())
-            if not self._ended:
+            while self._pending:
+                self._write_scalars(self._pending.popleft())
+            if not self._is_disabled:
                 self._records.flush()
         except OSError as error:
-            self._end(error)
+            self._disable_after_error(error)
 
-    def _add(self, line: Line) -> None:
+    def _write_scalars(self, line: Line) -> None:
         values = [
             self._summary.Value(tag=f"{line['kind']}/{field}", simple_value=value)
             for field, value in line.items()
             if isinstance(value, (int, float)) and not isinstance(value, bool)
-            if field not in _NOT_PLOTTED
+            if field not in _SKIPPED_FIELDS
         ]
-        if values and not self._ended:
-            self._write(step=line["step"], summary=self._summary(value=values))
+        if values and not self._is_disabled:
+            self._write_event(step=line["step"], summary=self._summary(value=values))
 
-    def _write(self, **content: object) -> None:
+    def _write_event(self, **content: object) -> None:
         self._records.write(self._event(wall_time=time.time(), **content).SerializeToString())
 
-    def _end(self, error: OSError) -> None:
-        if not self._ended:
-            log.warning("%s: %s; no more is written there", self._folder, reason(error))
-        self._ended = True
+    def _disable_after_error(self, error: OSError) -> None:
+        if not self._is_disabled:
+            log.warning("%s: %s; no more is written there", self._folder, describe_error(error))
+        self._is_disabled = True
 
     def close(self) -> None:
         """Close the TensorBoard event file; a write error is only logged. Local."""
         try:
             self._records.close()
         except OSError as error:
-            self._end(error)
+            self._disable_after_error(error)
 
-    def __enter__(self) -> TensorBoard:
+    def __enter__(self) -> TensorBoardWriter:
         return self
 
     def __exit__(self, *_: object) -> None:

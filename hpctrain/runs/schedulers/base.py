@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
-Continue = Literal["requeue", "chain", "exit"]
+ResumeMode = Literal["requeue", "chain", "exit"]
 """The action of a job after an early stop: requeue itself, submit a successor, or just exit."""
-Family = Literal["openmpi", "mpich"]
+MpiFamily = Literal["openmpi", "mpich"]
 """The ABI family of an MPI library: libmpi.so.40 (Open MPI) or libmpi.so.12 (MPICH)."""
-Queued = Literal["waiting", "running"]
+JobState = Literal["waiting", "running"]
 
 
 @dataclass(frozen=True)
-class Waiting:
+class PendingJob:
     """One of the user's jobs that is queued and has not started, with its job script."""
 
     id: str
@@ -26,7 +26,7 @@ class Waiting:
     """The working directory at submission."""
     cluster: str = ""
 
-    def trains(self, run: Path) -> bool:
+    def targets_run(self, run: Path) -> bool:
         """Return True if the job script's `out=` line names the given run folder. Local.
 
         The script of a job array names no single folder, so it never matches.
@@ -41,12 +41,12 @@ class Waiting:
 
 
 @dataclass(frozen=True)
-class InQueue:
+class QueuedJob:
     """The id, name and state (waiting or running) of one of the user's jobs in the queue."""
 
     id: str
     name: str
-    state: Queued
+    state: JobState
 
 
 class Scheduler(Protocol):
@@ -57,10 +57,10 @@ class Scheduler(Protocol):
 
     commands: tuple[str, ...]
     """The commands by which the scheduler is detected: one of them must be on PATH."""
-    endings: tuple[Continue, ...]
+    resume_modes: tuple[ResumeMode, ...]
     """The supported actions of a job after an early stop, with the default first."""
 
-    def verdict(self, script: str) -> str | None:
+    def validate_script(self, script: str) -> str | None:
         """Let the scheduler check a job script without submitting it; return its response. Local.
 
         The result is a warning if the scheduler does not respond, and None if it has no dry run.
@@ -76,17 +76,17 @@ class Scheduler(Protocol):
             BackendError: The submit command is missing or rejects the job.
         """
 
-    def doubt(self, job_id: str, cluster: str) -> str | None:
+    def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Return the reason and advice if a submitted job can never start, else None. Local."""
 
-    def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
+    def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         """Return a job's queue entry as text: id, state, expected start and reason to wait. Local.
 
         Returns "" if the job has left the queue, and None if the scheduler does not respond.
-        Without `job_id`, the user's last job called `name` is described.
+        Without `get_job_id`, the user's last job called `name` is described.
         """
 
-    def state(self, name: str, cluster: str) -> Queued | None:
+    def get_job_state(self, name: str, cluster: str) -> JobState | None:
         """Return whether the user's jobs called `name` wait or run, or None if none is queued.
 
         Local.
@@ -95,26 +95,28 @@ class Scheduler(Protocol):
             BackendError: The scheduler does not respond.
         """
 
-    def mine(self) -> list[InQueue]:
+    def list_user_jobs(self) -> list[QueuedJob]:
         """List the user's jobs on the default cluster; empty if there is no response. Local."""
 
-    def waiting(self, name: str, cluster: str) -> list[Waiting]:
+    def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         """List the user's jobs called `name` that have not started yet. Local."""
 
-    def left_s(self, job_id: str) -> float:
+    def get_time_left_s(self, job_id: str) -> float:
         """Return the seconds of walltime that a running job has left. Local.
 
         Raises:
             BackendError: The scheduler does not respond or reports no limit. The message quotes it.
         """
 
-    def cancel(self, job_id: str, cluster: str) -> list[str]:
+    def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         """Return the command line that cancels a job, without running it. Local, pure."""
 
-    def cluster(self, script: str) -> str:
+    def parse_cluster(self, script: str) -> str:
         """Return the cluster that a job script's directives select, or "" if none. Local, pure."""
 
-    def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
+    def detect_launcher(
+        self, mpi: MpiFamily | None, environment: Mapping[str, str]
+    ) -> dict[str, object]:
         """Return the site profile keys that select an MPI launcher, for `hpctrain site new`. Local.
 
         Args:
@@ -125,7 +127,9 @@ class Scheduler(Protocol):
             BackendError: A required command does not respond.
         """
 
-    def profile(self, environment: Mapping[str, str]) -> tuple[dict[str, object], Iterable[str]]:
+    def inspect_site(
+        self, environment: Mapping[str, str]
+    ) -> tuple[dict[str, object], Iterable[str]]:
         """Return further site profile keys and a report on the queues, for `hpctrain site new`.
 
         Local.

@@ -12,23 +12,23 @@ from hpctrain.errors import BackendError
 
 CHAIN_VARIABLES = ("HPCTRAIN_ATTEMPT", "HPCTRAIN_SUCCEEDS")
 """The variables that a job passes to its successor: the attempt number and its own job id."""
-_ANSWER_LIMIT_S = 60.0
-_SUBMIT_LIMIT_S = 180.0
+_TIMEOUT_S = 60.0
+_SUBMIT_TIMEOUT_S = 180.0
 """The timeout for submitting. sbatch itself retries for up to 120 s while the controller is busy.
 """
-_GLANCE_LIMIT_S = 10.0
-LEFT_LIMIT_S = 20.0
+_QUERY_TIMEOUT_S = 10.0
+TIME_LEFT_TIMEOUT_S = 20.0
 """The timeout for querying a job's remaining walltime, which a run does when it is about to stop.
 """
-_OF_THE_SITE = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
+_KEPT_SLURM_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
 """The variables that select the SLURM controller and authenticate the user. A new job sets all
 other SLURM variables itself.
 """
-_UNKNOWN = ("Invalid job id", "Unknown Job", "has finished")
+_UNKNOWN_JOB_MESSAGES = ("Invalid job id", "Unknown Job", "has finished")
 """The error messages of SLURM and PBS for a job that is not in the queue."""
 
 
-def call(*argv: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple[int, str, str]:
+def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tuple[int, str, str]:
     """Run a command with `text` as its stdin; return its exit code, stdout and stderr. Local.
 
     Raises:
@@ -40,7 +40,7 @@ def call(*argv: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple[
         key: value
         for key, value in os.environ.items()
         if key not in CHAIN_VARIABLES
-        and (not key.startswith("SLURM_") or key.startswith(_OF_THE_SITE))
+        and (not key.startswith("SLURM_") or key.startswith(_KEPT_SLURM_VARIABLES))
     }
     try:
         result = subprocess.run(
@@ -56,33 +56,33 @@ def call(*argv: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple[
     return result.returncode, result.stdout, result.stderr
 
 
-def answer(*argv: str, limit_s: float = _ANSWER_LIMIT_S) -> str:
+def check_output(*argv: str, limit_s: float = _TIMEOUT_S) -> str:
     """Run a scheduler command with a timeout and return its stdout. Local.
 
     Raises:
         BackendError: The command cannot be started, times out or exits with an error.
     """
-    code, stdout, stderr = call(*argv, limit_s=limit_s)
+    code, stdout, stderr = run_command(*argv, limit_s=limit_s)
     if code:
         raise BackendError(f"{argv[0]} ended with {code}: {stderr.strip()}")
     return stdout
 
 
-def glance(*argv: str) -> list[str] | None:
+def try_query(*argv: str) -> list[str] | None:
     """Run a job query with a short timeout; return its output lines, or None on failure. Local.
 
     Whitespace within the lines is normalized. An "unknown job" error is not a failure.
     """
     try:
-        code, stdout, stderr = call(*argv, limit_s=_GLANCE_LIMIT_S)
+        code, stdout, stderr = run_command(*argv, limit_s=_QUERY_TIMEOUT_S)
     except BackendError:
         return None
-    if code and not any(message in stderr for message in _UNKNOWN):
+    if code and not any(message in stderr for message in _UNKNOWN_JOB_MESSAGES):
         return None
     return [" ".join(line.split()) for line in stdout.splitlines()]
 
 
-def submit(command: tuple[str, ...], script: Path) -> str:
+def run_submit(command: tuple[str, ...], script: Path) -> str:
     """Run a submit command (sbatch, qsub) on a job script and return its stdout. Local.
 
     Raises:
@@ -93,7 +93,7 @@ def submit(command: tuple[str, ...], script: Path) -> str:
             f"{command[0]} is not on PATH: submit on a login node of the cluster. The script is "
             f"written: {script}"
         )
-    code, stdout, stderr = call(*command, str(script), limit_s=_SUBMIT_LIMIT_S)
+    code, stdout, stderr = run_command(*command, str(script), limit_s=_SUBMIT_TIMEOUT_S)
     if code:
         output = (stderr + stdout).strip()
         raise BackendError(f"{command[0]} ended with {code}: {output} (script: {script})")

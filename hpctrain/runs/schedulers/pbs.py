@@ -13,39 +13,47 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.schedulers.base import Continue, Family, InQueue, Queued, Waiting
-from hpctrain.runs.schedulers.commands import LEFT_LIMIT_S, answer, call, glance, submit
-from hpctrain.units import seconds
+from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
+from hpctrain.runs.schedulers.commands import (
+    TIME_LEFT_TIMEOUT_S,
+    check_output,
+    run_command,
+    run_submit,
+    try_query,
+)
+from hpctrain.units import parse_seconds
 
-_NEVER = "Can Never Run"
-_COMMENT_AFTER_S = 3.0
+_NEVER_RUNS_COMMENT = "Can Never Run"
+_COMMENT_DELAY_S = 3.0
 """The wait for a new job's comment, which the server sets once the scheduler has examined it."""
-_MOST_ROWS = 40
+_MAX_ROWS = 40
 _ARRAY_BEGUN, _SUBJOB_FINISHED = "B", "X"
 """States that only job arrays have. A finished subjob stays in the queue until its array ends."""
 
 
-class Pbs:
+class PbsScheduler:
     """The `Scheduler` for PBS Pro and OpenPBS, implemented with qsub, qstat and qselect."""
 
     commands: tuple[str, ...] = ("qselect", "qstat")
-    endings: tuple[Continue, ...] = ("chain", "exit")
+    resume_modes: tuple[ResumeMode, ...] = ("chain", "exit")
 
-    def verdict(self, script: str) -> str | None:
+    def validate_script(self, script: str) -> str | None:
         return None  # PBS has no dry run
 
     def submit(self, script: Path) -> tuple[str, str]:
-        return submit(("qsub",), script), ""
+        return run_submit(("qsub",), script), ""
 
-    def doubt(self, job_id: str, cluster: str) -> str | None:
+    def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Return advice if PBS marks the job "Can Never Run", else None.
 
         The job stays queued, because PBS also reports this while nodes are down or a queue is
         closed for the day.
         """
-        time.sleep(_COMMENT_AFTER_S)
-        comment = " ".join(str(job.get("comment", "")) for job in _jobs(job_id).values()).strip()
-        if _NEVER not in comment:
+        time.sleep(_COMMENT_DELAY_S)
+        comment = " ".join(
+            str(job.get("comment", "")) for job in _query_jobs(job_id).values()
+        ).strip()
+        if _NEVER_RUNS_COMMENT not in comment:
             return None
         return (
             f"PBS says: {comment}. The job waits: nodes may be down for the moment. If the site "
@@ -53,28 +61,28 @@ class Pbs:
             "less: --nodes, --ranks-per-node x --cpus-per-rank, --gpus-per-node, --queue"
         )
 
-    def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
-        jobs = [job_id] if job_id else glance("qselect", *_mine(name))
-        lines = jobs and glance("qstat", jobs[-1])
+    def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
+        jobs = [job_id] if job_id else try_query("qselect", *_select_by_name(name))
+        lines = jobs and try_query("qstat", jobs[-1])
         if lines is None:
             return None
         line = "".join(lines[-1:])  # id, name, user, time, state, queue
         return "" if line.split()[-2:-1] == [_SUBJOB_FINISHED] else line
 
-    def state(self, name: str, cluster: str) -> Queued | None:
-        if not answer("qselect", *_mine(name)).strip():
+    def get_job_state(self, name: str, cluster: str) -> JobState | None:
+        if not check_output("qselect", *_select_by_name(name)).strip():
             return None
-        running = answer("qselect", *_mine(name), "-s", f"RE{_ARRAY_BEGUN}")
+        running = check_output("qselect", *_select_by_name(name), "-s", f"RE{_ARRAY_BEGUN}")
         return "running" if running.strip() else "waiting"
 
-    def mine(self) -> list[InQueue]:
+    def list_user_jobs(self) -> list[QueuedJob]:
         jobs: dict[str, dict[str, Any]] = {}
-        for job_id in glance("qselect", "-u", getpass.getuser()) or ():
-            entry = _jobs(job_id)
+        for job_id in try_query("qselect", "-u", getpass.getuser()) or ():
+            entry = _query_jobs(job_id)
             begun = any(job.get("job_state") == _ARRAY_BEGUN for job in entry.values())
-            jobs |= _jobs(job_id, "-t") if begun else entry
+            jobs |= _query_jobs(job_id, "-t") if begun else entry
         return [
-            InQueue(
+            QueuedJob(
                 job_id,
                 str(job.get("Job_Name", "")),
                 "running" if job.get("job_state") in ("R", "E") else "waiting",
@@ -83,70 +91,74 @@ class Pbs:
             if job.get("job_state") not in (_ARRAY_BEGUN, _SUBJOB_FINISHED)
         ]
 
-    def waiting(self, name: str, cluster: str) -> list[Waiting]:
+    def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         pending = []
-        for job_id in glance("qselect", *_mine(name), "-s", "HQW") or ():
-            for job in _jobs(job_id).values():
+        for job_id in try_query("qselect", *_select_by_name(name), "-s", "HQW") or ():
+            for job in _query_jobs(job_id).values():
                 argv = str(job.get("Submit_arguments", "")).split()
                 folder = dict(job.get("Variable_List", {})).get("PBS_O_WORKDIR")
                 if argv and folder:
-                    pending.append(Waiting(job_id, Path(argv[-1]), Path(folder)))
+                    pending.append(PendingJob(job_id, Path(argv[-1]), Path(folder)))
         return pending
 
-    def left_s(self, job_id: str) -> float:
-        stdout = answer("qstat", "-f", "-F", "json", job_id, limit_s=LEFT_LIMIT_S)
+    def get_time_left_s(self, job_id: str) -> float:
+        stdout = check_output("qstat", "-f", "-F", "json", job_id, limit_s=TIME_LEFT_TIMEOUT_S)
         try:
             job = next(iter(json.loads(stdout)["Jobs"].values()))
             used = job.get("resources_used", {}).get("walltime", "0")
-            left_s = seconds(job["Resource_List"]["walltime"]) - seconds(used)
+            left_s = parse_seconds(job["Resource_List"]["walltime"]) - parse_seconds(used)
         except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
             left_s = math.inf
         if not math.isfinite(left_s):
             raise BackendError("qstat does not report a walltime")
         return left_s
 
-    def cancel(self, job_id: str, cluster: str) -> list[str]:
+    def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["qdel", job_id]
 
-    def cluster(self, script: str) -> str:
+    def parse_cluster(self, script: str) -> str:
         return ""
 
-    def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
+    def detect_launcher(
+        self, mpi: MpiFamily | None, environment: Mapping[str, str]
+    ) -> dict[str, object]:
         """Select PALS's mpiexec as the MPI launcher on a Cray, and mpirun elsewhere."""
         if mpi == "mpich" and shutil.which("mpiexec"):
-            _, stdout, stderr = call("mpiexec", "--version")
+            _, stdout, stderr = run_command("mpiexec", "--version")
             if "pals" in (stdout + stderr).lower():
                 return {"launcher": "mpiexec", "mpi": "mpich"}
         return {"launcher": "mpirun", "mpi": mpi or "openmpi"}
 
-    def profile(self, environment: Mapping[str, str]) -> tuple[dict[str, object], Iterator[str]]:
-        width = _widest_array()
-        return {"at_once": width} if width else {}, _about()
+    def inspect_site(
+        self, environment: Mapping[str, str]
+    ) -> tuple[dict[str, object], Iterator[str]]:
+        width = _max_array_size()
+        return {"at_once": width} if width else {}, _describe_queues()
 
 
-def _mine(name: str) -> tuple[str, ...]:
+def _select_by_name(name: str) -> tuple[str, ...]:
     return ("-u", getpass.getuser(), "-N", name)
 
 
-def _jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
+def _query_jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
     """Return a job's qstat attributes by job id; with the option -t, also those of its subjobs.
 
     The result is empty if the job has ended, or if this PBS has no JSON.
     """
     try:
-        listed = json.loads("".join(glance("qstat", *options, "-f", "-F", "json", job_id) or ()))
+        listed = json.loads("".join(try_query("qstat", *options, "-f", "-F", "json", job_id) or ()))
         return {name: dict(job) for name, job in listed["Jobs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return {}
 
 
-def _widest_array() -> int:
+def _max_array_size() -> int:
     """Return the per-user limit of queued jobs behind the routing queues, or 0 if there is none.
 
     A larger job array never leaves the routing queue.
     """
     try:
-        listing = json.loads(call("qstat", "-Q", "-f", "-F", "json")[1])
+        listing = json.loads(run_command("qstat", "-Q", "-f", "-F", "json")[1])
         queues = {str(name): dict(queue) for name, queue in listing["Queue"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return 0  # a PBS without JSON
@@ -156,7 +168,7 @@ def _widest_array() -> int:
     return min(map(int, counts), default=0)
 
 
-def _about() -> Iterator[str]:
+def _describe_queues() -> Iterator[str]:
     yield "Queues (--queue):"
-    for row in answer("qstat", "-q").splitlines()[:_MOST_ROWS]:
+    for row in check_output("qstat", "-q").splitlines()[:_MAX_ROWS]:
         yield f"  {row}"

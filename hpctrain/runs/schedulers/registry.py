@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 
 from hpctrain.runs.schedulers.base import Scheduler
-from hpctrain.runs.schedulers.pbs import Pbs
-from hpctrain.runs.schedulers.slurm import Slurm
+from hpctrain.runs.schedulers.pbs import PbsScheduler
+from hpctrain.runs.schedulers.slurm import SlurmScheduler
 
-SCHEDULERS: dict[str, Scheduler] = {"slurm": Slurm(), "pbs": Pbs()}
+SCHEDULERS: dict[str, Scheduler] = {"slurm": SlurmScheduler(), "pbs": PbsScheduler()}
 """The schedulers by the name that a site profile uses."""
 
 
-def here() -> Scheduler | None:
+def detect_scheduler() -> Scheduler | None:
     """Return the batch scheduler whose commands are on PATH, or None. Local."""
     return next((s for s in SCHEDULERS.values() if any(map(shutil.which, s.commands))), None)

@@ -9,17 +9,23 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.schedulers.base import Continue, Family, InQueue, Queued, Waiting
-from hpctrain.runs.schedulers.commands import LEFT_LIMIT_S, answer, call, glance, submit
-from hpctrain.units import limit_seconds
+from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
+from hpctrain.runs.schedulers.commands import (
+    TIME_LEFT_TIMEOUT_S,
+    check_output,
+    run_command,
+    run_submit,
+    try_query,
+)
+from hpctrain.units import parse_walltime
 
-_NEVER = "waits for ever"
-_PARTITION = "%P|%l|%D|%c|%m|%G"
-_GPUS = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
-_MOST_ROWS = 40
-_TEST_LIMIT_S = 30.0
+_NEVER_STARTS = "waits for ever"
+_SINFO_FORMAT = "%P|%l|%D|%c|%m|%G"
+_GPU_GRES_RE = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
+_MAX_ROWS = 40
+_TEST_TIMEOUT_S = 30.0
 _NOT_TESTED = "warning: SLURM did not answer, so it has not checked this script"
-_NO_CONTROLLER = re.compile(
+_CONNECTION_ERROR_RE = re.compile(
     "contact slurm controller|configuration (source|file)|slurm\\.conf|timed out|zero bytes|munge"
     "|connection (refused|failure)|temporarily unable|standby mode|authentication",
     re.IGNORECASE,
@@ -27,90 +33,96 @@ _NO_CONTROLLER = re.compile(
 """Errors of sbatch that concern the connection to the controller, and not the job."""
 
 
-class Slurm:
+class SlurmScheduler:
     """The `Scheduler` for SLURM, implemented with sbatch, squeue, sinfo and sacctmgr."""
 
     commands: tuple[str, ...] = ("squeue", "sinfo")
-    endings: tuple[Continue, ...] = ("requeue", "chain", "exit")
+    resume_modes: tuple[ResumeMode, ...] = ("requeue", "chain", "exit")
 
-    def verdict(self, script: str) -> str | None:
+    def validate_script(self, script: str) -> str | None:
         if not shutil.which("sbatch"):
             return None
         try:
-            code, output, stderr = call("sbatch", "--test-only", text=script, limit_s=_TEST_LIMIT_S)
+            code, output, stderr = run_command(
+                "sbatch", "--test-only", text=script, limit_s=_TEST_TIMEOUT_S
+            )
         except BackendError:
-            return f"{_NOT_TESTED}: sbatch --test-only gave no answer in {_TEST_LIMIT_S:g} s"
+            return f"{_NOT_TESTED}: sbatch --test-only gave no answer in {_TEST_TIMEOUT_S:g} s"
         output = (stderr + output).strip()
-        if code and _NO_CONTROLLER.search(output):
+        if code and _CONNECTION_ERROR_RE.search(output):
             return f"{_NOT_TESTED}: {output.splitlines()[-1]}"
         if code:
             raise BackendError(f"sbatch --test-only ended with {code}: {output}")
         return output
 
     def submit(self, script: Path) -> tuple[str, str]:
-        job_id, _, cluster = submit(("sbatch", "--parsable"), script).partition(";")
+        job_id, _, cluster = run_submit(("sbatch", "--parsable"), script).partition(";")
         return job_id, cluster
 
-    def doubt(self, job_id: str, cluster: str) -> str | None:
-        queued = self.queued(job_id, cluster=cluster) or ""
-        return f"{queued}: cancel it, and ask for less (--nodes)" if _NEVER in queued else None
+    def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
+        queued = self.describe_job(job_id, cluster=cluster) or ""
+        return (
+            f"{queued}: cancel it, and ask for less (--nodes)" if _NEVER_STARTS in queued else None
+        )
 
-    def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
+    def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
         columns = "--format=%A %i %T, start %S, %r"
-        lines = glance("squeue", "--noheader", *filters, *_at(cluster), columns)
+        lines = try_query("squeue", "--noheader", *filters, *_cluster_args(cluster), columns)
         if lines is None:
             return None
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the
         # task's own id. With several clusters, squeue prints a heading for each.
         rows = [line.partition(" ") for line in lines if not line.startswith("CLUSTER:")]
         matching = [rest for job, _, rest in rows if job_id in ("", job)]
-        return _in_words(matching[-1], cluster) if matching else ""
+        return _explain_pending_reason(matching[-1], cluster) if matching else ""
 
-    def state(self, name: str, cluster: str) -> Queued | None:
-        states = answer(
-            "squeue", "--noheader", "--me", f"--name={name}", *_at(cluster), "--format=%T"
+    def get_job_state(self, name: str, cluster: str) -> JobState | None:
+        states = check_output(
+            "squeue", "--noheader", "--me", f"--name={name}", *_cluster_args(cluster), "--format=%T"
         )
         if "RUNNING" in states or "COMPLETING" in states:
             return "running"
         return "waiting" if states.strip() else None
 
-    def mine(self) -> list[InQueue]:
-        lines = glance("squeue", "--noheader", "--me", "--format=%A %T %j") or []
+    def list_user_jobs(self) -> list[QueuedJob]:
+        lines = try_query("squeue", "--noheader", "--me", "--format=%A %T %j") or []
         rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
         active = ("RUNNING", "COMPLETING")
         return [
-            InQueue(job, name, "running" if s in active else "waiting") for job, s, name in rows
+            QueuedJob(job, name, "running" if s in active else "waiting") for job, s, name in rows
         ]
 
-    def waiting(self, name: str, cluster: str) -> list[Waiting]:
-        filters = ["--me", f"--name={name}", "--states=PENDING", *_at(cluster)]
+    def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
+        filters = ["--me", f"--name={name}", "--states=PENDING", *_cluster_args(cluster)]
         pending = []
-        for line in glance("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ():
+        for line in try_query("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ():
             if line.startswith("CLUSTER: "):  # the heading of the following jobs
                 cluster = line.partition(" ")[2]
                 continue
             job_id, _, rest = line.partition("|")
             folder, _, script = rest.partition("|")
-            pending.append(Waiting(job_id, Path(script), Path(folder), cluster))
+            pending.append(PendingJob(job_id, Path(script), Path(folder), cluster))
         return pending
 
-    def left_s(self, job_id: str) -> float:
-        stdout = answer(
-            "squeue", "--noheader", f"--jobs={job_id}", "--format=%L", limit_s=LEFT_LIMIT_S
+    def get_time_left_s(self, job_id: str) -> float:
+        stdout = check_output(
+            "squeue", "--noheader", f"--jobs={job_id}", "--format=%L", limit_s=TIME_LEFT_TIMEOUT_S
         )
         try:
-            return limit_seconds(stdout)
+            return parse_walltime(stdout)
         except ValueError:
             raise BackendError(f"squeue says {stdout.strip() or 'nothing'}") from None
 
-    def cancel(self, job_id: str, cluster: str) -> list[str]:
-        return ["scancel", *_at(cluster), job_id]
+    def cancel_command(self, job_id: str, cluster: str) -> list[str]:
+        return ["scancel", *_cluster_args(cluster), job_id]
 
-    def cluster(self, script: str) -> str:
+    def parse_cluster(self, script: str) -> str:
         return "".join(re.findall(r"(?:^|\s)(?:--clusters?[= ]|-M ?)(\S+)", script)[-1:])
 
-    def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
+    def detect_launcher(
+        self, mpi: MpiFamily | None, environment: Mapping[str, str]
+    ) -> dict[str, object]:
         """Select srun as the launcher if it supports this MPI's PMI interface, else mpirun.
 
         Cray's MPI has no launcher of its own; the site has configured srun for it.
@@ -119,23 +131,25 @@ class Slurm:
         if mpi is None and ("CRAY_MPICH_VERSION" in environment or "cray-mpich" in modules):
             return {"launcher": "srun", "mpi": "mpich", "srun_mpi": ""}
         mpi = mpi or "openmpi"
-        plugin = srun_way(mpi)
+        plugin = detect_pmi_plugin(mpi)
         if plugin is None:
             return {"launcher": "mpirun", "mpi": mpi}
         return {"launcher": "srun", "mpi": mpi, "srun_mpi": plugin}
 
-    def profile(self, environment: Mapping[str, str]) -> tuple[dict[str, object], Iterator[str]]:
-        rows = _partitions(environment)
+    def inspect_site(
+        self, environment: Mapping[str, str]
+    ) -> tuple[dict[str, object], Iterator[str]]:
+        rows = _list_partitions(environment)
         keys: dict[str, object] = {}
-        kinds = {kind for kind, _ in re.findall(_GPUS, "\n".join(rows))}
+        kinds = {kind for kind, _ in re.findall(_GPU_GRES_RE, "\n".join(rows))}
         if len(kinds) == 1 and "" not in kinds:  # some sites refuse a job that does not name it
             keys["gpu_kind"] = kinds.pop()
         if cluster := environment.get("SLURM_CLUSTERS"):  # so that it applies in other shells too
             keys["directives"] = [f"--clusters={cluster}"]
-        return keys, _about(rows, environment)
+        return keys, _describe_site(rows, environment)
 
 
-def srun_way(mpi: Family) -> str | None:
+def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
     """Return the value of `srun --mpi` that ranks of this MPI family need to start. Local.
 
     Returns:
@@ -144,7 +158,7 @@ def srun_way(mpi: Family) -> str | None:
     Raises:
         BackendError: srun cannot be started, or does not answer.
     """
-    _, stdout, stderr = call("srun", "--mpi=list")
+    _, stdout, stderr = run_command("srun", "--mpi=list")
     plugins = (stdout + stderr).replace(",", " ").split()
     if "pspmix" in plugins:  # ParaStation: without it ranks get MPICH's PMI, whatever is asked for
         return "pspmix" if mpi == "openmpi" else ""
@@ -152,36 +166,38 @@ def srun_way(mpi: Family) -> str | None:
     return plugin if plugin in plugins else None
 
 
-def _at(cluster: str) -> list[str]:
+def _cluster_args(cluster: str) -> list[str]:
     return [f"--clusters={cluster}"] if cluster else []
 
 
-def _in_words(queued: str, cluster: str) -> str:
+def _explain_pending_reason(queued: str, cluster: str) -> str:
     """Return a job's squeue line, with an explanation if its partition has too few nodes."""
     queued = queued.removesuffix(", None")
     head, _, reason = queued.rpartition(", ")
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued
     job = f"--jobs={queued.split()[0]}"
-    request = glance("squeue", "--noheader", job, *_at(cluster), "--format=%D %P")
+    request = try_query("squeue", "--noheader", job, *_cluster_args(cluster), "--format=%D %P")
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
-    counts = glance("sinfo", "--noheader", f"--partition={partition}", *_at(cluster), "--format=%D")
+    counts = try_query(
+        "sinfo", "--noheader", f"--partition={partition}", *_cluster_args(cluster), "--format=%D"
+    )
     nodes = sum(int(line) for line in counts or () if line.isdecimal())
     if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued
-    return f"{head}, {_NEVER}: it asks for {requested} nodes, and the partition has {nodes}"
+    return f"{head}, {_NEVER_STARTS}: it asks for {requested} nodes, and the partition has {nodes}"
 
 
-def _partitions(environment: Mapping[str, str]) -> list[str]:
+def _list_partitions(environment: Mapping[str, str]) -> list[str]:
     """Return the partitions as rows of sinfo output.
 
     Raises:
         BackendError: sinfo fails. If there are several clusters, the message says how to pick one.
     """
     try:
-        return answer("sinfo", "-h", "-o", _PARTITION).splitlines()
+        return check_output("sinfo", "-h", "-o", _SINFO_FORMAT).splitlines()
     except BackendError as error:
-        if "SLURM_CLUSTERS" in environment or len(names := _clusters()) < 2:
+        if "SLURM_CLUSTERS" in environment or len(names := _list_clusters()) < 2:
             raise
         raise BackendError(
             f"{error}. There are several clusters ({', '.join(names)}): name the one that the "
@@ -189,45 +205,47 @@ def _partitions(environment: Mapping[str, str]) -> list[str]:
         ) from None
 
 
-def _accounting(*args: str) -> list[str]:
+def _query_sacctmgr(*args: str) -> list[str]:
     """Return the rows of `sacctmgr show ARGS`, or none on a cluster without accounting."""
     try:
-        return answer("sacctmgr", "-nP", "show", *args).splitlines()
+        return check_output("sacctmgr", "-nP", "show", *args).splitlines()
     except BackendError:
         return []
 
 
-def _clusters() -> list[str]:
+def _list_clusters() -> list[str]:
     """Return the names of the clusters that share this SLURM accounting database."""
-    return _accounting("clusters", "format=cluster")
+    return _query_sacctmgr("clusters", "format=cluster")
 
 
-def _about(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
+def _describe_site(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield report lines on the site's partitions, limits, GPUs, clusters, accounts and QOS."""
     yield "Partitions (--queue; * is the default): time limit, nodes, cores, memory, GPUs"
-    yield from (f"  {_partition(row)}" for row in rows[:_MOST_ROWS])
-    if len(rows) > _MOST_ROWS:
-        yield f"  and {len(rows) - _MOST_ROWS} more: sinfo"
-    fields = [line.split("=", 1) for line in answer("scontrol", "show", "config").splitlines()]
+    yield from (f"  {_format_partition(row)}" for row in rows[:_MAX_ROWS])
+    if len(rows) > _MAX_ROWS:
+        yield f"  and {len(rows) - _MAX_ROWS} more: sinfo"
+    fields = [
+        line.split("=", 1) for line in check_output("scontrol", "show", "config").splitlines()
+    ]
     settings = {pair[0].strip(): pair[1].strip() for pair in fields if len(pair) == 2}
     for key in ("DefMemPerCPU", "DefMemPerNode", "DefMemPerGPU"):
         if settings.get(key, "UNLIMITED") not in ("UNLIMITED", "0"):
             yield f"A job without --mem gets {settings[key]} MB ({key})."
     if max_array := settings.get("MaxArraySize"):
         yield f"An array has less than {max_array} runs (--seeds, --grid)."
-    gpus = {f"{kind}:{count}" for kind, count in re.findall(_GPUS, "\n".join(rows)) if kind}
+    gpus = {f"{kind}:{count}" for kind, count in re.findall(_GPU_GRES_RE, "\n".join(rows)) if kind}
     if len(gpus) > 1:
         yield f"GPUs by their kinds: --gpus-per-node {' or '.join(sorted(gpus))}"
-    if len(names := _clusters()) > 1 and "SLURM_CLUSTERS" not in environment:
+    if len(names := _list_clusters()) > 1 and "SLURM_CLUSTERS" not in environment:
         yield f"Clusters (--directive=--clusters=NAME): {', '.join(names)}"
-    associations = _accounting("assoc", f"user={getpass.getuser()}", "format=account,qos")
+    associations = _query_sacctmgr("assoc", f"user={getpass.getuser()}", "format=account,qos")
     for title, column in (("Accounts (--account)", 0), ("Qualities of service (--qos)", 1)):
         columns = ("".join(row.split("|")[column : column + 1]) for row in associations)
         if names := sorted({name for text in columns for name in text.split(",") if name}):
             yield f"{title}: {', '.join(names)}"
 
 
-def _partition(row: str) -> str:
+def _format_partition(row: str) -> str:
     """Format a row of sinfo output for the user; return a row of unexpected form unchanged."""
     try:
         name, limit, nodes, cores, memory_mb, gpus = row.split("|")

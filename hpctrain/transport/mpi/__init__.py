@@ -19,32 +19,32 @@ import numpy as np
 from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.transport import openmpi_tuning as algorithm
 from hpctrain.transport.abort import AbortGuard
-from hpctrain.transport.communicator import Ledger
-from hpctrain.transport.compile_caches import keep_caches_private
+from hpctrain.transport.communicator import TrafficCounter
+from hpctrain.transport.compile_caches import use_private_cache_dirs
 from hpctrain.transport.launcher_env import check_launch, launch_from_environment
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused
-from hpctrain.transport.node_heartbeat import SILENT_S, NodeWatch
+from hpctrain.transport.node_heartbeat import NODE_TIMEOUT_S, NodeHeartbeat
 from hpctrain.transport.topology import Topology
-from hpctrain.transport.watchdog import silence_all
+from hpctrain.transport.watchdog import stop_all_watchdogs
 
-__all__ = ["MPI", "begin_training", "facts", "guard", "start"]
+__all__ = ["MPI", "begin_training", "get_mpi_info", "get_abort_guard", "start"]
 
-_PATIENCE_S = 3.0
+_EXIT_TIMEOUT_S = 3.0
 """Time that a rank exiting with an error waits for the other ranks to exit too."""
-_ABORT_S = 10
+_ABORT_TIMEOUT_S = 10
 """Time after which a rank exits by itself, since MPI_Abort may wait for a lost node."""
-_AFTER_INIT_S = 0.5
+_INIT_DELAY_S = 0.5
 """Time after MPI_Init during which Open MPI 5 ranks under srun send nothing; see `start`."""
 
 
-class _Started:
+class _MpiState:
     """Process-wide state that is set when MPI is initialized."""
 
     world: MpiCommunicator | None = None
     guard: AbortGuard | None = None
-    nodes: NodeWatch | None = None
+    heartbeat: NodeHeartbeat | None = None
     allreduce: str = "unknown: MPI was started before hpctrain"
     launcher: str = ""
     comm: MPI.Intracomm | None = None
@@ -63,27 +63,27 @@ def start() -> MpiCommunicator:
         BackendError: The launcher started several processes that MPI does not see, or another
             user owns its temporary directory.
     """
-    if _Started.world is not None:
-        return _Started.world
-    keep_caches_private()
+    if _MpiState.world is not None:
+        return _MpiState.world
+    use_private_cache_dirs()
     launch = launch_from_environment()
     library = MPI.Get_library_version().strip("\0\n ")
     if not MPI.Is_initialized():
-        files = algorithm.configuration_files(os.environ, algorithm.loaded_library())
-        bridges = algorithm.inner_bridges()
-        algorithm.check_session(os.environ)
-        memory = algorithm.private_memory()
-        choice = algorithm.choose(library, os.environ, files, bridges, memory)
-        with algorithm.applied(choice):
+        files = algorithm.find_mca_param_files(os.environ, algorithm.find_loaded_library())
+        bridges = algorithm.find_virtual_bridges()
+        algorithm.check_session_dir(os.environ)
+        memory = algorithm.private_shm_dir()
+        choice = algorithm.choose_tuning(library, os.environ, files, bridges, memory)
+        with algorithm.apply_tuning(choice):
             MPI.Init_thread(MPI.THREAD_MULTIPLE)
         if launch.family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
             # A rank that is still inside MPI_Init crashes when a message of a faster one arrives
             # (open-mpi/ompi issue 12495); ranks that srun started leave it at different times.
-            time.sleep(_AFTER_INIT_S)
+            time.sleep(_INIT_DELAY_S)
         atexit.register(_finalize)
-        _Started.allreduce = algorithm.what_runs(choice, os.environ)
+        _MpiState.allreduce = algorithm.describe_allreduce(choice, os.environ)
     check_launch(launch, MPI.COMM_WORLD.Get_size(), library)
-    _Started.launcher = launch.title
+    _MpiState.launcher = launch.title
 
     comm = MPI.COMM_WORLD.Dup()
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
@@ -93,37 +93,37 @@ def start() -> MpiCommunicator:
     topology = Topology.from_labels(
         [entry[0] for entry in placements], [entry[1] for entry in placements]
     )
-    world = MpiCommunicator(comm, topology, Ledger(), _Started.allreduce)
+    world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce)
     exit_comm = comm.Dup()
-    _Started.world, _Started.comm = world, comm
-    _Started.guard = AbortGuard(
+    _MpiState.world, _MpiState.comm = world, comm
+    _MpiState.guard = AbortGuard(
         label=f"rank {world.rank}/{world.size} {topology.hosts[world.rank]}",
         rank=world.rank,
         abort_all=MPI.COMM_WORLD.Abort if launch.family != "none" else os._exit,
-        all_leave=lambda text: _all_leave(exit_comm, text),
+        all_ranks_exit=lambda text: _all_ranks_exit(exit_comm, text),
     )
-    _Started.guard.install()
-    _Started.nodes = NodeWatch(world, _node_lost)
-    atexit.register(_Started.nodes.close)
-    atexit.register(silence_all)  # runs before `_finalize`, which was registered earlier
+    _MpiState.guard.install()
+    _MpiState.heartbeat = NodeHeartbeat(world, _abort_on_node_loss)
+    atexit.register(_MpiState.heartbeat.close)
+    atexit.register(stop_all_watchdogs)  # runs before `_finalize`, which was registered earlier
     return world
 
 
 def begin_training() -> None:
     """Free the communicators and shared memory of earlier trainings. Collective over all ranks."""
-    assert _Started.comm is not None, "mpi.start() comes first"
-    if _Started.has_trained:
-        free_unused(_Started.comm)
-    _Started.has_trained = True
+    assert _MpiState.comm is not None, "mpi.start() comes first"
+    if _MpiState.has_trained:
+        free_unused(_MpiState.comm)
+    _MpiState.has_trained = True
 
 
-def guard() -> AbortGuard:
+def get_abort_guard() -> AbortGuard:
     """Return the abort guard that was installed when MPI was initialized. Local."""
-    assert _Started.guard is not None, "mpi.start() comes first"
-    return _Started.guard
+    assert _MpiState.guard is not None, "mpi.start() comes first"
+    return _MpiState.guard
 
 
-def facts() -> dict[str, str]:
+def get_mpi_info() -> dict[str, str]:
     """Return the MPI library, thread level, launcher, all-reduce and node-loss detection. Local.
 
     The result is stored with the run's environment.
@@ -134,34 +134,34 @@ def facts() -> dict[str, str]:
         MPI.THREAD_SERIALIZED: "serialized",
         MPI.THREAD_MULTIPLE: "multiple",
     }
-    problem = _Started.nodes.note if _Started.nodes else ""
+    problem = _MpiState.heartbeat.note if _MpiState.heartbeat else ""
     return {
         "lost_node": f"noticed by the launcher alone: {problem}"
         if problem
-        else f"after {SILENT_S} s",
+        else f"after {NODE_TIMEOUT_S} s",
         "mpi_library": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "mpi_standard": ".".join(map(str, MPI.Get_version())),
         "mpi_thread_level": levels[MPI.Query_thread()],
         "mpi4py": mpi4py.__version__,
-        "launcher": _Started.launcher,
-        "allreduce": _Started.allreduce,
+        "launcher": _MpiState.launcher,
+        "allreduce": _MpiState.allreduce,
     }
 
 
-def _node_lost(reason: str) -> None:
+def _abort_on_node_loss(reason: str) -> None:
     """Abort all ranks from the heartbeat thread, while the main thread waits for a lost node."""
     devnull = os.open(os.devnull, os.O_WRONLY)
-    faulthandler.dump_traceback_later(_ABORT_S, exit=True, file=devnull)
+    faulthandler.dump_traceback_later(_ABORT_TIMEOUT_S, exit=True, file=devnull)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
-    guard().abort(EXIT_PROCESS_LOST, text)
+    get_abort_guard().abort(EXIT_PROCESS_LOST, text)
 
 
-def _all_leave(comm: MPI.Intracomm, text: str) -> bool:
+def _all_ranks_exit(comm: MPI.Intracomm, text: str) -> bool:
     """Return whether all ranks call this with the same text before the timeout. Collective."""
     checksum = zlib.crc32(text.encode())
     minima = np.array([checksum, -checksum], np.int64)
     request = comm.Iallreduce(MPI.IN_PLACE, minima, MPI.MIN)
-    deadline_s = time.monotonic() + _PATIENCE_S
+    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
     while not request.Test():
         if time.monotonic() > deadline_s:
             return False

@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Handle, Ledger, ReduceOp
+from hpctrain.transport.communicator import Handle, ReduceOp, TrafficCounter
 from hpctrain.transport.communicator_base import (
-    SharedVerbs,
+    CommunicatorBase,
     as_bytes,
     check_buffer,
     check_reduction,
-    check_slices,
-    timed,
+    check_send_recv_buffers,
+    time_communication,
 )
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register
+from hpctrain.transport.mpi.resource_cleanup import register_resource
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES
 from hpctrain.transport.topology import Topology
 
@@ -48,26 +48,26 @@ class MpiHandle:
     def __init__(
         self,
         request: MPI.Request,
-        ledger: Ledger,
+        ledger: TrafficCounter,
         *buffers: np.ndarray,
         expected_bytes: int | None = None,
     ) -> None:
-        self._request, self._ledger, self._keep = request, ledger, buffers
+        self._request, self._ledger, self._buffers = request, ledger, buffers
         self._expected_bytes = expected_bytes
         self._done = False
 
     def test(self) -> bool:
         if not self._done:
-            with timed(self._ledger):
-                self._finish(wait=False)
+            with time_communication(self._ledger):
+                self._complete_request(wait=False)
         return self._done
 
     def wait(self) -> None:
         if not self._done:
-            with timed(self._ledger):
-                self._finish(wait=True)
+            with time_communication(self._ledger):
+                self._complete_request(wait=True)
 
-    def _finish(self, *, wait: bool) -> None:
+    def _complete_request(self, *, wait: bool) -> None:
         status = MPI.Status()
         try:
             if wait:
@@ -78,15 +78,15 @@ class MpiHandle:
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
-            self._refuse("more")
+            self._raise_size_mismatch("more")
         if self._done:
-            self._keep = ()
+            self._buffers = ()
             if self._expected_bytes is not None:
                 arrived = status.Get_count(MPI.BYTE)
                 if arrived != self._expected_bytes:
-                    self._refuse(str(arrived))
+                    self._raise_size_mismatch(str(arrived))
 
-    def _refuse(self, arrived: str) -> None:
+    def _raise_size_mismatch(self, arrived: str) -> None:
         self._done = True
         raise ValueError(
             f"a message must fill its buffer exactly: {arrived} bytes arrived for a buffer of "
@@ -94,7 +94,7 @@ class MpiHandle:
         )
 
 
-class MpiCommunicator(SharedVerbs):
+class MpiCommunicator(CommunicatorBase):
     """MPI implementation of `Communicator`, based on mpi4py. Creating one is collective.
 
     Args:
@@ -105,7 +105,7 @@ class MpiCommunicator(SharedVerbs):
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, topology: Topology, ledger: Ledger, algorithm: str
+        self, comm: MPI.Intracomm, topology: Topology, ledger: TrafficCounter, algorithm: str
     ) -> None:
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
@@ -114,65 +114,65 @@ class MpiCommunicator(SharedVerbs):
         self.algorithm = algorithm
         self.any_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self._comm = comm
-        self._untimed = Ledger()
-        self._resource = register(comm, [self], comm.Free)
+        self._untimed = TrafficCounter()
+        self._resource = register_resource(comm, [self], comm.Free)
 
     def barrier(self) -> None:
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             self._comm.Barrier()
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         check_reduction(buffer, op)
         chunk_size = self.size * EAGER_BYTES // buffer.itemsize
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             # Use chunks whose ring steps are sent eagerly. After a rendezvous handshake, two ranks
             # may send in turn, although the link between them is full duplex.
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
                 self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
-        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
+        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
         check_reduction(buffer, op)
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             request = self._comm.Iallreduce(MPI.IN_PLACE, buffer, _OPS[op])
-        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
+        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
         return MpiHandle(request, self.ledger, buffer)
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="iallgather")
-        with timed(self.ledger):
+        check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
+        with time_communication(self.ledger):
             request = self._comm.Iallgather(_mpi_bytes(send), _mpi_bytes(recv))
-        self._count_bytes(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size))
         return MpiHandle(request, self.ledger, send, recv)
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="ialltoall")
-        with timed(self.ledger):
+        check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
+        with time_communication(self.ledger):
             request = self._comm.Ialltoall(_mpi_bytes(send), _mpi_bytes(recv))
         self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
         return MpiHandle(request, self.ledger, send, recv)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
-        flat, counts, start = self._parts(buffer)
-        with timed(self.ledger):
+        flat, counts, start = self._shard_layout(buffer)
+        with time_communication(self.ledger):
             shard = np.empty(counts[self.rank], buffer.dtype)
             self._comm.Reduce_scatter(flat, shard, counts, MPI.SUM)
             flat[start : start + len(shard)] = shard
         nbytes = [count * buffer.itemsize for count in counts]
-        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
-        flat, counts, _ = self._parts(buffer)
+        flat, counts, _ = self._shard_layout(buffer)
         nbytes = [count * buffer.itemsize for count in counts]
         starts = [0, *accumulate(nbytes)][:-1]
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             self._comm.Allgatherv(MPI.IN_PLACE, [as_bytes(flat), (nbytes, starts), MPI.BYTE])
-        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
 
-    def _parts(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
+    def _shard_layout(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
         """Return the flattened buffer, every rank's shard length, and this rank's shard offset."""
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         counts = [stop - start for start, stop in bounds]
@@ -180,35 +180,35 @@ class MpiCommunicator(SharedVerbs):
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         lengths = np.empty(self.size, np.int64)
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             self._comm.Allgather(np.array([len(payload)], np.int64), lengths)
             counts = [int(length) for length in lengths]
             starts = [0, *accumulate(counts)]
             gathered = bytearray(starts[-1])
             self._comm.Allgatherv([payload, MPI.BYTE], [gathered, (counts, starts[:-1]), MPI.BYTE])
-        self._count_bytes(self.topology.gather_bytes(self.rank, [8] * self.size))
-        self._count_bytes(self.topology.gather_bytes(self.rank, counts))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, counts))
         return [bytes(gathered[start:stop]) for start, stop in pairwise(starts)]
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
-        with timed(self.ledger):
-            return self._send(buffer, dest, tag + _FIRST_USER_TAG)
+        with time_communication(self.ledger):
+            return self._start_send(buffer, dest, tag + _FIRST_USER_TAG)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
-        with timed(self.ledger):
-            return self._receive(buffer, source, tag + _FIRST_USER_TAG)
+        with time_communication(self.ledger):
+            return self._start_recv(buffer, source, tag + _FIRST_USER_TAG)
 
-    def relay_send(self, buffer: np.ndarray, dest: int) -> Handle:
-        return self._send(buffer, dest, _RELAY_TAG, self._untimed)
+    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
+        return self._start_send(buffer, dest, _RELAY_TAG, self._untimed)
 
-    def relay_recv(self, buffer: np.ndarray, source: int) -> Handle:
-        return self._receive(buffer, source, _RELAY_TAG, self._untimed)
+    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
+        return self._start_recv(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> MpiCommunicator | None:
         color_key = np.array([-1 if color is None else color, key], np.int64)
         if color is not None and color < 0:
             raise ValueError(f"split colours are None or at least 0; got {color}")
-        with timed(self.ledger):
+        with time_communication(self.ledger):
             gathered = np.empty((self.size, 2), np.int64)
             self._comm.Allgather(color_key, gathered)
             members = [rank for rank in range(self.size) if gathered[rank, 0] == color_key[0]]
@@ -231,8 +231,8 @@ class MpiCommunicator(SharedVerbs):
 
         return MpiMailbox(self, self._comm.Dup())
 
-    def _send(
-        self, buffer: np.ndarray, dest: int, tag: int, ledger: Ledger | None = None
+    def _start_send(
+        self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter | None = None
     ) -> MpiHandle:
         check_buffer(buffer)
         self.count_message(dest, buffer.nbytes)
@@ -240,8 +240,8 @@ class MpiCommunicator(SharedVerbs):
         self._resource.unmatched += 1
         return MpiHandle(request, ledger or self.ledger, buffer)
 
-    def _receive(
-        self, buffer: np.ndarray, source: int, tag: int, ledger: Ledger | None = None
+    def _start_recv(
+        self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
     ) -> MpiHandle:
         check_buffer(buffer)
         request = self._comm.Irecv(_mpi_bytes(buffer), source, tag)

@@ -11,9 +11,14 @@ from collections import deque
 
 import numpy as np
 
-from hpctrain.transport.communicator_base import SharedVerbs, as_bytes, check_buffer, timed
+from hpctrain.transport.communicator_base import (
+    CommunicatorBase,
+    as_bytes,
+    check_buffer,
+    time_communication,
+)
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register
+from hpctrain.transport.mpi.resource_cleanup import register_resource
 
 _Message = tuple[int, np.ndarray]
 
@@ -26,50 +31,50 @@ class MpiMailbox:
         comm: An mpi4py communicator that only this mailbox uses.
     """
 
-    def __init__(self, owner: SharedVerbs, comm: MPI.Intracomm) -> None:
-        self._owner, self._channel = owner, _Channel(comm)
-        register(comm, [self], self._channel.close)
+    def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm) -> None:
+        self._owner, self._channel = owner, _MessageQueue(comm)
+        register_resource(comm, [self], self._channel.close)
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         check_buffer(payload)
         copy = as_bytes(payload).copy()
-        with timed(self._owner.ledger):
+        with time_communication(self._owner.ledger):
             self._channel.post(dest, copy)
         self._owner.count_message(dest, payload.nbytes)
 
     def poll(self) -> list[_Message]:
-        with timed(self._owner.ledger):
+        with time_communication(self._owner.ledger):
             return self._channel.poll()
 
     def drain(self) -> list[_Message]:
-        with timed(self._owner.ledger):
+        with time_communication(self._owner.ledger):
             return self._channel.drain()
 
 
-class _Channel:
+class _MessageQueue:
     """The in-flight messages of a mailbox, kept until all ranks close the queue together."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
-        self._leaving: list[tuple[MPI.Request, np.ndarray]] = []
-        self._arriving: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
+        self._sends: list[tuple[MPI.Request, np.ndarray]] = []
+        self._receives: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
         self._n_posted = np.zeros(comm.Get_size(), np.int64)
         self._n_arrived = np.zeros(comm.Get_size(), np.int64)
 
     def post(self, dest: int, payload: np.ndarray) -> None:
-        self._leaving = [send for send in self._leaving if not send[0].Test()]
-        self._leaving.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
+        self._sends = [send for send in self._sends if not send[0].Test()]
+        self._sends.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
         self._n_posted[dest] += 1
 
     def poll(self) -> list[_Message]:
-        self._leaving = [send for send in self._leaving if not send[0].Test()]
-        return self._take()
+        self._sends = [send for send in self._sends if not send[0].Test()]
+        return self._receive_available()
 
     def drain(self) -> list[_Message]:
         expected = np.empty_like(self._n_posted)
         self._comm.Alltoall(self._n_posted, expected)
-        messages = self._take()
-        while self._leaving or (self._n_arrived < expected).any():
+        messages = self._receive_available()
+        while self._sends or (self._n_arrived < expected).any():
             messages += self.poll()
         return messages
 
@@ -78,23 +83,23 @@ class _Channel:
         self.drain()
         self._comm.Free()
 
-    def _take(self) -> list[_Message]:
+    def _receive_available(self) -> list[_Message]:
         """Start receiving new messages, and return the completed ones in per-source order."""
         status = MPI.Status()
         while (message := self._comm.Improbe(status=status)) is not None:
             payload = np.empty(status.Get_count(MPI.BYTE), np.uint8)
             # A large message's data may still be on the way: a blocking receive would wait.
             request = message.Irecv((payload, MPI.BYTE))
-            self._arriving.append((request, status.Get_source(), payload))
+            self._receives.append((request, status.Get_source(), payload))
         arrived: list[_Message] = []
         waiting: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
         blocked: set[int] = set()
-        for request, source, payload in self._arriving:
+        for request, source, payload in self._receives:
             if source not in blocked and request.Test():
                 arrived.append((source, payload))
                 self._n_arrived[source] += 1
             else:
                 blocked.add(source)
                 waiting.append((request, source, payload))
-        self._arriving = waiting
+        self._receives = waiting
         return arrived

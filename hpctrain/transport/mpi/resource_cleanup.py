@@ -19,12 +19,12 @@ from hpctrain.transport.mpi.library import MPI
 Key = tuple[int, int]
 """The world rank of a resource's first member, and a serial number of that rank."""
 
-_RESOURCES: dict[Key, Resource] = {}
+_RESOURCES: dict[Key, MpiResource] = {}
 _serial = count()
 
 
 @dataclass
-class Resource:
+class MpiResource:
     """An MPI communicator or window that has not been freed yet."""
 
     key: Key
@@ -44,7 +44,9 @@ class Resource:
             self.release()
 
 
-def register(comm: MPI.Intracomm, users: Iterable[object], release: Callable[[], None]) -> Resource:
+def register_resource(
+    comm: MPI.Intracomm, users: Iterable[object], release: Callable[[], None]
+) -> MpiResource:
     """Register an MPI communicator or window to be freed once it is unused. Collective.
 
     Args:
@@ -53,7 +55,7 @@ def register(comm: MPI.Intracomm, users: Iterable[object], release: Callable[[],
         release: Frees it collectively; must not refer to the users.
     """
     key: Key = comm.bcast((MPI.COMM_WORLD.Get_rank(), next(_serial)))
-    _RESOURCES[key] = Resource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
+    _RESOURCES[key] = MpiResource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
     return _RESOURCES[key]
 
 

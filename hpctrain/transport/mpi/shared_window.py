@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.communicator_base import SharedVerbs, timed
+from hpctrain.transport.communicator_base import CommunicatorBase, time_communication
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register
-from hpctrain.units import memory_text
+from hpctrain.transport.mpi.resource_cleanup import register_resource
+from hpctrain.units import format_memory
 
 _SHM = Path("/dev/shm")
 _OPEN_MPI_FOLDER = "OMPI_MCA_osc_sm_backing_directory"
@@ -25,7 +25,7 @@ _SPARE_BYTES = 1 << 20
 _PAGE_BYTES = 1 << 16
 
 
-def backing_folders() -> list[Path]:
+def shared_memory_dirs() -> list[Path]:
     """Return the directories in which the MPI library may create shared memory. Local."""
     configured = os.environ.get(_OPEN_MPI_FOLDER)
     return [_SHM, Path(configured)] if configured else [_SHM]
@@ -43,19 +43,21 @@ class MpiWindow:
         BackendError: There is too little free shared memory.
     """
 
-    def __init__(self, owner: SharedVerbs, comm: MPI.Intracomm, nbytes: int) -> None:
+    def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm, nbytes: int) -> None:
         self._owner, self._comm = owner, comm
-        _check_room(comm, nbytes)
+        _check_free_space(comm, nbytes)
         self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
         # One long passive epoch, in which MPI_Win_sync orders plain loads and stores.
         self._window.Lock_all(MPI.MODE_NOCHECK)
         memory = [np.asarray(self._window.Shared_query(rank)[0]) for rank in range(owner.size)]
         self.slices: Sequence[np.ndarray] = [array.view(np.uint8) for array in memory]
         # Every view of a slice keeps its array alive.
-        self._resource = register(comm, [self, *memory], partial(_free, self._window))
+        self._resource = register_resource(
+            comm, [self, *memory], partial(_free_window, self._window)
+        )
 
     def fence(self) -> None:
-        with timed(self._owner.ledger):
+        with time_communication(self._owner.ledger):
             self._window.Sync()
             self._comm.Barrier()
             self._window.Sync()
@@ -65,15 +67,15 @@ class MpiWindow:
         self._resource.free()
 
 
-def _free(window: MPI.Win) -> None:
+def _free_window(window: MPI.Win) -> None:
     window.Unlock_all()
     window.Free()
 
 
-def _check_room(comm: MPI.Intracomm, nbytes: int) -> None:
+def _check_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
     """Check that the window fits into /dev/shm. Collective, so that all ranks raise or none."""
     needed = comm.allreduce(-(-nbytes // _PAGE_BYTES) * _PAGE_BYTES) + _SPARE_BYTES
-    for folder in backing_folders():
+    for folder in shared_memory_dirs():
         try:
             stats = os.statvfs(folder)
         except OSError:
@@ -84,6 +86,6 @@ def _check_room(comm: MPI.Intracomm, nbytes: int) -> None:
         if free < needed:
             raise BackendError(
                 f"shared memory for the {comm.Get_size()} rank(s) of this node needs "
-                f"{memory_text(needed)} and {folder} has {memory_text(free)} free; enlarge "
+                f"{format_memory(needed)} and {folder} has {format_memory(free)} free; enlarge "
                 f"it (docker run --shm-size, or remount), or use fewer ranks per node"
             )

@@ -14,10 +14,15 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.transport.communicator import Communicator, Ledger
-from hpctrain.transport.half_allreduce import BucketOrder, BucketSum, WireDtype, describe
+from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.half_allreduce import (
+    BucketAllreduce,
+    BucketOrderChecker,
+    WireDtype,
+    describe_algorithm,
+)
 from hpctrain.transport.threads.communicator import ThreadCommunicator, ThreadGroup
-from hpctrain.transport.threads.scheduler import Baton, DeadlockError, RankError
+from hpctrain.transport.threads.scheduler import DeadlockError, RankError, RankScheduler
 from hpctrain.transport.topology import Topology
 
 __all__ = ["DeadlockError", "RankError", "ThreadCommunicator", "ThreadReducer", "run_threads"]
@@ -55,12 +60,12 @@ def run_threads(
             f"run_threads needs at least one rank and a node for each; got size {size} and "
             f"node_of {node_of}"
         )
-    scheduler = Baton(size, interleave, only_waits=only_waits)
+    scheduler = RankScheduler(size, interleave, only_waits=only_waits)
     group = ThreadGroup(scheduler, Topology.from_labels(node_of or [0] * size), tuple(range(size)))
     results: list[Any] = [None] * size
 
     def run_rank(rank: int) -> None:
-        results[rank] = fn(ThreadCommunicator(group, rank, Ledger()))
+        results[rank] = fn(ThreadCommunicator(group, rank, TrafficCounter()))
 
     scheduler.run([partial(run_rank, rank) for rank in range(size)])
     return results
@@ -86,10 +91,10 @@ class ThreadReducer:
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
     ) -> None:
-        self.algorithm = describe(comm, wire_dtype)
+        self.algorithm = describe_algorithm(comm, wire_dtype)
         self.current = -1
-        self._order = BucketOrder(names)
-        self._sum = BucketSum(comm, wire_dtype, scatter=scatter)
+        self._order = BucketOrderChecker(names)
+        self._allreduce = BucketAllreduce(comm, wire_dtype, scatter=scatter)
         self._started: list[torch.Tensor] = []
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
@@ -99,13 +104,13 @@ class ThreadReducer:
     def finish(self) -> None:
         for index, bucket in enumerate(self._started):
             self.current = index
-            self._sum.run(bucket)
+            self._allreduce.run(bucket)
         self._started.clear()
-        self._order.restart()
+        self._order.reset()
         self.current = -1
 
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
-        self._sum.spread(vectors)
+    def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
+        self._allreduce.all_gather(vectors)
 
     def close(self) -> None:
         self._started.clear()

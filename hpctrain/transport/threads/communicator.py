@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Handle, Ledger, Mailbox, ReduceOp, SharedWindow
+from hpctrain.transport.communicator import Handle, Mailbox, ReduceOp, SharedWindow, TrafficCounter
 from hpctrain.transport.communicator_base import (
-    SharedVerbs,
+    CommunicatorBase,
     as_bytes,
     check_buffer,
     check_reduction,
-    check_slices,
-    timed,
+    check_send_recv_buffers,
+    time_communication,
 )
-from hpctrain.transport.threads.scheduler import Baton
+from hpctrain.transport.threads.scheduler import RankScheduler
 from hpctrain.transport.topology import Topology
 
 _RELAY_TAG = -1
@@ -27,12 +27,12 @@ _UFUNCS: dict[ReduceOp, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np
 
 
 @dataclass
-class _Meeting:
+class _CollectiveCall:
     """One collective call in progress, with each rank's input and the shared result."""
 
-    verb: str
-    brought: dict[int, Any] = field(default_factory=dict)
-    outcome: Any = None
+    name: str
+    inputs: dict[int, Any] = field(default_factory=dict)
+    result: Any = None
     done: bool = False
 
 
@@ -53,10 +53,10 @@ _Queues = dict[tuple[int, int, int], deque[_Message]]
 class ThreadGroup:
     """State shared by the simulated ranks of one communicator: pending collectives and messages."""
 
-    baton: Baton
+    scheduler: RankScheduler
     topology: Topology
     world_ranks: tuple[int, ...]
-    meetings: dict[int, _Meeting] = field(default_factory=dict)
+    collectives: dict[int, _CollectiveCall] = field(default_factory=dict)
     sends: _Queues = field(default_factory=dict)
     receives: _Queues = field(default_factory=dict)
 
@@ -70,73 +70,75 @@ class _ThreadHandle:
         ready: Callable[[], bool],
         describe: Callable[[], str],
         message: _Message | None = None,
-        ledger: Ledger | None = None,
+        ledger: TrafficCounter | None = None,
     ) -> None:
-        self._comm, self._ready, self._what, self._message = comm, ready, describe, message
+        self._comm, self._ready, self._describe, self._message = comm, ready, describe, message
         self._ledger = comm.ledger if ledger is None else ledger
 
     def test(self) -> bool:
-        self._comm.yield_turn(polls=True)
+        self._comm.yield_to_other_ranks(polls=True)
         done = self._ready()
         if done:
-            self._check()
+            self._raise_if_failed()
         return done
 
     def wait(self) -> None:
-        with timed(self._ledger):
-            self._comm.wait_for(self._ready, self._what)
-        self._check()
+        with time_communication(self._ledger):
+            self._comm.wait_for(self._ready, self._describe)
+        self._raise_if_failed()
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._message is not None and self._message.error:
             raise ValueError(self._message.error)
 
 
-class ThreadCommunicator(SharedVerbs):
+class ThreadCommunicator(CommunicatorBase):
     """Communicator among ranks that are simulated as threads of this process."""
 
     any_thread = False
     algorithm = "sum in rank order"
 
-    def __init__(self, group: ThreadGroup, rank: int, ledger: Ledger) -> None:
+    def __init__(self, group: ThreadGroup, rank: int, ledger: TrafficCounter) -> None:
         self.rank = rank
         self.size = group.topology.size
         self.topology = group.topology
         self.ledger = ledger
         self._group = group
         self._calls = 0
-        self._untimed = Ledger()
+        self._untimed = TrafficCounter()
 
-    def yield_turn(self, *, polls: bool = False) -> None:
+    def yield_to_other_ranks(self, *, polls: bool = False) -> None:
         """Let the other ranks run. With `only_waits`, do so only if this rank `polls`. Local."""
-        self._group.baton.pass_on(self._group.world_ranks[self.rank], polls=polls)
+        self._group.scheduler.yield_to_other_ranks(self._group.world_ranks[self.rank], polls=polls)
 
     def wait_for(self, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
         """Block this rank until `ready()` is true, running the other ranks meanwhile. Local."""
-        self._group.baton.wait(self._group.world_ranks[self.rank], ready, describe)
+        self._group.scheduler.wait(self._group.world_ranks[self.rank], ready, describe)
 
     def barrier(self) -> None:
-        self.meet("barrier", None, lambda inputs: None)
+        self.run_collective("barrier", None, lambda inputs: None)
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
-        self._reduce("allreduce", buffer, op).wait()
+        self._start_allreduce("allreduce", buffer, op).wait()
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
-        return self._reduce("iallreduce", buffer, op)
+        return self._start_allreduce("iallreduce", buffer, op)
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="iallgather")
-        self._count_bytes(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
+        check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size))
 
         def gather(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
             parts = [part.reshape(-1).copy() for part, _ in inputs]
             for _, target in inputs:
                 np.concatenate(parts, out=target.reshape(-1))
 
-        return self._begin(f"iallgather of {send.size} {send.dtype}", (send, recv), gather)[0]
+        return self._start_collective(
+            f"iallgather of {send.size} {send.dtype}", (send, recv), gather
+        )[0]
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_slices(send, recv, size=self.size, verb="ialltoall")
+        check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
 
         def exchange(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
@@ -144,7 +146,9 @@ class ThreadCommunicator(SharedVerbs):
             for rank, (_, target) in enumerate(inputs):
                 np.concatenate([part[rank] for part in sent], out=target.reshape(-1))
 
-        return self._begin(f"ialltoall of {send.size} {send.dtype}", (send, recv), exchange)[0]
+        return self._start_collective(
+            f"ialltoall of {send.size} {send.dtype}", (send, recv), exchange
+        )[0]
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
@@ -156,8 +160,8 @@ class ThreadCommunicator(SharedVerbs):
             for (start, stop), target in zip(bounds, inputs, strict=True):
                 target.reshape(-1)[start:stop] = total.reshape(-1)[start:stop]
 
-        bounds = self._bounds(buffer)
-        self.meet(f"reduce_scatter of {buffer.size} {buffer.dtype}", buffer, reduce)
+        bounds = self._count_shards(buffer)
+        self.run_collective(f"reduce_scatter of {buffer.size} {buffer.dtype}", buffer, reduce)
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
@@ -168,35 +172,37 @@ class ThreadCommunicator(SharedVerbs):
             for target in inputs:
                 target.reshape(-1)[:] = joined
 
-        bounds = self._bounds(buffer)
-        self.meet(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
+        bounds = self._count_shards(buffer)
+        self.run_collective(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
 
-    def _bounds(self, buffer: np.ndarray) -> list[tuple[int, int]]:
+    def _count_shards(self, buffer: np.ndarray) -> list[tuple[int, int]]:
         """Return every rank's shard bounds, and count the bytes of passing the shards on."""
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         nbytes = [(stop - start) * buffer.itemsize for start, stop in bounds]
-        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
         return bounds
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
-        parts: list[bytes] = self.meet("allgather_bytes", bytes(payload), list)
-        self._count_bytes(self.topology.gather_bytes(self.rank, [8] * self.size))
-        self._count_bytes(self.topology.gather_bytes(self.rank, [len(part) for part in parts]))
+        parts: list[bytes] = self.run_collective("allgather_bytes", bytes(payload), list)
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
+        self._count_bytes(
+            self.topology.allgather_sent_bytes(self.rank, [len(part) for part in parts])
+        )
         return list(parts)
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
-        self.yield_turn()
-        return self._send(buffer, dest, tag)
+        self.yield_to_other_ranks()
+        return self._start_send(buffer, dest, tag)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
-        self.yield_turn()
-        return self._receive(buffer, source, tag)
+        self.yield_to_other_ranks()
+        return self._start_recv(buffer, source, tag)
 
-    def relay_send(self, buffer: np.ndarray, dest: int) -> Handle:
-        return self._send(buffer, dest, _RELAY_TAG, self._untimed)
+    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
+        return self._start_send(buffer, dest, _RELAY_TAG, self._untimed)
 
-    def relay_recv(self, buffer: np.ndarray, source: int) -> Handle:
-        return self._receive(buffer, source, _RELAY_TAG, self._untimed)
+    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
+        return self._start_recv(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> ThreadCommunicator | None:
         def make_groups(inputs: list[tuple[int | None, int]]) -> dict[int, tuple[ThreadGroup, int]]:
@@ -205,14 +211,14 @@ class ThreadCommunicator(SharedVerbs):
                 members = [rank for rank, (value, _) in enumerate(inputs) if value == chosen]
                 members.sort(key=lambda rank: (inputs[rank][1], rank))
                 group = ThreadGroup(
-                    self._group.baton,
+                    self._group.scheduler,
                     self.topology.subset(members),
                     tuple(self._group.world_ranks[rank] for rank in members),
                 )
                 placement.update({rank: (group, index) for index, rank in enumerate(members)})
             return placement
 
-        assignment = self.meet("split", (color, key), make_groups).get(self.rank)
+        assignment = self.run_collective("split", (color, key), make_groups).get(self.rank)
         if assignment is None:
             return None
         group, rank = assignment
@@ -220,16 +226,18 @@ class ThreadCommunicator(SharedVerbs):
 
     def window(self, nbytes: int) -> SharedWindow:
         self._check_single_node()
-        slices = self.meet("window", nbytes, lambda sizes: [np.zeros(n, np.uint8) for n in sizes])
+        slices = self.run_collective(
+            "window", nbytes, lambda sizes: [np.zeros(n, np.uint8) for n in sizes]
+        )
         return ThreadWindow(self, slices)
 
     def mailbox(self) -> Mailbox:
-        boxes = self.meet("mailbox", None, lambda inputs: [deque() for _ in inputs])
+        boxes = self.run_collective("mailbox", None, lambda inputs: [deque() for _ in inputs])
         return ThreadMailbox(self, boxes)
 
-    def _reduce(self, name: str, buffer: np.ndarray, op: ReduceOp) -> Handle:
+    def _start_allreduce(self, name: str, buffer: np.ndarray, op: ReduceOp) -> Handle:
         check_reduction(buffer, op)
-        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
+        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
 
         def reduce(inputs: list[np.ndarray]) -> None:
             total = inputs[0].copy()
@@ -238,77 +246,81 @@ class ThreadCommunicator(SharedVerbs):
             for target in inputs:
                 target[...] = total
 
-        return self._begin(f"{name}({op}) of {buffer.size} {buffer.dtype}", buffer, reduce)[0]
+        return self._start_collective(
+            f"{name}({op}) of {buffer.size} {buffer.dtype}", buffer, reduce
+        )[0]
 
-    def meet(self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]) -> Any:
-        """Apply `compute` once to the inputs of all ranks, and return its result. Collective."""
-        handle, call = self._begin(name, contribution, compute)
-        handle.wait()
-        return call.outcome
-
-    def _begin(
+    def run_collective(
         self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
-    ) -> tuple[Handle, _Meeting]:
-        self.yield_turn()
+    ) -> Any:
+        """Apply `compute` once to the inputs of all ranks, and return its result. Collective."""
+        handle, call = self._start_collective(name, contribution, compute)
+        handle.wait()
+        return call.result
+
+    def _start_collective(
+        self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
+    ) -> tuple[Handle, _CollectiveCall]:
+        self.yield_to_other_ranks()
         number, self._calls = self._calls, self._calls + 1
-        calls = self._group.meetings
-        call = calls.setdefault(number, _Meeting(name))
-        if call.verb != name:
-            others = ", ".join(map(str, sorted(call.brought)))
+        calls = self._group.collectives
+        call = calls.setdefault(number, _CollectiveCall(name))
+        if call.name != name:
+            others = ", ".join(map(str, sorted(call.inputs)))
             raise RuntimeError(
                 f"ranks call different collectives (call {number} of this communicator): rank "
-                f"{self.rank} {name}, rank(s) {others} {call.verb}"
+                f"{self.rank} {name}, rank(s) {others} {call.name}"
             )
-        call.brought[self.rank] = contribution
-        if len(call.brought) == self.size:
-            call.outcome = compute([call.brought[rank] for rank in range(self.size)])
+        call.inputs[self.rank] = contribution
+        if len(call.inputs) == self.size:
+            call.result = compute([call.inputs[rank] for rank in range(self.size)])
             call.done = True
             del calls[number]
 
         def describe() -> str:
-            missing = [rank for rank in range(self.size) if rank not in call.brought]
+            missing = [rank for rank in range(self.size) if rank not in call.inputs]
             return f"in {name} (call {number}) for rank(s) {', '.join(map(str, missing))}"
 
         return _ThreadHandle(self, lambda: call.done, describe), call
 
-    def _send(
-        self, buffer: np.ndarray, dest: int, tag: int, ledger: Ledger | None = None
+    def _start_send(
+        self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter | None = None
     ) -> Handle:
-        message = self._message(buffer, dest)
+        message = self._make_message(buffer, dest)
         self.count_message(dest, buffer.nbytes)
         key = (self.rank, dest, tag)
-        if partner := _take(self._group.receives, key):
-            _deliver(message, partner)
+        if partner := _pop_message(self._group.receives, key):
+            _deliver_message(message, partner)
         else:
             self._group.sends.setdefault(key, deque()).append(message)
         label = f"for rank {dest} to receive {buffer.nbytes} bytes (tag {tag})"
         return _ThreadHandle(self, lambda: message.done, lambda: label, None, ledger)
 
-    def _receive(
-        self, buffer: np.ndarray, source: int, tag: int, ledger: Ledger | None = None
+    def _start_recv(
+        self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
     ) -> Handle:
-        message = self._message(buffer, source)
+        message = self._make_message(buffer, source)
         key = (source, self.rank, tag)
-        if partner := _take(self._group.sends, key):
-            _deliver(partner, message)
+        if partner := _pop_message(self._group.sends, key):
+            _deliver_message(partner, message)
         else:
             self._group.receives.setdefault(key, deque()).append(message)
         label = f"for {buffer.nbytes} bytes from rank {source} (tag {tag})"
         return _ThreadHandle(self, lambda: message.done, lambda: label, message, ledger)
 
-    def _message(self, buffer: np.ndarray, peer: int) -> _Message:
+    def _make_message(self, buffer: np.ndarray, peer: int) -> _Message:
         check_buffer(buffer)
         if not 0 <= peer < self.size:
             raise ValueError(f"ranks of this communicator are 0 to {self.size - 1}; got {peer}")
         return _Message(as_bytes(buffer))
 
 
-def _take(queues: _Queues, key: tuple[int, int, int]) -> _Message | None:
+def _pop_message(queues: _Queues, key: tuple[int, int, int]) -> _Message | None:
     queue = queues.get(key)
     return queue.popleft() if queue else None
 
 
-def _deliver(sent: _Message, received: _Message) -> None:
+def _deliver_message(sent: _Message, received: _Message) -> None:
     if sent.buffer.size == received.buffer.size:
         received.buffer[...] = sent.buffer
     else:
@@ -332,10 +344,10 @@ class ThreadWindow:
         self._comm = comm
 
     def fence(self) -> None:
-        self._comm.meet("window fence", None, lambda inputs: None)
+        self._comm.run_collective("window fence", None, lambda inputs: None)
 
     def close(self) -> None:
-        self._comm.meet("window close", None, lambda inputs: None)
+        self._comm.run_collective("window close", None, lambda inputs: None)
         self.slices = []
 
 
@@ -353,20 +365,20 @@ class ThreadMailbox:
         self._comm, self._boxes = comm, boxes
 
     def post(self, dest: int, payload: np.ndarray) -> None:
-        self._comm.yield_turn(polls=True)
+        self._comm.yield_to_other_ranks(polls=True)
         check_buffer(payload)
         self._comm.count_message(dest, payload.nbytes)
         self._boxes[dest].append((self._comm.rank, as_bytes(payload).copy()))
 
     def poll(self) -> list[tuple[int, np.ndarray]]:
-        self._comm.yield_turn(polls=True)
-        return self._empty()
+        self._comm.yield_to_other_ranks(polls=True)
+        return self._pop_all()
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
-        self._comm.meet("mailbox drain", None, lambda inputs: None)
-        return self._empty()
+        self._comm.run_collective("mailbox drain", None, lambda inputs: None)
+        return self._pop_all()
 
-    def _empty(self) -> list[tuple[int, np.ndarray]]:
+    def _pop_all(self) -> list[tuple[int, np.ndarray]]:
         box = self._boxes[self._comm.rank]
         arrived = list(box)
         box.clear()

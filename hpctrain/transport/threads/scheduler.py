@@ -32,14 +32,14 @@ class DeadlockError(RuntimeError):
     """Raised when every simulated rank waits for another one; the message lists the waits."""
 
 
-class Released(BaseException):
+class RankCancelled(BaseException):
     """Raised in a simulated rank to unwind it after another rank has failed.
 
     It does not derive from `Exception`, so that user code does not catch it.
     """
 
 
-class _NumpyRandom:
+class _NumpyRngState:
     """One simulated rank's global numpy RNG state, initially a copy of the current one.
 
     Getting and setting numpy's state takes 0.2 ms, much longer than a rank's turn. So every rank
@@ -51,42 +51,42 @@ class _NumpyRandom:
 
     def __init__(self) -> None:
         self._generator = copy.deepcopy(mtrand.get_bit_generator())
-        self._kept_back: dict[str, Any] | None = None
-        self._seen: bytes | None = None
-        self._look()
+        self._gauss_state: dict[str, Any] | None = None
+        self._last_bytes: bytes | None = None
+        self._save_gauss_cache()
 
     def save(self) -> None:
         """Save numpy's global RNG state before switching to another rank."""
         self._generator = mtrand.get_bit_generator()
-        bits = self._bits()
-        if bits is None or bits != self._seen or self._kept_back is not None:
-            self._look()
+        bits = self._generator_bytes()
+        if bits is None or bits != self._last_bytes or self._gauss_state is not None:
+            self._save_gauss_cache()
 
     def restore(self) -> None:
         """Restore this rank's numpy RNG state before it runs."""
         mtrand.set_bit_generator(self._generator)
-        if self._kept_back is not None:
-            np.random.set_state(self._kept_back)  # noqa: NPY002 - user code may use it
+        if self._gauss_state is not None:
+            np.random.set_state(self._gauss_state)  # noqa: NPY002 - user code may use it
 
-    def _look(self) -> None:
+    def _save_gauss_cache(self) -> None:
         """Save numpy's full state if it holds a cached Gaussian sample, which a swap would drop."""
         state: dict[str, Any] = np.random.get_state(legacy=False)  # noqa: NPY002
-        self._kept_back = state if state["has_gauss"] else None
-        self._seen = self._bits()
+        self._gauss_state = state if state["has_gauss"] else None
+        self._last_bytes = self._generator_bytes()
 
-    def _bits(self) -> bytes | None:
+    def _generator_bytes(self) -> bytes | None:
         """Return the raw state of the bit generator, or None if it is not an MT19937."""
         if not isinstance(self._generator, np.random.MT19937):
             return None
         return ctypes.string_at(self._generator.ctypes.state_address, self._MT19937_BYTES)
 
 
-class _RandomStates:
+class _RngStates:
     """One simulated rank's global RNG states of torch (CPU only), Python and numpy."""
 
     def __init__(self) -> None:
         self._torch = torch.get_rng_state()
-        self._python, self._numpy = random.getstate(), _NumpyRandom()
+        self._python, self._numpy = random.getstate(), _NumpyRngState()
 
     def save(self) -> None:
         """Save the global RNG states before switching to another rank."""
@@ -101,7 +101,7 @@ class _RandomStates:
         self._numpy.restore()
 
 
-def _closed_gate() -> threading.Lock:
+def _make_acquired_lock() -> threading.Lock:
     """Return an acquired lock for another thread to release; a semaphore would be slower."""
     gate = threading.Lock()
     gate.acquire()
@@ -109,14 +109,14 @@ def _closed_gate() -> threading.Lock:
 
 
 @dataclass
-class _Waiting:
+class _WaitCondition:
     """The condition that a blocked rank waits for, and its description for deadlock errors."""
 
     ready: Callable[[], bool]
-    what: Callable[[], str]
+    describe: Callable[[], str]
 
 
-class Baton:
+class RankScheduler:
     """Cooperative scheduler that runs the threads of `size` simulated ranks one at a time.
 
     Args:
@@ -133,10 +133,10 @@ class Baton:
         self.only_waits = only_waits
         self.failure: BaseException | None = None
         self._script = iter(interleave)
-        self._gates = [_closed_gate() for _ in range(size)]
-        self._waiting: list[_Waiting | None] = [None] * size
+        self._gates = [_make_acquired_lock() for _ in range(size)]
+        self._waiting: list[_WaitCondition | None] = [None] * size
         self._finished = [False] * size
-        self._states = [_RandomStates() for _ in range(size)]
+        self._states = [_RngStates() for _ in range(size)]
         self._all_done = threading.Event()
 
     def run(self, bodies: list[Callable[[], None]]) -> None:
@@ -146,9 +146,11 @@ class Baton:
             RankError: a body raised.
             DeadlockError: all unfinished ranks waited.
         """
-        before = _RandomStates()
+        before = _RngStates()
         threads = [
-            threading.Thread(target=self._body, args=(rank, body), name=f"rank-{rank}", daemon=True)
+            threading.Thread(
+                target=self._run_rank, args=(rank, body), name=f"rank-{rank}", daemon=True
+            )
             for rank, body in enumerate(bodies)
         ]
         for thread in threads:
@@ -165,7 +167,7 @@ class Baton:
         if self.failure is not None:
             raise self.failure
 
-    def pass_on(self, rank: int, *, polls: bool = False) -> None:
+    def yield_to_other_ranks(self, rank: int, *, polls: bool = False) -> None:
         """Let the other ranks run, and return when this rank is scheduled again.
 
         Args:
@@ -173,40 +175,40 @@ class Baton:
             polls: True if it is polling for something that other ranks may do meanwhile.
         """
         if polls or not self.only_waits:
-            self._hand_over(rank)
+            self._switch_rank(rank)
 
     def wait(self, rank: int, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
         """Block `rank` until `ready()` is true; `describe()` names the wait in a deadlock error."""
         if self.only_waits and self.failure is None and ready():
             return
-        self._waiting[rank] = _Waiting(ready, describe)
-        self._hand_over(rank)
+        self._waiting[rank] = _WaitCondition(ready, describe)
+        self._switch_rank(rank)
         self._waiting[rank] = None
 
-    def _body(self, rank: int, body: Callable[[], None]) -> None:
+    def _run_rank(self, rank: int, body: Callable[[], None]) -> None:
         self._gates[rank].acquire()
         try:
             if self.failure is None:
                 self._states[rank].restore()
                 body()
-        except Released:
+        except RankCancelled:
             pass
         except BaseException as error:  # run() reports whatever a rank raises
             if self.failure is None:
                 self.failure = RankError(rank, self.size, error)
                 self.failure.__cause__ = error
         self._finished[rank] = True
-        next_rank = self._choose(rank)
+        next_rank = self._pick_next_rank(rank)
         if next_rank is None:
             self._all_done.set()
         else:
             self._gates[next_rank].release()
 
-    def _hand_over(self, rank: int) -> None:
+    def _switch_rank(self, rank: int) -> None:
         """Switch to the next runnable rank and its RNG states, and block until scheduled again."""
         if self.failure is not None:
-            raise Released
-        next_rank = self._choose(rank)
+            raise RankCancelled
+        next_rank = self._pick_next_rank(rank)
         assert next_rank is not None
         if next_rank != rank:
             self._states[rank].save()
@@ -215,9 +217,9 @@ class Baton:
             if self.failure is None:
                 self._states[rank].restore()
         if self.failure is not None:
-            raise Released
+            raise RankCancelled
 
-    def _choose(self, rank: int) -> int | None:
+    def _pick_next_rank(self, rank: int) -> int | None:
         """Return the next rank to run, or None if all have finished; a deadlock sets `failure`."""
         scripted = next(self._script, None)
         in_turn = [(rank + step) % self.size for step in range(1, self.size + 1)]
@@ -225,23 +227,23 @@ class Baton:
         if not alive:
             return None
         if self.failure is None:
-            if scripted in alive and self._can_go_on(scripted):
+            if scripted in alive and self._is_runnable(scripted):
                 return scripted
             for other in alive:
-                if self._can_go_on(other):
+                if self._is_runnable(other):
                     return other
-            self.failure = DeadlockError(self._describe())
+            self.failure = DeadlockError(self._describe_deadlock())
         return alive[0]
 
-    def _can_go_on(self, rank: int) -> bool:
+    def _is_runnable(self, rank: int) -> bool:
         waiting = self._waiting[rank]
         return waiting is None or waiting.ready()
 
-    def _describe(self) -> str:
+    def _describe_deadlock(self) -> str:
         lines = ["deadlock: every rank that still runs waits for another one:"]
         for rank, waiting in enumerate(self._waiting):
             if self._finished[rank]:
                 lines.append(f"  rank {rank} has returned")
             elif waiting is not None:
-                lines.append(f"  rank {rank} waits {waiting.what()}")
+                lines.append(f"  rank {rank} waits {waiting.describe()}")
         return "\n".join(lines)

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.launch.container import exec_words
-from hpctrain.launch.container_image import LABEL_MPI, LABEL_MPI_VERSION, labels
+from hpctrain.launch.container import apptainer_exec_argv
+from hpctrain.launch.container_image import LABEL_MPI, LABEL_MPI_VERSION, read_image_labels
 from tests.cluster.images.account import as_builder, builder
 from tests.cluster.images.build import Image, image
 
@@ -94,7 +94,7 @@ def test_the_image_tests_itself(built, work):
 
 
 def test_the_labels_are_true(built, family):
-    result = labels(built.path)
+    result = read_image_labels(built.path)
     assert result[LABEL_MPI] == family
     assert result[LABEL_MPI_VERSION].startswith("5.0.")
 
@@ -106,7 +106,7 @@ def test_the_image_is_reused(built, family):
 
 
 def test_hybrid_model(built, family, hosts, work):
-    argv = [*exec_words(str(built.path)), "hpctrain", "train", "--set", "train.epochs=2"]
+    argv = [*apptainer_exec_argv(str(built.path)), "hpctrain", "train", "--set", "train.epochs=2"]
     done = run(hybrid(hosts[family], family, [*argv, "--out", str(work / "run")]), work)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "2 ranks on 1 node" in done.stdout
@@ -115,7 +115,7 @@ def test_hybrid_model(built, family, hosts, work):
 
 
 def test_bind_model(built, family, hosts, work):
-    argv = exec_words(str(built.path), binds=[f"{hosts[family]}:/opt/mpi"])
+    argv = apptainer_exec_argv(str(built.path), binds=[f"{hosts[family]}:/opt/mpi"])
     done = run(hybrid(hosts[family], family, [*argv, "python", "-c", VERSION]), work)
     assert done.returncode == 0, done.stdout + done.stderr
     version = LAUNCHERS[family].split("==")[1]
@@ -143,7 +143,7 @@ def test_wrong_pair_is_refused_before_it_starts(built, family, hosts, work):
 def test_wrong_pair_never_trains(built, family, hosts, work):
     """Without the check: MPICH's mpiexec starts N jobs of one rank, which hpctrain refuses."""
     other = "mpich" if family == "openmpi" else "openmpi"
-    argv = [*exec_words(str(built.path)), "hpctrain", "train", "--out", str(work / "run")]
+    argv = [*apptainer_exec_argv(str(built.path)), "hpctrain", "train", "--out", str(work / "run")]
     done = run(hybrid(hosts[other], other, argv), work)
     assert done.returncode != 0
     assert not (work / "run" / "checkpoints").exists()

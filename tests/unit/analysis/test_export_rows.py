@@ -13,12 +13,12 @@ import pytest
 from typer.testing import CliRunner
 
 import hpctrain
-from hpctrain.analysis.report.run_comparison import as_text, compare
+from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_histories
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import names_of
-from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.discovery import unique_run_names
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
 
 RELEASED = Path(__file__).parents[2] / "released"
 
@@ -31,7 +31,7 @@ def configured(folder: Path, *, base: float = 0.1, attempt: int = 1, last: int =
         config.rename(folder / f"config.attempt-{attempt - 1}.toml")
     config.write_text(f'name = "x"\n[model]\nkind = "mlp"\nwidths = [4]\n[lr]\nbase = {base}\n')
     (folder / "env.json").write_text(json.dumps({"ranks": 2}))
-    with Recorder(folder / "metrics.jsonl", attempt=attempt, step=last - 10) as recorder:
+    with MetricsWriter(folder / "metrics.jsonl", attempt=attempt, step=last - 10) as recorder:
         for step in range(last - 9, last + 1):
             at = {"samples": 8 * step, "epoch": step / 10}
             recorder.write("step", step, **at, loss=float(step), lr=base, step_s=0.5)
@@ -44,7 +44,7 @@ def script(folder: Path, *arguments: str) -> Path:
     folder.mkdir(parents=True)
     env = {"command": ["train.py", *arguments], "ranks": 2}
     (folder / "env.json").write_text(json.dumps(env))
-    with Recorder(folder / "metrics.jsonl") as recorder:
+    with MetricsWriter(folder / "metrics.jsonl") as recorder:
         for step in (10, 20, 30):
             recorder.write("step", step, loss=1 / step, step_s=0.5, metrics={"f1": step / 100})
     return folder
@@ -75,7 +75,7 @@ def test_a_row_for_each_evaluation_with_the_settings_that_differ(tmp_path, monke
 def test_a_setting_that_changed_is_that_of_the_step(tmp_path):
     run = configured(configured(tmp_path / "a", last=10), base=0.01, attempt=2)
     assert [row["lr.base"] for row in hpctrain.read(run)] == [0.1, 0.01]
-    heads, (row,) = compare(load_histories([run]))
+    heads, (row,) = build_comparison_table(load_histories([run]))
     assert dict(zip(heads, row, strict=True))["lr.base"] == "0.1 -> 0.01"
 
 
@@ -95,7 +95,7 @@ def test_scripts_are_distinguished_by_their_options(tmp_path):
 def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
     """A line through every row is whole: pandas draws none across what is missing."""
     (tmp_path / "a").mkdir()
-    with Recorder(tmp_path / "a/metrics.jsonl") as recorder:
+    with MetricsWriter(tmp_path / "a/metrics.jsonl") as recorder:
         for step in range(1, 7):
             custom = {"norm": float(step)} | ({"f1": step / 10} if step % 3 == 0 else {})
             recorder.write("step", step, loss=float(step), step_s=0.5, metrics=custom)
@@ -118,7 +118,7 @@ def test_runs_of_releases_are_read_whole():
 
 def test_runs_with_equal_names_get_distinct_labels(tmp_path):
     runs = [tmp_path / name for name in ("x/my-001", "y/my-001", "y/z")]
-    assert names_of(runs) == ["x/my-001", "y/my-001", "z"]
+    assert unique_run_names(runs) == ["x/my-001", "y/my-001", "z"]
 
 
 def test_what_is_no_run_is_named(tmp_path, monkeypatch):
@@ -172,9 +172,9 @@ def test_reading_loads_no_torch(tmp_path):
 
 def test_a_table_fits_the_terminal(tmp_path):
     runs = [configured(tmp_path / f"run-of-a-sweep-{n:02}", base=n + 1) for n in range(12)]
-    heads, rows = compare(load_histories(runs))
+    heads, rows = build_comparison_table(load_histories(runs))
     for width in (60, 80, 160):
-        lines = as_text(heads, rows, width).splitlines()
+        lines = format_text_table(heads, rows, width).splitlines()
         assert max(map(len, lines)) <= width
         assert any("run-of-a-sweep-07" in line for line in lines)
         assert "all runs: best loss 0.05, highest f1 0.2, steps 20, samples 160" in " ".join(lines)
@@ -182,9 +182,9 @@ def test_a_table_fits_the_terminal(tmp_path):
 
 def test_runs_are_compared_by_a_custom_metric(tmp_path):
     histories = load_histories([script(tmp_path / name) for name in ("a", "b")])
-    heads, rows = compare(histories, "f1")
+    heads, rows = build_comparison_table(histories, "f1")
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.3", "30")
-    heads, rows = compare(histories, "-f1")
+    heads, rows = build_comparison_table(histories, "-f1")
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.1", "10")
     with pytest.raises(UsageError, match="--by f2: these runs have f1"):
-        compare(histories, "f2")
+        build_comparison_table(histories, "f2")

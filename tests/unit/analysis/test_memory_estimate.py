@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from hpctrain.analysis.memory_estimate import memory_need
-from hpctrain.config.loader import from_mapping
+from hpctrain.analysis.memory_estimate import estimate_rank_memory
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import BackendError, DataError
 
 RUN = {
@@ -18,7 +18,7 @@ PARAMETERS_MB = 4e-6 * (64 * 1000 + 1000 + 1000**2 + 1000 + 10 * 1000 + 10)
 
 
 def parts(**overrides):
-    text = memory_need(from_mapping(RUN | overrides), 4)[0]
+    text = estimate_rank_memory(load_config_from_dict(RUN | overrides), 4)[0]
     assert "on each of 4 ranks" in text
     return {name: float(mb) for name, mb in re.findall(r"(\w+) ([\d.]+) MB", text)}
 

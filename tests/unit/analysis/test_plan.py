@@ -9,15 +9,20 @@ import pytest
 from typer.testing import CliRunner
 
 from hpctrain.analysis.plan import planner
-from hpctrain.analysis.plan.communication_trace import Call, CallTrace, Event, Groups
-from hpctrain.analysis.plan.cost_model import Link, Network, parse_link, read_doctor
-from hpctrain.analysis.plan.fake_communicator import Mirror
-from hpctrain.analysis.plan.planner import METHODS, Forecast, best, most_useful
-from hpctrain.analysis.plan.simulate import TracedStep, replay
+from hpctrain.analysis.plan.communication_trace import CallTrace, CommCall, RankGroups, TraceEvent
+from hpctrain.analysis.plan.cost_model import Link, NetworkModel, parse_link, read_doctor_report
+from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
+from hpctrain.analysis.plan.planner import (
+    METHODS,
+    Forecast,
+    fastest_per_node_count,
+    max_efficient_nodes,
+)
+from hpctrain.analysis.plan.simulate import TracedStep, simulate_steps
 from hpctrain.cli.main import app
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
-from hpctrain.exchange.topk.sparse_reduce_scatter import Cyclic
+from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
 from hpctrain.trainer.step import BlockingStep
 from hpctrain.transport.threads import run_threads
 
@@ -35,7 +40,7 @@ OTHERS = {
         'sync=[{kind="leader"}]',
     ),
 }
-NETWORK = Network(Link(1e-6, 5e9), Link(5e-5, 1.25e8), 2)
+NETWORK = NetworkModel(Link(1e-6, 5e9), Link(5e-5, 1.25e8), 2)
 
 
 @pytest.mark.parametrize("name", [*METHODS, *OTHERS])
@@ -51,19 +56,19 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
 
     run_step = BlockingStep.run
     monkeypatch.setattr(BlockingStep, "run", noting)
-    loaded = planner.as_trial(load(None, (METHODS | OTHERS)[name]), 64)
+    loaded = planner.make_trial_config(load_config(None, (METHODS | OTHERS)[name]), 64)
     run_threads(
-        4, lambda comm: planner.try_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
+        4, lambda comm: planner.run_trial_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
         only_waits=True,
     )  # fmt: skip
     # From the first step that counts to the last one.
-    steps = len(counted[0]) - 1 - planner.WARM_UP
-    real = sum(sent[-1] - sent[planner.WARM_UP] for sent in counted.values()) / 2
+    steps = len(counted[0]) - 1 - planner.WARMUP_STEPS
+    real = sum(sent[-1] - sent[planner.WARMUP_STEPS] for sent in counted.values()) / 2
 
     trace = CallTrace()
-    fake = Mirror.of_nodes(2, 2, trace)
-    traced, held_bytes, _ = planner.try_steps(loaded, fake, trace)
-    assert replay(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
+    fake = FakeCommunicator.for_cluster(2, 2, trace)
+    traced, held_bytes, _ = planner.run_trial_steps(loaded, fake, trace)
+    assert simulate_steps(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
         real, rel=0.02
     )
     assert held_bytes > 0
@@ -71,28 +76,28 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
 
 def test_positions_in_its_part_exist_in_every_other():
     """The fake rank's message stands in for every node's, so its indices must fit all parts."""
-    fake = Mirror.of_nodes(5, 2, CallTrace())
-    parts, n = Cyclic(1013, 5), 1013
-    assert parts.length(0) > parts.length(4)
-    last = np.array([parts.length(fake.topology.node_of[fake.rank]) - 1])
-    assert all(parts.outside(part, last)[0] < n for part in range(5))
+    fake = FakeCommunicator.for_cluster(5, 2, CallTrace())
+    parts, n = BlockCyclicPartition(1013, 5), 1013
+    assert parts.part_length(0) > parts.part_length(4)
+    last = np.array([parts.part_length(fake.topology.node_of[fake.rank]) - 1])
+    assert all(parts.to_global(part, last)[0] < n for part in range(5))
 
 
-def event(call: int, begins: bool, thread: int, at_s: float) -> Event:
-    return Event(call, begins, thread, at_s, at_s)
+def event(call: int, begins: bool, thread: int, at_s: float) -> TraceEvent:
+    return TraceEvent(call, begins, thread, at_s, at_s)
 
 
 def test_only_communication_that_outlasts_backward_adds_time():
-    everyone = Groups(np.zeros(2, np.intp), np.arange(2))
+    everyone = RankGroups(np.zeros(2, np.intp), np.arange(2))
     # A sum of 1.25 MB takes 10 ms at 1 Gbit/s, and two latencies.
-    calls = [Call("sum", 1_250_000, everyone)] * 2
+    calls = [CommCall("sum", 1_250_000, everyone)] * 2
     step_s = 0.010 + 2 * 5e-5
 
     def took(*starts_s: float) -> float:
         events = [event(n, True, 7, at_s) for n, at_s in enumerate(starts_s)]
         events += [event(n, False, 1, 0.1) for n in range(len(starts_s))]
         step = TracedStep(events, 1, 0.0, 0.1)
-        return replay([step], calls, 2, NETWORK).seconds
+        return simulate_steps([step], calls, 2, NETWORK).seconds
 
     assert took(0.02) == pytest.approx(0.1)
     assert took(0.099) == pytest.approx(0.099 + step_s)
@@ -101,15 +106,17 @@ def test_only_communication_that_outlasts_backward_adds_time():
 
 def test_many_ranks_wait_for_the_slowest():
     def took(ranks: int) -> float:
-        everyone = Groups(np.zeros(ranks, np.intp), np.arange(ranks))
+        everyone = RankGroups(np.zeros(ranks, np.intp), np.arange(ranks))
         steps = [
             TracedStep(
                 [event(n, True, 1, compute_s), event(n, False, 1, compute_s)], 1, 0.0, compute_s
             )
             for n, compute_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
         ]
-        network = Network(Link(0.0, 1e12), Link(0.0, 1e12), 1)
-        return replay(steps, [Call("barrier", 0, everyone)] * 20, ranks, network).seconds
+        network = NetworkModel(Link(0.0, 1e12), Link(0.0, 1e12), 1)
+        return simulate_steps(
+            steps, [CommCall("barrier", 0, everyone)] * 20, ranks, network
+        ).seconds
 
     assert took(1) == pytest.approx(2.0, rel=0.03)
     assert took(10_240) == pytest.approx(2.2, rel=0.01)
@@ -117,17 +124,17 @@ def test_many_ranks_wait_for_the_slowest():
 
 def test_groups_are_cut_as_communicators_are():
     trace = CallTrace()
-    world = Mirror.of_nodes(3, 2, trace)
+    world = FakeCommunicator.for_cluster(3, 2, trace)
     node, cross = world.node(), world.cross()
     assert (node.size, cross.size, cross.topology.n_nodes) == (2, 3, 3)
     node.barrier()
     cross.barrier()
     inside, across = (call.groups for call in trace.calls)
-    assert (inside.size, inside.nodes, inside.abreast) == (2, 1, 1)
-    assert (across.size, across.nodes, across.abreast) == (3, 3, 2)
+    assert (inside.size, inside.nodes, inside.groups_per_node) == (2, 1, 1)
+    assert (across.size, across.nodes, across.groups_per_node) == (3, 3, 2)
     clocks = np.array([1.0, 2, 3, 4, 5, 6])
-    assert inside.latest(clocks).tolist() == [2, 2, 4, 4, 6, 6]
-    assert across.latest(clocks).tolist() == [5, 6, 5, 6, 5, 6]
+    assert inside.group_max(clocks).tolist() == [2, 2, 4, 4, 6, 6]
+    assert across.group_max(clocks).tolist() == [5, 6, 5, 6, 5, 6]
 
 
 @pytest.mark.parametrize(
@@ -145,9 +152,9 @@ def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
     Noise requires (B_S + B) / (B_S + first) times the samples, however the length is given.
     """
     monkeypatch.setattr(planner, "METHODS", {})
-    request = planner.Question([1], 1, [64, 256], noise)
+    request = planner.PlanRequest([1], 1, [64, 256], noise)
     settings = ["model.kind=mlp", "model.widths=[8]", length]
-    result = planner.forecasts(None, settings, request, NETWORK, print)
+    result = planner.iter_forecasts(None, settings, request, NETWORK, print)
     assert [forecast.run_s / forecast.step_s for forecast in result] == pytest.approx(steps)
 
 
@@ -165,14 +172,14 @@ def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_pa
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
     extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
     settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{extra}}}']
-    request = planner.Question([1], 1, [512])
-    assert len(list(planner.forecasts(None, settings, request, NETWORK, print))) == 1
+    request = planner.PlanRequest([1], 1, [512])
+    assert len(list(planner.iter_forecasts(None, settings, request, NETWORK, print))) == 1
     assert set(sizes) == {512, 1438 % 512}
 
 
 def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
-    assert parse_link("25gbit,2us").between == Link(2e-6, 25e9 / 8)
-    assert parse_link("100 Mbit").between.bytes_per_s == 12.5e6
+    assert parse_link("25gbit,2us").inter == Link(2e-6, 25e9 / 8)
+    assert parse_link("100 Mbit").inter.bytes_per_s == 12.5e6
     for wrong in ("25", "gbit", "25gbit,fast", "0gbit", "25gbit,2ms"):
         with pytest.raises(UsageError, match="give a rate, as in 25gbit"):
             parse_link(wrong)
@@ -180,15 +187,15 @@ def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
     seconds = {"8": 1e-4, str(1 << 20): 0.01, str(4 << 20): 0.04}
     finding = {"check": "allreduce_cross", "values": {"ranks": 2, "seconds": seconds}}
     file.write_text(json.dumps({"nodes": 2, "findings": [finding]}))
-    result = read_doctor(file)
-    assert (result.nodes, result.between.latency_s) == (2, 1e-4)
-    assert result.between.bytes_per_s == pytest.approx((3 << 20) / 0.03)
+    result = read_doctor_report(file)
+    assert (result.nodes, result.inter.latency_s) == (2, 1e-4)
+    assert result.inter.bytes_per_s == pytest.approx((3 << 20) / 0.03)
     file.write_text('{"nodes": 1, "findings": []}')
     with pytest.raises(UsageError, match="measured no network"):
-        read_doctor(file)
+        read_doctor_report(file)
     file.write_text("host a is fine")
     with pytest.raises(UsageError, match="not what .* prints"):
-        read_doctor(file)
+        read_doctor_report(file)
 
 
 def test_where_more_nodes_waste_the_allocation():
@@ -196,8 +203,13 @@ def test_where_more_nodes_waste_the_allocation():
         return Forecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
 
     result = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
-    assert [forecast.method for forecast in best(result)] == ["dense", "topk", "dense", "dense"]
-    assert most_useful(result) == 4
+    assert [forecast.method for forecast in fastest_per_node_count(result)] == [
+        "dense",
+        "topk",
+        "dense",
+        "dense",
+    ]
+    assert max_efficient_nodes(result) == 4
 
 
 def test_the_command():

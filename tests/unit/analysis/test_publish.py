@@ -11,33 +11,39 @@ from types import SimpleNamespace
 import pytest
 
 from hpctrain.analysis import publish as publishing
-from hpctrain.analysis.publish import SENT, Tracker, connect, follow, publish
-from hpctrain.config.loader import load
-from hpctrain.config.toml_write import to_toml
-from hpctrain.errors import BackendError, DataError, NewerFormat, UsageError
-from hpctrain.runs.status import Status
+from hpctrain.analysis.publish import (
+    STATE_FILE,
+    ExperimentTracker,
+    connect_tracker,
+    publish_run,
+    publish_until_done,
+)
+from hpctrain.config.loader import load_config
+from hpctrain.config.toml_write import config_to_toml
+from hpctrain.errors import BackendError, DataError, NewerFormatError, UsageError
+from hpctrain.runs.status import RunStatus
 
 
-class FakeTracker(Tracker):
+class FakeTracker(ExperimentTracker):
     """Stands in for a tracker's client."""
 
     def __init__(self):
         self.calls = []
 
-    def begin(self, name, settings, known):
+    def start_run(self, name, settings, known):
         self.calls.append(("begin", name, len(settings), known))
         return known or "there-1"
 
-    def send(self, points):
+    def log_metrics(self, points):
         self.calls.append(("send", [(point.step, point.numbers) for point in points]))
 
-    def end(self, state):
+    def end_run(self, state):
         self.calls.append(("end", state))
 
 
 def state(folder, word):
     ended = {"complete": 0, "failed": 70}.get(word)
-    status = Status(word, 3, 24, 1.0, 1, ended, 1, None, "n1", None, time.time())
+    status = RunStatus(word, 3, 24, 1.0, 1, ended, 1, None, "n1", None, time.time())
     (folder / "status.json").write_text(status.to_json())
 
 
@@ -50,12 +56,12 @@ def append(folder, *lines):
 def test_a_running_run_is_uploaded_incrementally(tmp_path):
     folder = tmp_path / "mine"
     folder.mkdir()
-    (folder / "config.toml").write_text(to_toml(load(None).run))
+    (folder / "config.toml").write_text(config_to_toml(load_config(None).run))
     append(folder, ("step", 1, {"loss": 2.0, "lr": None}), ("note", 1, {"text": "x"}))
     append(folder, ("step", 2, {"loss": 1.0, "sync": {"0_leader.leader": 1}}))
     state(folder, "running")
     tracker = FakeTracker()
-    assert publish(folder, "mlflow", tracker) == (1, "there-1")
+    assert publish_run(folder, "mlflow", tracker) == (1, "there-1")
     assert tracker.calls[0][:2] == ("begin", "mine")
     assert tracker.calls[0][2] > 30, "settings"
     assert tracker.calls[1:] == [("send", [(1, {"train/loss": 2.0})]), ("end", "running")]
@@ -63,7 +69,7 @@ def test_a_running_run_is_uploaded_incrementally(tmp_path):
     append(folder, ("eval", 2, {"loss": 1.5, "metrics": {"f1": 0.5}}), ("step", 3, {"loss": 0.5}))
     state(folder, "complete")
     tracker = FakeTracker()
-    assert publish(folder, "mlflow", tracker) == (2, "there-1")
+    assert publish_run(folder, "mlflow", tracker) == (2, "there-1")
     second = {"train/loss": 1.0, "train/0_leader.leader": 1.0, "eval/loss": 1.5, "eval/f1": 0.5}
     assert tracker.calls[0][3] == "there-1"
     assert tracker.calls[1:] == [
@@ -71,8 +77,8 @@ def test_a_running_run_is_uploaded_incrementally(tmp_path):
         ("end", "complete"),
     ]
     tracker = FakeTracker()
-    assert publish(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
-    assert publish(folder, "mlflow", FakeTracker())[0] == 0
+    assert publish_run(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
+    assert publish_run(folder, "mlflow", FakeTracker())[0] == 0
 
 
 def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
@@ -80,25 +86,25 @@ def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
     run.mkdir()
     append(run, ("step", 1, {"loss": 2.0}))
     state(run, "complete")
-    assert publish(run, "mlflow", FakeTracker())[0] == 1
+    assert publish_run(run, "mlflow", FakeTracker())[0] == 1
     run.rename(moved)
     tracker = FakeTracker()
-    assert publish(moved, "mlflow", tracker)[0] == 0
+    assert publish_run(moved, "mlflow", tracker)[0] == 0
     shutil.copytree(moved, copy)
-    assert [publish(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
+    assert [publish_run(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
     assert [call[3] for call in tracker.calls if call[0] == "begin"] == ["there-1", None, "there-1"]
 
 
 def test_missing_metrics_and_bad_upload_state_are_rejected(tmp_path):
     with pytest.raises(UsageError, match="no run with a metrics.jsonl"):
-        publish(tmp_path, "mlflow", FakeTracker())
+        publish_run(tmp_path, "mlflow", FakeTracker())
     append(tmp_path, ("step", 1, {"loss": 2.0}))
-    (tmp_path / SENT).write_text('{"format": 99}')
-    with pytest.raises(NewerFormat):
-        publish(tmp_path, "mlflow", FakeTracker())
-    (tmp_path / SENT).write_text('{"mlflow": ')
+    (tmp_path / STATE_FILE).write_text('{"format": 99}')
+    with pytest.raises(NewerFormatError):
+        publish_run(tmp_path, "mlflow", FakeTracker())
+    (tmp_path / STATE_FILE).write_text('{"mlflow": ')
     with pytest.raises(DataError, match=r"published.json: is damaged, so"):
-        publish(tmp_path, "mlflow", FakeTracker())
+        publish_run(tmp_path, "mlflow", FakeTracker())
 
 
 class FailingTracker(FakeTracker):
@@ -111,13 +117,13 @@ class FailingTracker(FakeTracker):
         if self.left < 0:
             raise RuntimeError("HTTP 503\nThe server is busy. Set `RETRIES=9` to wait longer.\n")
 
-    def describe(self, settings):
+    def log_config(self, settings):
         self.answer()
         self.calls.append(("describe", len(settings)))
 
-    def send(self, points):
+    def log_metrics(self, points):
         self.answer()
-        super().send(points)
+        super().log_metrics(points)
 
 
 def sent_steps(tracker):
@@ -125,7 +131,7 @@ def sent_steps(tracker):
 
 
 def test_the_upload_resumes_after_a_tracker_error(tmp_path, monkeypatch):
-    monkeypatch.setattr(publishing, "_AT_ONCE", 2)
+    monkeypatch.setattr(publishing, "_UPLOAD_STEPS", 2)
     append(tmp_path, *(("step", step, {"loss": 1.0}) for step in range(1, 8)))
     state(tmp_path, "complete")
     tracker = FailingTracker()
@@ -133,9 +139,9 @@ def test_the_upload_resumes_after_a_tracker_error(tmp_path, monkeypatch):
         tracker.left = left
         if left < 9:
             with pytest.raises(BackendError, match=r"^--to mlflow: Set `RETRIES=9` to wait longer"):
-                publish(tmp_path, "mlflow", tracker)
+                publish_run(tmp_path, "mlflow", tracker)
         else:
-            publish(tmp_path, "mlflow", tracker)
+            publish_run(tmp_path, "mlflow", tracker)
     known = [call[3] for call in tracker.calls if call[0] == "begin"]
     assert known == [None, "there-1", "there-1", "there-1", "there-1"]
     assert [call[0] for call in tracker.calls].count("describe") == 1
@@ -146,9 +152,9 @@ def test_a_tracker_that_replaces_history_gets_the_whole_run(tmp_path):
     append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
     state(tmp_path, "complete")
     tracker = FakeTracker()
-    tracker.starts_over = True
+    tracker.replaces_history = True
     for _ in range(2):
-        publish(tmp_path, "wandb", tracker)
+        publish_run(tmp_path, "wandb", tracker)
     assert sent_steps(tracker) == [1, 2, 1, 2]
 
 
@@ -158,7 +164,7 @@ def test_wandb_offline_mode_is_read_from_the_client(mode, starts_over, monkeypat
     session = SimpleNamespace(settings=SimpleNamespace(mode=mode))
     client = SimpleNamespace(Settings=dict, setup=lambda settings: session)
     monkeypatch.setitem(sys.modules, "wandb", client)
-    assert connect("wandb", "", "mine").starts_over is starts_over
+    assert connect_tracker("wandb", "", "mine").replaces_history is starts_over
 
 
 def test_following_a_run_outlasts_an_error(tmp_path):
@@ -166,7 +172,7 @@ def test_following_a_run_outlasts_an_error(tmp_path):
     state(tmp_path, "running")
     tracker, lines = FailingTracker(), []
     with pytest.raises(BackendError):
-        follow(tmp_path, "mlflow", lambda: tracker, 0.001, lines.append)
+        publish_until_done(tmp_path, "mlflow", lambda: tracker, 0.001, lines.append)
     tracker.left = 2
 
     def log(text):
@@ -174,7 +180,7 @@ def test_following_a_run_outlasts_an_error(tmp_path):
         state(tmp_path, "complete")
         tracker.left = 1 if "again" in text else 0
 
-    follow(tmp_path, "mlflow", lambda: tracker, 0.001, log)
+    publish_until_done(tmp_path, "mlflow", lambda: tracker, 0.001, log)
     assert lines[0] == lines[-1] == "1 steps sent"
     assert "RETRIES=9` to wait longer; tried again in 0.001 s" in lines[1]
     assert sent_steps(tracker) == [1, 2]

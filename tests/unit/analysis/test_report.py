@@ -18,15 +18,15 @@ from typer.testing import CliRunner
 
 from hpctrain.analysis.report import charts as draw
 from hpctrain.analysis.report import metrics_reader
-from hpctrain.analysis.report.chart_titles import sync_titles
-from hpctrain.analysis.report.charts import BUCKETS, smoothed, thinned
-from hpctrain.analysis.report.html_page import STYLE, page
-from hpctrain.analysis.report.run_comparison import compare
-from hpctrain.analysis.report.run_history import common_target, load_history
+from hpctrain.analysis.report.chart_titles import sync_metric_titles
+from hpctrain.analysis.report.charts import MAX_POINTS, downsample, moving_average
+from hpctrain.analysis.report.html_page import STYLE, render_page
+from hpctrain.analysis.report.run_comparison import build_comparison_table
+from hpctrain.analysis.report.run_history import best_common_value, load_history
 from hpctrain.cli.main import app
 from hpctrain.errors import UsageError
-from hpctrain.runs.metrics.metrics_file import Recorder
-from hpctrain.runs.status import start_of
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
+from hpctrain.runs.status import get_start_ticks
 
 STEPS = 40
 
@@ -57,18 +57,18 @@ def test_cumulative_sums_follow_from_the_metrics(tmp_path):
     run = load_history(write(tmp_path / "a"))
     assert (run.steps["seconds"][-1], run.steps["gigabytes"][-1]) == pytest.approx((20.0, 0.04))
     assert run.metrics == ["loss", "accuracy", "f1 <b>&"]
-    assert run.reached("accuracy", 0.6) == pytest.approx(
+    assert run.cost_to_reach("accuracy", 0.6) == pytest.approx(
         {"step": 30, "samples": 240, "seconds": 15.0, "gigabytes": 0.03}
     )
-    assert run.reached("loss", 0.5) is None
-    shares = run.shares()
+    assert run.cost_to_reach("loss", 0.5) is None
+    shares = run.time_fractions()
     assert (shares["compute"], shares["sync"], shares["other"]) == pytest.approx((0.6, 0.0, 0.1))
 
 
 def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
     runs = [load_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))]
-    assert common_target(runs, "accuracy") == pytest.approx(0.6)
-    heads, (first, second) = compare(runs)
+    assert best_common_value(runs, "accuracy") == pytest.approx(0.6)
+    heads, (first, second) = build_comparison_table(runs)
     assert heads[-3:] == [f"{axis} to accuracy 60.00 %" for axis in ("steps", "time", "sent")]
     assert first[-3:] == ["30", "15 s", "30 MB"]
     assert second[-3:] == ["40", "20 s", "40 MB"]
@@ -78,7 +78,7 @@ def test_a_run_without_steps_and_a_custom_metric_are_compared(tmp_path):
     (tmp_path / "new").mkdir()
     (tmp_path / "new/metrics.jsonl").touch()
     runs = [load_history(write(tmp_path / "a")), load_history(tmp_path / "new")]
-    heads, (_, new) = compare(runs)
+    heads, (_, new) = build_comparison_table(runs)
     assert "highest f1 <b>&" in heads
     assert set(new[1:]) == {"-"}
     config = tmp_path / "a/config.toml"
@@ -86,7 +86,7 @@ def test_a_run_without_steps_and_a_custom_metric_are_compared(tmp_path):
     worse = json.dumps({"kind": "eval", "step": STEPS, "metrics": {"f1 <b>&": 0.75}})
     with open(tmp_path / "a/metrics.jsonl", "a") as record_file:
         record_file.write(worse + "\n")
-    heads, (row,) = compare([load_history(tmp_path / "a")])
+    heads, (row,) = build_comparison_table([load_history(tmp_path / "a")])
     assert dict(zip(heads, row, strict=True))["best f1 <b>&"] == "0.5"
 
 
@@ -108,7 +108,7 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     run = tmp_path / "own"
     run.mkdir()
     names = ("samples", "accuracy", "compute_s", "bytes_sent_intra", "bytes_sent_inter")
-    with Recorder(run / "metrics.jsonl") as recorder:
+    with MetricsWriter(run / "metrics.jsonl") as recorder:
         for step in (10, 20, 30):
             custom = {"f1": step / 100} | ({"step": 7.0} if step == 20 else {})
             recorder.write(
@@ -116,42 +116,42 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
                 **dict.fromkeys(names),
             )  # fmt: skip
     history = load_history(run)
-    heads, (row,) = compare([history])
+    heads, (row,) = build_comparison_table([history])
     cells = dict(zip(heads, row, strict=True))
     assert (cells["steps"], cells["samples"], cells["sent"]) == ("30", "-", "-")
     assert (cells["last loss"], cells["last f1"]) == ("0.03333", "0.3")
-    text = Elements(page([history], [""])).text
+    text = Elements(render_page([history], [""])).text
     for title in ("Training loss", "Recorded f1", "Recorded step"):
         assert title in text
     for untrue in ("Where the time went", "sent", "samples ", "Batch", "accuracy"):
         assert untrue not in text.partition("Against")[2]
     history.steps["batch_global"][:] = np.nan  # as without a loader
-    assert "Batch size" in page([history, load_history(write(tmp_path / "a"))], ["", ""])
+    assert "Batch size" in render_page([history, load_history(write(tmp_path / "a"))], ["", ""])
 
 
 def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
     path = write(tmp_path / "a") / "metrics.jsonl"
-    serial = metrics_reader.read_record(path)
+    serial = metrics_reader.read_metrics_file(path)
     monkeypatch.setattr(metrics_reader, "_PART_BYTES", path.stat().st_size // 2)
-    parts = metrics_reader.read_record(path)
+    parts = metrics_reader.read_metrics_file(path)
     np.testing.assert_array_equal(np.concatenate(parts.steps), np.concatenate(serial.steps))
-    assert (parts.meetings, parts.evaluations) == (serial.meetings, serial.evaluations)
+    assert (parts.sync_metrics, parts.evaluations) == (serial.sync_metrics, serial.evaluations)
 
 
 def test_parser_processes_exit_when_the_report_is_killed():
     """They wait for work that nobody gives them any more."""
     code = (
         "import os, signal, sys, time\n"
-        "from hpctrain.analysis.report.metrics_reader import helpers\n"
+        "from hpctrain.analysis.report.metrics_reader import make_process_pool\n"
         "if __name__ == '__main__':\n"
-        "    pool = helpers(1)\n"
+        "    pool = make_process_pool(1)\n"
         "    print(pool.submit(os.getpid).result(), flush=True)\n"
         "    os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)
     assert done.returncode == -signal.SIGKILL
     until = time.monotonic() + 10
-    while start_of(int(done.stdout)) is not None:
+    while get_start_ticks(int(done.stdout)) is not None:
         assert time.monotonic() < until
         time.sleep(0.05)
 
@@ -160,14 +160,14 @@ def test_a_thinned_line_keeps_its_peaks():
     x = np.arange(100_000.0)
     y = np.zeros(100_000)
     y[12_345], y[77_777] = 9.0, -4.0
-    at, mean, least, upper = thinned(x, y)
-    assert len(at) <= BUCKETS
+    at, mean, least, upper = downsample(x, y)
+    assert len(at) <= MAX_POINTS
     assert (upper.max(), least.min()) == (9.0, -4.0)
     assert mean.mean() == pytest.approx(5.0 / 100_000, rel=0.01)
 
 
 def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
-    text = page([load_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""])
+    text = render_page([load_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""])
     figures = {
         caption: part
         for part in text.split("<figure")[1:]
@@ -186,17 +186,17 @@ def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
 def test_a_smooth_line_is_the_mean_of_its_surroundings():
     y = np.zeros(90)
     y[45] = 7.0
-    assert smoothed(y)[42:49].tolist() == pytest.approx([1.0] * 7)
-    assert smoothed(np.full(90, 3.0)) == pytest.approx(np.full(90, 3.0))
+    assert moving_average(y)[42:49].tolist() == pytest.approx([1.0] * 7)
+    assert moving_average(np.full(90, 3.0)) == pytest.approx(np.full(90, 3.0))
 
 
 def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
     run = load_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan
     run.steps["batch_global"][9::10] = 3.0
-    assert ">Batch size<" in page([run], [""])
+    assert ">Batch size<" in render_page([run], [""])
     run.settings[1] = {"batch.kind": "fixed"}
-    assert ">Batch size<" not in page([run], [""])
+    assert ">Batch size<" not in render_page([run], [""])
 
 
 def test_the_batch_size_is_the_planned_one(tmp_path):
@@ -205,10 +205,10 @@ def test_the_batch_size_is_the_planned_one(tmp_path):
     script.steps["epoch"][:] = script.steps["step"] / 10
     script.steps["batch_global"][20:] = 4.0
     script.steps["batch_global"][9::10] = 3.0
-    assert script.planned_batch().tolist() == [8] * 20 + [4] * 20
+    assert script.planned_batch_sizes().tolist() == [8] * 20 + [4] * 20
     plan = [{"step": 0, "batch_global": 128}, {"step": 30, "batch_global": 256}]
     (folder / "batch_plan.jsonl").write_text("".join(json.dumps(line) + "\n" for line in plan))
-    assert load_history(folder).planned_batch().tolist() == [128] * 30 + [256] * 10
+    assert load_history(folder).planned_batch_sizes().tolist() == [128] * 30 + [256] * 10
 
 
 @pytest.fixture
@@ -216,7 +216,7 @@ def charts(monkeypatch):
     """The curves of each chart that a page renders; nothing is drawn."""
     calls = []
     monkeypatch.setattr(
-        "hpctrain.analysis.report.html_page.chart",
+        "hpctrain.analysis.report.html_page.render_chart",
         lambda curves, *_, **__: calls.append(curves) or "",
     )
     return calls
@@ -226,14 +226,14 @@ def test_results_come_first_and_titles_are_words(tmp_path, charts):
     runs = [load_history(write(tmp_path / name)) for name in ("a", "b")]
     for run, ranks in zip(runs, (1, 2), strict=True):
         run.settings[1] = {"ranks": ranks}
-    heads, _ = compare(runs)
+    heads, _ = build_comparison_table(runs)
     assert (heads[:3], heads[-1]) == (["run", "best loss", "best accuracy"], "ranks")
-    text = page(runs, ["", ""])
+    text = render_page(runs, ["", ""])
     assert text.index("best loss") < text.index("Settings that differ") < text.index(">ranks<")
     assert ">Replica that leads<" in text
     assert "0_leader" not in text
     assert [curves[0].y[:3].tolist() for curves in charts if curves[0].labels] == [[1, 0, 1]]
-    assert list(sync_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
+    assert list(sync_metric_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
         "Replica that leads (rule 1: leader)",
         "Step norm (rule 2: Mine)",
     ]
@@ -242,17 +242,17 @@ def test_results_come_first_and_titles_are_words(tmp_path, charts):
 def test_leaders_are_points_and_never_averaged():
     axes = Figure().add_subplot()
     steps = np.arange(10_000.0)
-    draw._draw(axes, draw.Curve(steps, 3 * (steps % 2), 0, labels=True))
+    draw._draw_curve(axes, draw.Curve(steps, 3 * (steps % 2), 0, labels=True))
     (points,) = axes.lines
     assert (points.get_linestyle(), set(points.get_ydata())) == ("None", {0, 3})
-    assert len(points.get_ydata()) <= 2 * (BUCKETS + 1)
+    assert len(points.get_ydata()) <= 2 * (MAX_POINTS + 1)
 
 
 def test_a_page_draws_a_bounded_number_of_charts_and_names_the_rest(tmp_path, charts):
-    with Recorder(tmp_path / "metrics.jsonl") as recorder:
+    with MetricsWriter(tmp_path / "metrics.jsonl") as recorder:
         for step in (1, 2):
             recorder.write("step", step, metrics={f"m{n}": step for n in range(4000)})
-    text = page([load_history(tmp_path)], [""], by="m3999")
+    text = render_page([load_history(tmp_path)], [""], by="m3999")
     assert len(charts) == 24 + 4, "against steps, and four against seconds too"
     assert ">Recorded m3999<" in text
     assert re.search(r"Not drawn: m23, m24, .* and 3,956 more", text)
@@ -278,7 +278,7 @@ def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
     name = "<script>alert(1)< & $x^2$"
     note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
     run = load_history(write(tmp_path / name, lines=note))
-    parsed = Elements(page([run], ["title = '</pre></script>'"]))
+    parsed = Elements(render_page([run], ["title = '</pre></script>'"]))
     assert not {"script", "img", "link", "b"} & set(parsed.tags)
     assert parsed.links == []
     for text in (name, "</table><img src=x>", "</pre></script>", "Held-out f1 <b>&"):

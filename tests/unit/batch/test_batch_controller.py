@@ -19,21 +19,21 @@ from hpctrain.batch import (
     NormTest,
     Seen,
 )
-from hpctrain.batch.controller import BatchControl
+from hpctrain.batch.controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
-from hpctrain.clock import Clock
+from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import State
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 from hpctrain.transport.threads import run_threads
-from tests.batch_inputs import noise
+from tests.batch_inputs import make_noise
 
 RANKS = 4
 ALONE = SimpleNamespace(broadcast=lambda buffer, root: None)
 
 
-class Measured:
+class FakeNoiseMonitor:
     """Always the same B_S; None: it is not known yet."""
 
     form, latest = "groups", None
@@ -42,32 +42,37 @@ class Measured:
         self.b_s, self.comm = b_s, comm
 
     def estimate(self) -> Any:
-        return noise(self.b_s) if self.b_s else None
+        return make_noise(self.b_s) if self.b_s else None
 
 
-def control(table: Any, measured: Measured | None = None, **overrides: Any) -> BatchControl:
+def make_controller(
+    table: Any, measured: FakeNoiseMonitor | None = None, **overrides: Any
+) -> BatchController:
     parts = {
         "lr": LrConfig(base=0.1),
         "replicas": 1,
         "flat": None,
         "whole_set": lambda: 0.0,
     } | overrides
-    return BatchControl(
-        table, ranks=RANKS, measurement=cast(Any, measured or Measured()), **cast(Any, parts)
+    return BatchController(
+        table,
+        ranks=RANKS,
+        measurement=cast(Any, measured or FakeNoiseMonitor()),
+        **cast(Any, parts),
     )
 
 
-def holding(batch: int) -> BatchControl:
+def constant_controller(batch: int) -> BatchController:
     """Return a controller whose policy keeps one batch size and receives step times."""
-    controller = control(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
-    controller.next(Clock(10_000, 100_000, None))
+    controller = make_controller(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
+    controller.next_batch(TrainingClock(10_000, 100_000, None))
     return controller
 
 
 def test_an_oracle_refuses_batch_normalisation_at_the_start():
     table = DiveBatch(batch_max=256, estimator="oracle")
     with pytest.raises(ConfigError, match="batch normalisation"):
-        control(table, flat=FlatModel(nn.BatchNorm1d(2)))
+        make_controller(table, flat=FlatModel(nn.BatchNorm1d(2)))
 
 
 def test_all_ranks_decide_by_the_measurements_of_rank_0():
@@ -76,17 +81,19 @@ def test_all_ranks_decide_by_the_measurements_of_rank_0():
     lr = LrConfig(base=0.1, kind="adascale", reference_batch=32)
 
     def decided(comm):
-        controller = control(table, Measured(1001.0 + comm.rank, comm), lr=lr)
-        return controller.next(Clock(10_000, 100_000, None, step=1)).decision
+        controller = make_controller(table, FakeNoiseMonitor(1001.0 + comm.rank, comm), lr=lr)
+        return controller.next_batch(TrainingClock(10_000, 100_000, None, step=1)).decision
 
     first, second = run_threads(2, decided)
     assert first == second
     assert first.batch_global > 32
 
 
-def told(before: Sums, steps: int, samples: int, step_s: float, sync_s: float = 0.0) -> Sums:
+def advance_sums(
+    before: SumStats, steps: int, samples: int, step_s: float, sync_s: float = 0.0
+) -> SumStats:
     """Return the reduced sums after all ranks took more steps with more samples."""
-    return Sums(
+    return SumStats(
         steps_timed=before.steps_timed + RANKS * steps,
         samples_timed=before.samples_timed + samples,
         step_s=before.step_s + RANKS * (steps * step_s + sync_s),
@@ -96,30 +103,30 @@ def told(before: Sums, steps: int, samples: int, step_s: float, sync_s: float = 
 
 
 def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
-    controller, sums = holding(64), Sums()
+    controller, sums = constant_controller(64), SumStats()
     for short in (0, 3, 40):
-        sums = told(sums, 16, 16 * 64 - short, 0.15)
-        controller.take_reduced(1, sums)
-    times = controller._times.times
+        sums = advance_sums(sums, 16, 16 * 64 - short, 0.15)
+        controller.record_reduced_stats(1, sums)
+    times = controller._time_model.step_times
     assert times is not None
     assert (times.fixed_s, times.per_sample_s) == pytest.approx((0.05, 0.1 / 64))
 
 
 def test_rare_sync_rounds_are_amortized_into_the_step_time():
     """One of 4 intervals has a sync round of 3.2 s, which is 0.05 s for each of 64 steps."""
-    controller, sums = holding(64), Sums()
+    controller, sums = constant_controller(64), SumStats()
     for turn in range(8):
-        sums = told(sums, 16, 16 * 64, 0.15, sync_s=3.2 if turn % 4 == 3 else 0.0)
-        controller.take_reduced(1, sums)
-    times = controller._times.times
+        sums = advance_sums(sums, 16, 16 * 64, 0.15, sync_s=3.2 if turn % 4 == 3 else 0.0)
+        controller.record_reduced_stats(1, sums)
+    times = controller._time_model.step_times
     assert times is not None
     fixed_s = times.fixed_s
     assert 0.05 + 0.02 < fixed_s < 0.05 + 0.06
 
 
-def resumed(first: BatchControl, table: Any, **overrides: Any) -> BatchControl:
+def resumed(first: BatchController, table: Any, **overrides: Any) -> BatchController:
     """Return a controller resumed from `first` with a different configuration."""
-    again = control(table, Measured(1001.0), **overrides)
+    again = make_controller(table, FakeNoiseMonitor(1001.0), **overrides)
     again.load_state(first.state())
     return again
 
@@ -127,17 +134,20 @@ def resumed(first: BatchControl, table: Any, **overrides: Any) -> BatchControl:
 def test_other_settings_hold_from_the_first_step_after_a_resume():
     """The change does not wait for the next check."""
     table = NormTest(batch_global=32, batch_max=1024, check_every=100)
-    first, clock = control(table, Measured(1001.0)), Clock(10**6, 10**7, None, step=100)
-    assert first.next(clock).decision.batch_global > 64
+    first, clock = (
+        make_controller(table, FakeNoiseMonitor(1001.0)),
+        TrainingClock(10**6, 10**7, None, step=100),
+    )
+    assert first.next_batch(clock).decision.batch_global > 64
     clock.step = 101
-    assert not resumed(first, table).next(clock).considered
+    assert not resumed(first, table).next_batch(clock).should_log
     lowered = NormTest(batch_global=32, batch_max=64, check_every=100)
-    assert resumed(first, lowered).next(clock).decision.batch_global == 64
+    assert resumed(first, lowered).next_batch(clock).decision.batch_global == 64
     adascale = LrConfig(base=0.1, kind="adascale", reference_batch=32)
-    assert resumed(first, table, lr=adascale).next(clock).decision.gain < 1.0
+    assert resumed(first, table, lr=adascale).next_batch(clock).decision.gain < 1.0
 
 
-class Own:
+class CustomPolicy:
     """A custom policy that keeps its batch size and reports the diversity that it receives."""
 
     def __init__(self, table: Any) -> None:
@@ -166,25 +176,25 @@ TABLES = [
 
 @pytest.mark.parametrize("after", TABLES, ids=lambda table: type(table).__name__)
 def test_a_run_resumes_with_another_policy(after):
-    flat, clock = FlatModel(nn.Linear(2, 2)), Clock(10**6, 10**7, None, step=7)
+    flat, clock = FlatModel(nn.Linear(2, 2)), TrainingClock(10**6, 10**7, None, step=7)
     for before in TABLES:
-        first = control(before, flat=flat)
-        first.next(clock)
+        first = make_controller(before, flat=flat)
+        first.next_batch(clock)
         saved = first.state()
         if before.kind == "fixed":
             del saved.counters["kind"]  # as earlier releases left it
-        again = control(after, flat=flat)
+        again = make_controller(after, flat=flat)
         again.load_state(saved)
-        assert again.next(clock).decision.batch_global == 32
+        assert again.next_batch(clock).decision.batch_global == 32
 
 
 def test_the_diversity_of_the_last_epoch_is_known_after_a_resume():
-    clock = Clock(640, 6400, None, step=20, samples=640)
-    first = control(OWN, flat=FlatModel(nn.Linear(2, 2)), whole_set=lambda: math.inf)
-    first.next(clock)
-    again = control(OWN, flat=FlatModel(nn.Linear(2, 2)))
+    clock = TrainingClock(640, 6400, None, step=20, samples=640)
+    first = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)), whole_set=lambda: math.inf)
+    first.next_batch(clock)
+    again = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)))
     again.load_state(first.state())
-    assert again.next(clock).decision.reason == "inf"
+    assert again.next_batch(clock).decision.reason == "inf"
 
 
 @pytest.mark.parametrize("every", [1, 16])
@@ -194,14 +204,17 @@ def test_goodput_waits_for_the_delayed_times_of_a_trial(every):
     A step takes 11 ms and 0.1 ms for each sample, all but 1 ms of it computing.
     """
     table = Goodput(batch_global=32, batch_max=4096)
-    controller, clock = control(table, Measured(1001.0), replicas=4), Clock(10**7, 10**8, None)
-    sums = [Sums(), Sums()]
+    controller, clock = (
+        make_controller(table, FakeNoiseMonitor(1001.0), replicas=4),
+        TrainingClock(10**7, 10**8, None),
+    )
+    sums = [SumStats(), SumStats()]
     for _ in range(300):
-        batch = controller.next(clock).decision.batch_global
+        batch = controller.next_batch(clock).decision.batch_global
         clock.advance(batch, batch // RANKS)
         step_s = 0.011 + 1e-4 * batch
         sums.append(
-            Sums(
+            SumStats(
                 loss=batch,
                 samples=batch,
                 steps_timed=sums[-1].steps_timed + RANKS,
@@ -211,5 +224,5 @@ def test_goodput_waits_for_the_delayed_times_of_a_trial(every):
             )
         )
         if clock.step % every == 0 and clock.step > every:
-            controller.take_reduced(clock.step, sums[-every])
+            controller.record_reduced_stats(clock.step, sums[-every])
     assert batch == 256  # B* = 332

@@ -14,7 +14,14 @@ from pydantic import TypeAdapter, ValidationError
 from hpctrain.batch import AdaBatch, BatchConfig, Cosine, DiveBatch, Fixed, Goodput, NormTest
 from hpctrain.errors import ConfigError
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from tests.batch_inputs import N, noise, one_size, restored, seen, times
+from tests.batch_inputs import (
+    N,
+    make_inputs,
+    make_noise,
+    make_times,
+    one_size_times,
+    restore_policy,
+)
 
 TABLES = TypeAdapter(BatchConfig)
 
@@ -26,17 +33,17 @@ def wide(**keys):
 MEASURED = st.one_of(
     st.none(),
     st.builds(
-        lambda b_s, below, above: noise(b_s, b_s / below, b_s * above),
+        lambda b_s, below, above: make_noise(b_s, b_s / below, b_s * above),
         st.floats(1.01, 1e7),
         st.floats(1.0, 50.0),
         st.floats(1.0, 50.0),
     ),
-    st.builds(lambda low: noise(None, low=low), st.floats(1.0, 1e7)),
+    st.builds(lambda low: make_noise(None, low=low), st.floats(1.0, 1e7)),
 )
 TIMES = st.one_of(
     st.none(),
-    st.builds(times, st.floats(1e-6, 1e6), st.floats(1e-9, 1e-1)),
-    st.builds(one_size, st.floats(1e-6, 1e6)),
+    st.builds(make_times, st.floats(1e-6, 1e6), st.floats(1e-9, 1e-1)),
+    st.builds(one_size_times, st.floats(1e-6, 1e6)),
 )
 LATEST = st.one_of(
     st.none(),
@@ -70,13 +77,13 @@ ADAPTIVE = [
 IDS = ["goodput", "adabatch", "divebatch", "normtest", "normtest-ddp", "cosine"]
 
 
-def played(policy, sequence):
+def run_policy(policy, sequence):
     step, samples = 0, 0
     for steps, measured, line, latest, diversity in sequence:
         step += steps
         samples += 137 * steps
         known = {"noise": measured, "times": line, "latest": latest, "epoch_diversity": diversity}
-        yield policy.decide(seen(step, samples=samples, **known))
+        yield policy.decide(make_inputs(step, samples=samples, **known))
 
 
 @pytest.mark.parametrize("table", ADAPTIVE, ids=IDS)
@@ -86,9 +93,9 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
     table, bounds, sequence
 ):
     config = table(**bounds)
-    decisions = list(played(config.build(), sequence))
+    decisions = list(run_policy(config.build(), sequence))
     again = config.build()
-    for decision, other in zip(decisions, played(again, sequence), strict=True):
+    for decision, other in zip(decisions, run_policy(again, sequence), strict=True):
         assert decision == other
         assert bounds["batch_min"] <= decision.batch_global <= bounds["batch_max"]
         assert decision.batch_global >= 4
@@ -101,14 +108,14 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
 @given(bounds=BOUNDS, sequence=SEQUENCE, cut=st.integers(0, 25))
 def test_a_restored_policy_decides_as_if_never_stopped(table, bounds, sequence, cut):
     config = table(**bounds)
-    uninterrupted = list(played(config.build(), sequence))
+    uninterrupted = list(run_policy(config.build(), sequence))
     policy, step, samples = config.build(), 0, 0
     for index, (steps, measured, line, latest, diversity) in enumerate(sequence):
         if index == cut:
-            policy = restored(config, policy)
+            policy = restore_policy(config, policy)
         step, samples = step + steps, samples + 137 * steps
         known = {"noise": measured, "times": line, "latest": latest, "epoch_diversity": diversity}
-        assert policy.decide(seen(step, samples=samples, **known)) == uninterrupted[index]
+        assert policy.decide(make_inputs(step, samples=samples, **known)) == uninterrupted[index]
 
 
 def test_a_restored_policy_stays_within_lower_bounds():
@@ -124,9 +131,11 @@ def test_a_restored_policy_stays_within_lower_bounds():
 
 def test_fixed_batch_never_changes():
     policy = Fixed(batch_global=96, micro_batch=16).build()
-    decisions = {policy.decide(seen(s, noise=noise(9000))).batch_global for s in (0, 95, 10**9)}
+    decisions = {
+        policy.decide(make_inputs(s, noise=make_noise(9000))).batch_global for s in (0, 95, 10**9)
+    }
     assert decisions == {96}
-    assert policy.decide(seen(0)).reason == ""
+    assert policy.decide(make_inputs(0)).reason == ""
     state = policy.state()
     assert (state.tensors, state.counters) == ({}, {})
     policy.load_state(state)
@@ -138,7 +147,7 @@ def test_fixed_batch_never_changes():
 def test_adabatch_doubles_every_twenty_epochs_up_to_its_largest():
     table = AdaBatch(batch_global=128, batch_max=600)
     policy = table.build()
-    decisions = [policy.decide(seen(0, samples=epoch * N)) for epoch in range(100)]
+    decisions = [policy.decide(make_inputs(0, samples=epoch * N)) for epoch in range(100)]
     assert [d.batch_global for d in decisions[::20]] == [128, 256, 512, 600, 600]
     assert [d.gain for d in decisions[::20]] == pytest.approx(
         [1.0, 0.75, 0.75**2, 0.75**3, 0.75**3]
@@ -151,25 +160,27 @@ def test_adabatch_doubles_every_twenty_epochs_up_to_its_largest():
 
 def test_adabatch_takes_parts_of_an_epoch_and_other_factors():
     policy = AdaBatch(batch_global=10, batch_max=10**6, factor=5.0, every_epochs=0.5).build()
-    batches = [policy.decide(seen(0, samples=s)).batch_global for s in (0, 4999, 5000, 10_000)]
+    batches = [
+        policy.decide(make_inputs(0, samples=s)).batch_global for s in (0, 4999, 5000, 10_000)
+    ]
     assert batches == [10, 10, 50, 250]
 
 
 # divebatch
 
 
-def dived(table, diversities):
+def run_divebatch(table, diversities):
     """One decision per epoch, the diversity of the epoch before at hand."""
     policy = table.build()
     return [
-        policy.decide(seen(0, samples=epoch * N, epoch_diversity=diversity))
+        policy.decide(make_inputs(0, samples=epoch * N, epoch_diversity=diversity))
         for epoch, diversity in enumerate([None, *diversities])
     ]
 
 
 def test_divebatch_takes_delta_times_the_diversity_and_never_shrinks():
     table = DiveBatch(batch_global=128, batch_max=2048, delta=0.1, resize_every=1)
-    decisions = dived(table, [3000.0, 1000.0, 4567.9, 1e9, 5.0])
+    decisions = run_divebatch(table, [3000.0, 1000.0, 4567.9, 1e9, 5.0])
     assert [d.batch_global for d in decisions] == [128, 300, 300, 456, 2048, 2048]
     assert {d.gain for d in decisions} == {1.0}
     assert [d.reason.split(":")[0] for d in decisions] == [
@@ -181,27 +192,27 @@ def test_divebatch_takes_delta_times_the_diversity_and_never_shrinks():
 @pytest.mark.parametrize("odd", [math.nan, math.inf])
 def test_divebatch_jumps_to_its_largest_where_diversity_is_not_finite(odd):
     table = DiveBatch(batch_global=128, batch_max=2048, resize_every=1)
-    assert dived(table, [odd])[1].batch_global == 2048
+    assert run_divebatch(table, [odd])[1].batch_global == 2048
 
 
 def test_divebatch_measures_and_resizes_every_twenty_epochs():
     table = DiveBatch(batch_global=128, batch_max=2048, rescale_lr=True)
-    decisions = dived(table, [10.0 * epoch for epoch in range(1, 65)])
+    decisions = run_divebatch(table, [10.0 * epoch for epoch in range(1, 65)])
     changes = {epoch: d for epoch, d in enumerate(decisions) if d.reason}
     assert list(changes) == [20, 40, 60]
     assert [epoch for epoch in range(64) if table.measures(epoch, 64)] == [19, 39, 59]
     assert [d.batch_global for d in decisions[::20]] == [128, 128, 128, 128]
-    grown = dived(DiveBatch(batch_global=128, batch_max=2048, delta=1, rescale_lr=True),
+    grown = run_divebatch(DiveBatch(batch_global=128, batch_max=2048, delta=1, rescale_lr=True),
                   [600.0] * 20)  # fmt: skip
     assert (grown[20].batch_global, grown[20].gain) == (600, 600 / 128)
 
 
 def test_divebatch_decides_once_per_epoch_and_reports_a_missing_measurement():
     policy = DiveBatch(batch_global=128, batch_max=2048, resize_every=1, delta=1).build()
-    assert "was not measured" in policy.decide(seen(0, samples=N)).reason
-    late = policy.decide(seen(0, samples=N + 128, epoch_diversity=500.0))
+    assert "was not measured" in policy.decide(make_inputs(0, samples=N)).reason
+    late = policy.decide(make_inputs(0, samples=N + 128, epoch_diversity=500.0))
     assert (late.batch_global, late.reason) == (128, "")
-    assert policy.decide(seen(0, samples=2 * N, epoch_diversity=500.0)).batch_global == 500
+    assert policy.decide(make_inputs(0, samples=2 * N, epoch_diversity=500.0)).batch_global == 500
 
 
 def test_divebatchs_estimators_need_different_things():
@@ -224,7 +235,7 @@ def test_normtest_settles_where_noise_is_eta_of_the_gradient(eta, s2, mu2):
     estimate = NoiseEstimate(1 + s2 / mu2, 1.0, math.inf, True, s2, mu2, 20)
     before = 2
     for step in range(10, 5000, 10):
-        batch = policy.decide(seen(step, noise=estimate)).batch_global
+        batch = policy.decide(make_inputs(step, noise=estimate)).batch_global
         assert batch <= math.ceil(before / eta**2 + 1e-6), "one look multiplies by 1/eta² at most"
         before = batch
     settled = (1 - eta**2) / eta**2 * s2 / mu2
@@ -234,34 +245,34 @@ def test_normtest_settles_where_noise_is_eta_of_the_gradient(eta, s2, mu2):
 
 def test_normtest_of_one_step_takes_byrds_next_size():
     policy = NormTest(batch_global=128, batch_max=4096, eta=0.5, variant="ddp").build()
-    passed = policy.decide(seen(10, latest=sums(30.0, 1.0)))
+    passed = policy.decide(make_inputs(10, latest=sums(30.0, 1.0)))
     assert passed.batch_global == 128  # 30 / 128 < 0.25
     assert passed.reason.startswith("kept 128: test passed")
-    failed = policy.decide(seen(20, latest=sums(100.0, 1.0)))
+    failed = policy.decide(make_inputs(20, latest=sums(100.0, 1.0)))
     assert failed.batch_global == 400  # 100 / (0.25 * 1)
     assert failed.reason.startswith("128 -> 400")
-    assert policy.decide(seen(30, latest=sums(30.0, 1.0))).batch_global == 400
-    assert policy.decide(seen(40, latest=sums(30.0, 0.0))).batch_global == 4096
+    assert policy.decide(make_inputs(30, latest=sums(30.0, 1.0))).batch_global == 400
+    assert policy.decide(make_inputs(40, latest=sums(30.0, 0.0))).batch_global == 4096
 
 
 def test_normtest_shrinks_with_may_shrink():
     table = NormTest(batch_global=128, batch_min=16, batch_max=4096, variant="ddp", may_shrink=True)
     policy = table.build()
-    assert policy.decide(seen(10, latest=sums(10.0, 1.0))).batch_global == 40
-    assert policy.decide(seen(20, latest=sums(0.1, 1.0))).batch_global == 16
+    assert policy.decide(make_inputs(10, latest=sums(10.0, 1.0))).batch_global == 40
+    assert policy.decide(make_inputs(20, latest=sums(0.1, 1.0))).batch_global == 16
 
 
 def test_normtest_needs_two_groups():
     for variant in ("average", "ddp"):
         policy = NormTest(batch_max=4096, variant=variant).build()
-        alone = policy.decide(seen(10, latest=GroupSums(1, 128, 128.0, 1.0)))
+        alone = policy.decide(make_inputs(10, latest=GroupSums(1, 128, 128.0, 1.0)))
         assert alone.reason.startswith("kept 128: no step with two groups")
 
 
 def test_normtest_grows_where_the_gradient_is_not_resolved():
     estimate = NoiseEstimate(math.nan, 100.0, math.inf, False, 1000.0, -0.5, 20)
     policy = NormTest(batch_global=128, batch_max=4096, eta=0.5).build()
-    assert policy.decide(seen(10, noise=estimate)).batch_global == 512
+    assert policy.decide(make_inputs(10, noise=estimate)).batch_global == 512
 
 
 # cosine
@@ -272,7 +283,7 @@ def test_cosine_settles_at_the_target_similarity(target):
     table = Cosine(batch_global=32, batch_min=8, batch_max=10**6, target=target)
     policy, b_simple = table.build(), 300.0
     for step in range(10, 2000, 10):
-        decision = policy.decide(seen(step, noise=noise(b_simple + 1.0)))
+        decision = policy.decide(make_inputs(step, noise=make_noise(b_simple + 1.0)))
     settled = 2 * target / (1 - target) * b_simple
     assert settled * 0.85 < decision.batch_global < settled * 1.15
     assert decision.facts["cosine"] == pytest.approx(target, abs=0.05)
@@ -280,14 +291,14 @@ def test_cosine_settles_at_the_target_similarity(target):
 
 def test_cosine_moves_by_its_factors_at_every_check():
     policy = Cosine(batch_global=100, batch_min=8, batch_max=200).build()
-    assert policy.decide(seen(5, noise=noise(1e4))).reason == ""
-    assert policy.decide(seen(10, noise=noise(1e4))).batch_global == 110
-    assert policy.decide(seen(20, noise=noise(1.5))).batch_global == 99
+    assert policy.decide(make_inputs(5, noise=make_noise(1e4))).reason == ""
+    assert policy.decide(make_inputs(10, noise=make_noise(1e4))).batch_global == 110
+    assert policy.decide(make_inputs(20, noise=make_noise(1.5))).batch_global == 99
     unresolved = NoiseEstimate(math.nan, 10.0, math.inf, False, 1000.0, -50.0, 20)
-    grown = policy.decide(seen(30, noise=unresolved))
+    grown = policy.decide(make_inputs(30, noise=unresolved))
     assert (grown.batch_global, grown.facts["cosine"]) == (109, -1.0)
     small = Cosine(batch_global=2, batch_min=1, batch_max=4).build()
-    assert small.decide(seen(10, noise=noise(1e4))).batch_global == 3
+    assert small.decide(make_inputs(10, noise=make_noise(1e4))).batch_global == 3
 
 
 # tables

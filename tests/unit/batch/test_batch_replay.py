@@ -8,7 +8,7 @@ import pytest
 
 from hpctrain.batch import Goodput, Replay
 from hpctrain.errors import ConfigError
-from tests.batch_inputs import noise, restored, seen, times
+from tests.batch_inputs import make_inputs, make_noise, make_times, restore_policy
 
 
 def wide(**keys):
@@ -25,7 +25,12 @@ def test_replay_follows_recorded_decisions_exactly(tmp_path):
     for step in range(300):
         b_s = 40.0 * 1.05 ** (step % 150)
         decision = policy.decide(
-            seen(step, samples=samples, noise=noise(b_s) if step else None, times=times(300))
+            make_inputs(
+                step,
+                samples=samples,
+                noise=make_noise(b_s) if step else None,
+                times=make_times(300),
+            )
         )
         gain = 1.0 + decision.batch_global / 7.0
         if decision.reason or step == 0:
@@ -42,8 +47,8 @@ def test_replay_follows_recorded_decisions_exactly(tmp_path):
     replay = table.build()
     for step, (samples, batch, gain) in enumerate(replayed):
         if step == 150:
-            replay = restored(table, replay)
-        decision = replay.decide(seen(step, samples=samples))
+            replay = restore_policy(table, replay)
+        decision = replay.decide(make_inputs(step, samples=samples))
         assert (decision.batch_global, decision.gain) == (batch, gain)
         recorded = [line for line in lines if line["samples"] == samples]
         assert bool(decision.reason) == bool(recorded)

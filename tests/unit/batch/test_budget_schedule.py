@@ -8,14 +8,21 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hpctrain.batch.budget_schedule import Spending
-from hpctrain.config.loader import from_mapping
+from hpctrain.batch.budget_schedule import BudgetSchedule
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.runs.node_hours import ALLOCATION, Meter, Start, node_seconds_of, this_job, used
+from hpctrain.runs.node_hours import (
+    ALLOCATION_ENV,
+    AttemptUsage,
+    NodeHourMeter,
+    current_job_usage,
+    read_node_seconds,
+    sum_node_seconds,
+)
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
-from hpctrain.trainer.node_hour_budget import Budget
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 
@@ -23,7 +30,7 @@ HOUR_S = 3600.0
 BUDGET_S = 200 * HOUR_S
 
 
-def finished(seed, batch=512):
+def simulate_run(seed, batch=512):
     """Simulate a run on a cluster; return the budget fraction used, last LR factor and jobs.
 
     Each job has another number of nodes, another speed that drifts, hiccups, a start-up, a time
@@ -39,23 +46,23 @@ def finished(seed, batch=512):
         evaluation_s = rng.uniform(5, 120)
         step_S = speed_s * batch * np.exp(rng.normal(0, 0.01, 20_000).cumsum() / 10)
         step_S += 300 * rng.random(len(step_S)) * (rng.random(len(step_S)) < 0.001)
-        job = Start(str(len(starts)), nodes, now_s, now_s)
-        used_s = node_seconds_of(starts)
-        spending = Spending(BUDGET_S, 0.2, 0.0)
-        spending.load(saved)
+        job = AttemptUsage(str(len(starts)), nodes, now_s, now_s)
+        used_s = sum_node_seconds(starts)
+        spending = BudgetSchedule(BUDGET_S, 0.2, 0.0)
+        spending.load_counters(saved)
         at_s = saved_s = rng.uniform(30, 600)
         done = stops = False
         current = samples
         for step_s in step_S:
-            spending.look(current, batch, used_s + nodes * at_s)
-            height = spending.course.at(current, 0.0)
+            spending.update_plan(current, batch, used_s + nodes * at_s)
+            height = spending.segment.lr_factor_at(current, 0.0)
             current, at_s = current + batch, at_s + step_s
-            done = current >= (spending.course.end or np.inf)
+            done = current >= (spending.segment.end or np.inf)
             stops = at_s > limit_s - 300
             if done or at_s > killed_s:
                 break
             if current % every == 0:
-                spending.evaluates(current)
+                spending.mark_evaluation(current)
                 at_s += evaluation_s
             if stops or at_s > saved_s + 600:
                 saved, samples, saved_s = spending.counters(), current, at_s
@@ -64,13 +71,13 @@ def finished(seed, batch=512):
         at_s += 60 + evaluation_s if done else 30 * stops
         starts.append(replace(job, seen_s=now_s + at_s))
         if done:
-            return node_seconds_of(starts) / BUDGET_S, height, len(starts)
+            return sum_node_seconds(starts) / BUDGET_S, height, len(starts)
         now_s += at_s + rng.uniform(0, 24 * HOUR_S)  # in the queue
     raise AssertionError("never ends")
 
 
 def test_runs_end_with_their_budget_whatever_happens_to_their_jobs():
-    runs = [finished(seed) for seed in range(50)]
+    runs = [simulate_run(seed) for seed in range(50)]
     good = [abs(part - 1) < 0.02 and height < 0.02 for part, height, _ in runs]
     assert sum(good) >= 48, runs
     assert sum(jobs for *_, jobs in runs) > 150, "most of them in several jobs"
@@ -87,7 +94,7 @@ def tables(**overrides):
 @pytest.fixture
 def train(monkeypatch):
     """Trains on a simulated clock: a job begins after 5 s, and a step takes one."""
-    decide, jobs = Budget.decide, []
+    decide, jobs = NodeHourBudget.update_schedule, []
 
     def decide_later(self, following, clock):
         self.seconds = getattr(self, "seconds", 0) + 1
@@ -98,16 +105,18 @@ def train(monkeypatch):
         self.polls = getattr(self, "polls", 0) + 1
         return stop_request.USR1 if self.polls == jobs[-1] else stop_request.NONE
 
-    monkeypatch.setattr(Budget, "decide", decide_later)
-    monkeypatch.setattr(Meter, "used", lambda _: sum(jobs[:-1]) + 5.0 * len(jobs))
+    monkeypatch.setattr(NodeHourBudget, "update_schedule", decide_later)
+    monkeypatch.setattr(
+        NodeHourMeter, "total_node_seconds", lambda _: sum(jobs[:-1]) + 5.0 * len(jobs)
+    )
     monkeypatch.setattr(stop_request.StopRequest, "poll", poll)
 
     def train(folder, tree, steps=0):
         """One job, which is told to stop after so many steps."""
         jobs.append(steps)
-        options, loaded = Options(out=folder, resume="auto"), from_mapping(tree)
+        options, loaded = StartOptions(out=folder, resume="auto"), load_config_from_dict(tree)
         outcomes = run_threads(
-            2, lambda comm: run_on(World(comm), loaded, options), only_waits=True
+            2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
         )
         jobs[-1] = outcomes[0].step - sum(jobs[:-1])
         return outcomes[0]
@@ -161,29 +170,29 @@ def test_a_complete_run_resumes_with_a_larger_budget(tmp_path, train):
 )
 def test_settings_incompatible_with_a_budget_are_rejected(tree, parts):
     with pytest.raises(ConfigError) as caught:
-        from_mapping(tables(**tree))
+        load_config_from_dict(tables(**tree))
     for part in parts:
         assert part in str(caught.value)
 
 
 def test_jobs_are_charged_from_their_start_to_their_last_heartbeat():
-    first = Start("7", 4, 1000.0, 1600.0)
-    assert node_seconds_of([first]) == 4 * 600
+    first = AttemptUsage("7", 4, 1000.0, 1600.0)
+    assert sum_node_seconds([first]) == 4 * 600
     again = replace(first, began_s=1001.0, seen_s=2000.0)  # in the same allocation
-    assert node_seconds_of([again, first]) == 4 * 1000
+    assert sum_node_seconds([again, first]) == 4 * 1000
     requeued = replace(first, nodes=2, began_s=9000.0, seen_s=9100.0)
-    assert node_seconds_of([first, again, requeued]) == 4 * 1000 + 2 * 100
-    assert node_seconds_of([replace(first, job=""), replace(requeued, job="")]) == 2600
+    assert sum_node_seconds([first, again, requeued]) == 4 * 1000 + 2 * 100
+    assert sum_node_seconds([replace(first, job=""), replace(requeued, job="")]) == 2600
 
 
 def test_a_job_script_passes_on_what_the_job_costs():
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2"}
-    environment = this_job(50.0, 2, job | {ALLOCATION: "7 3 20"})
+    environment = current_job_usage(50.0, 2, job | {ALLOCATION_ENV: "7 3 20"})
     assert (environment.job, environment.nodes, environment.began_s) == ("7", 3, 20.0)
     for other in ("", "6 3 20", "7 x 20", "7 3"):  # such as that of a job around this one
-        result = this_job(50.0, 2, job | {ALLOCATION: other})
+        result = current_job_usage(50.0, 2, job | {ALLOCATION_ENV: other})
         assert (result.job, result.nodes, result.began_s) == ("7", 2, 50.0)
-    assert this_job(50.0, 2, {}).job == ""
+    assert current_job_usage(50.0, 2, {}).job == ""
 
 
 def test_a_damaged_count_is_left_out(tmp_path):
@@ -191,4 +200,4 @@ def test_a_damaged_count_is_left_out(tmp_path):
         claim = tmp_path / "claims" / f"{number:08}"
         claim.mkdir(parents=True)
         (claim / "node_hours.json").write_text(text)
-    assert used(tmp_path) == 0
+    assert read_node_seconds(tmp_path) == 0

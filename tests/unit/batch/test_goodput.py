@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from hpctrain.batch import Fixed, Goodput, StepTimes
 from hpctrain.batch.scaling_efficiency import (
-    best_batch,
-    efficiency,
-    floor_batch,
-    goodput,
-    ladder,
-    scaled,
+    candidate_batch_sizes,
+    compute_goodput,
+    max_efficient_batch,
+    optimal_batch_size,
+    rescale_noise_scale,
+    statistical_efficiency,
 )
-from hpctrain.batch.step_time_model import TimesFit
-from tests.batch_inputs import noise, one_size, restored, seen, times
+from hpctrain.batch.step_time_model import StepTimeEstimator
+from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
 
 # What a batch is worth
 
@@ -29,15 +29,15 @@ from tests.batch_inputs import noise, one_size, restored, seen, times
 def test_the_best_batch_has_the_largest_goodput(alpha, b_s, best):
     """Brute force over all batches; the closed form rounds to it."""
     line = StepTimes(float(alpha), 1.0)
-    assert max(range(1, 4 * best), key=lambda batch: goodput(batch, b_s, line)) == best
-    assert round(best_batch(b_s, line)) == best
+    assert max(range(1, 4 * best), key=lambda batch: compute_goodput(batch, b_s, line)) == best
+    assert round(optimal_batch_size(b_s, line)) == best
 
 
 @given(st.floats(1.1, 1e6), st.floats(1e-2, 1e5), st.floats(0.01, 100.0))
 def test_a_factor_from_the_best_batch_costs_no_more_than_the_bound(b_s, b_half, c):
-    line = times(b_half)
-    best = best_batch(b_s, line)
-    share = goodput(c * best, b_s, line) / goodput(best, b_s, line)
+    line = make_times(b_half)
+    best = optimal_batch_size(b_s, line)
+    share = compute_goodput(c * best, b_s, line) / compute_goodput(best, b_s, line)
     assert share <= 1 + 1e-9
     if b_s > 100:
         assert share >= 4 * c / (1 + c) ** 2 - 0.02
@@ -48,24 +48,29 @@ def test_efficiency_is_adascales_gain_over_its_scale(batch, b_s):
     """r/S for base batch 1, with mu2 = 1, s2 = B_S - 1, S = batch."""
     s2, mu2 = b_s - 1.0, 1.0
     gain = (s2 + mu2) / (s2 / batch + mu2)
-    assert efficiency(batch, b_s) == pytest.approx(gain / batch)
+    assert statistical_efficiency(batch, b_s) == pytest.approx(gain / batch)
 
 
 @given(st.floats(1.0, 1e6), st.floats(0.01, 0.99))
 def test_the_floor_batch_has_the_efficiency_of_the_floor(b_s, floor):
-    assert efficiency(floor_batch(b_s, floor), b_s) == pytest.approx(floor)
+    assert statistical_efficiency(max_efficient_batch(b_s, floor), b_s) == pytest.approx(floor)
 
 
 def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
-    assert ladder(Goodput(batch_global=96, batch_max=1000)) == [96, 192, 384, 768]
-    assert ladder(Goodput(batch_global=96, batch_min=10, batch_max=96)) == [12, 24, 48, 96]
-    assert ladder(Goodput(batch_global=5, batch_min=1, batch_max=10)) == [5, 10]
+    assert candidate_batch_sizes(Goodput(batch_global=96, batch_max=1000)) == [96, 192, 384, 768]
+    assert candidate_batch_sizes(Goodput(batch_global=96, batch_min=10, batch_max=96)) == [
+        12,
+        24,
+        48,
+        96,
+    ]
+    assert candidate_batch_sizes(Goodput(batch_global=5, batch_min=1, batch_max=10)) == [5, 10]
 
 
 def test_the_factor_scales_what_lies_above_one():
-    assert scaled(101.0, 3.0) == 301.0
-    assert scaled(1.0, 50.0) == 1.0
-    assert scaled(math.inf, 2.0) == math.inf
+    assert rescale_noise_scale(101.0, 3.0) == 301.0
+    assert rescale_noise_scale(1.0, 50.0) == 1.0
+    assert rescale_noise_scale(math.inf, 2.0) == math.inf
 
 
 # goodput
@@ -77,48 +82,53 @@ def wide(**keys):
 
 def test_goodput_checks_at_once_at_the_first_resolved_estimate():
     policy = wide().build()
-    assert policy.decide(seen(0)).reason == ""
-    assert policy.decide(seen(3, noise=noise(2000), times=None)).reason == ""
-    assert policy.decide(seen(4, noise=noise(2000), times=times(500))).batch_global == 512
+    assert policy.decide(make_inputs(0)).reason == ""
+    assert policy.decide(make_inputs(3, noise=make_noise(2000), times=None)).reason == ""
+    assert (
+        policy.decide(make_inputs(4, noise=make_noise(2000), times=make_times(500))).batch_global
+        == 512
+    )
 
 
 def test_goodput_reports_which_measurement_is_missing():
     policy = wide().build()
-    assert policy.decide(seen(10)).reason == "kept 128: the gradient noise is not known yet"
-    decision = policy.decide(seen(20, noise=noise(2000)))
+    assert policy.decide(make_inputs(10)).reason == "kept 128: the gradient noise is not known yet"
+    decision = policy.decide(make_inputs(20, noise=make_noise(2000)))
     assert decision.reason == "kept 128: the times of a step are not known yet"
     assert decision.facts["b_s"] == 2000
 
 
 def test_goodput_reaches_the_best_size_in_steps_of_four_and_two():
     policy = wide().build()
-    grown, b_s, line = [], 5001.0, times(800)
+    grown, b_s, line = [], 5001.0, make_times(800)
     for step in range(1, 100):
-        decision = policy.decide(seen(step, noise=noise(b_s), times=line))
+        decision = policy.decide(make_inputs(step, noise=make_noise(b_s), times=line))
         grown.append(decision.batch_global)
     assert sorted(set(grown)) == [512, 2048]  # B* = 2000
     assert grown.index(2048) == 5, "one cool-down"
     for step in range(100, 300):
-        decision = policy.decide(seen(step, noise=noise(41.0), times=times(10)))
+        decision = policy.decide(make_inputs(step, noise=make_noise(41.0), times=make_times(10)))
         grown.append(decision.batch_global)
     assert grown[-1] in (16, 32)  # B* = 20
 
 
 def test_goodput_grows_by_a_lower_bound_and_does_not_shrink_by_one():
     policy = wide().build()
-    unresolved = {"noise": noise(None, low=600.0), "times": times(2000)}
-    grown = policy.decide(seen(10, **unresolved))
+    unresolved = {"noise": make_noise(None, low=600.0), "times": make_times(2000)}
+    grown = policy.decide(make_inputs(10, **unresolved))
     assert grown.batch_global == 512
     assert "B_S is at least 600" in grown.reason
     assert grown.facts["b_s"] is None
     assert grown.facts["high"] is None
-    weak = {"noise": noise(None, low=2.0), "times": times(10)}
-    assert policy.decide(seen(40, **weak)).batch_global == 512
+    weak = {"noise": make_noise(None, low=2.0), "times": make_times(10)}
+    assert policy.decide(make_inputs(40, **weak)).batch_global == 512
 
 
 def test_goodput_keeps_where_the_low_end_gives_too_little():
     policy = wide().build()
-    decision = policy.decide(seen(5, noise=noise(700, low=150, high=5000), times=times(100)))
+    decision = policy.decide(
+        make_inputs(5, noise=make_noise(700, low=150, high=5000), times=make_times(100))
+    )
     assert decision.batch_global == 128
     assert decision.reason.startswith("kept 128: gain ")
     assert "is below 5 %" in decision.reason
@@ -127,11 +137,11 @@ def test_goodput_keeps_where_the_low_end_gives_too_little():
 
 
 def test_goodput_takes_the_next_smaller_size_if_the_largest_does_not_pass():
-    line = times(1000)
-    estimate = noise(4000, low=150, high=9000)
-    decision = wide(efficiency_floor=0.1).build().decide(seen(5, noise=estimate, times=line))
+    line = make_times(1000)
+    estimate = make_noise(4000, low=150, high=9000)
+    decision = wide(efficiency_floor=0.1).build().decide(make_inputs(5, noise=estimate, times=line))
     assert decision.batch_global == 512 or decision.batch_global == 256
-    gain = goodput(decision.batch_global, 150, line) / goodput(128, 150, line) - 1
+    gain = compute_goodput(decision.batch_global, 150, line) / compute_goodput(128, 150, line) - 1
     assert decision.facts["gain"] == pytest.approx(gain)
     assert gain > 0.05
 
@@ -139,45 +149,62 @@ def test_goodput_takes_the_next_smaller_size_if_the_largest_does_not_pass():
 def test_goodput_does_not_grow_where_nothing_is_fixed():
     """Diversity alone would say: grow. Without fixed cost larger steps only lose samples."""
     policy = wide().build()
-    decision = policy.decide(seen(5, noise=noise(1e5), times=times(0.01)))
+    decision = policy.decide(make_inputs(5, noise=make_noise(1e5), times=make_times(0.01)))
     assert decision.batch_global == 128
     assert decision.facts["b_star"] < 128
 
 
 def test_goodput_shrinks_below_the_efficiency_floor_whatever_the_gain():
     policy = wide(efficiency_floor=0.8).build()
-    decision = policy.decide(seen(5, noise=noise(100), times=times(1e6)))
+    decision = policy.decide(make_inputs(5, noise=make_noise(100), times=make_times(1e6)))
     assert decision.batch_global == 64
     assert "less than 80 %" in decision.reason
 
 
 @pytest.mark.parametrize("cool_down", [5, 10, 20])
 def test_goodput_tries_twice_the_batch_once_where_one_size_was_timed(cool_down):
-    policy, estimate = wide(cool_down_steps=cool_down).build(), noise(1000)
-    trial = policy.decide(seen(10, noise=estimate, times=one_size(20)))
+    policy, estimate = wide(cool_down_steps=cool_down).build(), make_noise(1000)
+    trial = policy.decide(make_inputs(10, noise=estimate, times=one_size_times(20)))
     assert (trial.batch_global, trial.facts["action"]) == (256, "trial")
     assert trial.reason.startswith("128 -> 256: a trial")
     for step in range(15, 10 + cool_down, 5):
-        assert policy.decide(seen(step, noise=estimate, times=times(20))).batch_global == 256
-    back = policy.decide(seen(30, noise=estimate, times=times(20)))
+        assert (
+            policy.decide(make_inputs(step, noise=estimate, times=make_times(20))).batch_global
+            == 256
+        )
+    back = policy.decide(make_inputs(30, noise=estimate, times=make_times(20)))
     assert (back.batch_global, back.facts["action"]) == (128, "shrink")
     assert back.reason.startswith("256 -> 128: no nearby batch size is better")
-    assert policy.decide(seen(60, noise=estimate, times=one_size(20))).batch_global == 128
+    assert (
+        policy.decide(make_inputs(60, noise=estimate, times=one_size_times(20))).batch_global == 128
+    )
 
 
 def test_goodput_grows_further_after_a_successful_trial():
-    policy, estimate = wide().build(), noise(5001)
-    policy.decide(seen(10, noise=estimate, times=one_size(2)))
-    assert policy.decide(seen(30, noise=estimate, times=times(800))).batch_global == 512  # 4 x 128
+    policy, estimate = wide().build(), make_noise(5001)
+    policy.decide(make_inputs(10, noise=estimate, times=one_size_times(2)))
+    assert (
+        policy.decide(make_inputs(30, noise=estimate, times=make_times(800))).batch_global == 512
+    )  # 4 x 128
 
 
 def test_goodput_grows_without_a_trial_and_tries_within_its_bounds():
-    grown = wide().build().decide(seen(10, noise=noise(5001), times=one_size(800)))
+    grown = (
+        wide().build().decide(make_inputs(10, noise=make_noise(5001), times=one_size_times(800)))
+    )
     assert (grown.batch_global, grown.facts["action"]) == (512, "grow")
     narrow = Goodput(batch_global=128, batch_max=255).build()
-    assert narrow.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
+    assert (
+        narrow.decide(make_inputs(10, noise=make_noise(1000), times=one_size_times(2))).batch_global
+        == 128
+    )
     decision = wide(efficiency_floor=0.9).build()
-    assert decision.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
+    assert (
+        decision.decide(
+            make_inputs(10, noise=make_noise(1000), times=one_size_times(2))
+        ).batch_global
+        == 128
+    )
 
 
 def test_goodput_finds_the_slope_that_one_size_hides():
@@ -186,19 +213,28 @@ def test_goodput_finds_the_slope_that_one_size_hides():
     The run soon goes on with other ranks, whose times are new; noise grows later.
     """
     table = Goodput(batch_global=32, batch_max=4096)
-    policy, fit = table.build(), TimesFit()
+    policy, fit = table.build(), StepTimeEstimator()
     for step in range(300):
         if step == 50:
-            policy, fit = restored(table, policy), TimesFit()
-        known = {"noise": noise(10 if step < 100 else 1001), "times": fit.times} if step > 8 else {}
-        batch = policy.decide(seen(step, ranks=4 if step < 50 else 8, **known)).batch_global
-        fit.add(batch, 0.001 + 0.04 + 1e-4 * batch, 0.04 + 1e-4 * batch)
+            policy, fit = restore_policy(table, policy), StepTimeEstimator()
+        known = (
+            {"noise": make_noise(10 if step < 100 else 1001), "times": fit.step_times}
+            if step > 8
+            else {}
+        )
+        batch = policy.decide(make_inputs(step, ranks=4 if step < 50 else 8, **known)).batch_global
+        fit.record_step(batch, 0.001 + 0.04 + 1e-4 * batch, 0.04 + 1e-4 * batch)
     assert batch in (512, 1024)  # B* = 640
 
 
 def test_goodput_names_the_bound_that_holds():
     def cap(b_s, b_half, **keys):
-        facts = wide(**keys).build().decide(seen(5, noise=noise(b_s), times=times(b_half))).facts
+        facts = (
+            wide(**keys)
+            .build()
+            .decide(make_inputs(5, noise=make_noise(b_s), times=make_times(b_half)))
+            .facts
+        )
         return facts["cap"]
 
     assert cap(5001, 800) == "4 times"
@@ -207,14 +243,14 @@ def test_goodput_names_the_bound_that_holds():
     assert cap(501, 32) is None
     assert cap(3.0, 2.0, efficiency_floor=0.01) == "half"
     largest = Goodput(batch_global=128, batch_max=256).build()
-    decision = largest.decide(seen(5, noise=noise(5001), times=times(800)))
+    decision = largest.decide(make_inputs(5, noise=make_noise(5001), times=make_times(800)))
     assert (decision.batch_global, decision.facts["cap"]) == (256, "batch_max")
 
 
 def test_the_noise_scale_factor_moves_the_best_batch_by_its_root():
-    plain = wide().build().decide(seen(5, noise=noise(101), times=times(100)))
+    plain = wide().build().decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))
     scaled_by = wide(noise_scale_factor=25.0).build()
-    decision = scaled_by.decide(seen(5, noise=noise(101), times=times(100)))
+    decision = scaled_by.decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))
     assert plain.facts["b_star"] == pytest.approx(100.0)
     assert decision.facts["b_star"] == pytest.approx(500.0)
     assert decision.facts["b_s"] == 101, "facts are as measured"
@@ -229,11 +265,11 @@ def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
     end = mu2 * target
     for step in range(limit):
         b_s = 1.0 + s2 / mu2
-        known = {"noise": noise(b_s, s2=s2), "times": line} if step > 5 else {}
-        batch = policy.decide(seen(step, samples=samples, **known)).batch_global
+        known = {"noise": make_noise(b_s, s2=s2), "times": line} if step > 5 else {}
+        batch = policy.decide(make_inputs(step, samples=samples, **known)).batch_global
         seconds += line.fixed_s + line.per_sample_s * batch
         samples += batch
-        mu2 *= math.exp(-2e-5 * batch * efficiency(batch, b_s))
+        mu2 *= math.exp(-2e-5 * batch * statistical_efficiency(batch, b_s))
         if mu2 <= end:
             return seconds
     raise AssertionError("the target was not reached")
@@ -241,7 +277,7 @@ def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
 
 @pytest.mark.parametrize("b_half", [30.0, 300.0, 3000.0])
 def test_goodput_comes_near_the_best_fixed_batch_and_beats_the_start(b_half):
-    line = times(b_half)
+    line = make_times(b_half)
     fixed = {
         batch: simulated_s(Fixed(batch_global=batch).build(), line)
         for batch in (2**k for k in range(5, 14))

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from hpctrain.batch import Goodput
-from hpctrain.batch.growth_guard import Guard
-from hpctrain.batch.plateau import LAST, TEST, WATCHED, Plateau
-from hpctrain.batch.policy import LOSSES, Seen, StepTimes
+from hpctrain.batch.growth_guard import BatchGrowthGuard
+from hpctrain.batch.plateau import TEST_LOSSES, TEST_STEPS, WINDOW, PlateauTest
+from hpctrain.batch.policy import LOSS_HISTORY_LENGTH, Seen, StepTimes
 from hpctrain.noise.estimate import NoiseEstimate
 
 
-def losses(slope: float, seed: int = 0, count: int = WATCHED) -> list[tuple[int, float]]:
+def losses(slope: float, seed: int = 0, count: int = WINDOW) -> list[tuple[int, float]]:
     random = np.random.default_rng(seed)
     return [(step, 1.0 + slope * step + 0.1 * random.standard_normal()) for step in range(count)]
 
@@ -23,29 +23,34 @@ def losses(slope: float, seed: int = 0, count: int = WATCHED) -> list[tuple[int,
 @pytest.mark.parametrize(("slope", "stands"), [(0.0, True), (0.01, True), (-0.02, False)])
 def test_a_falling_loss_is_no_plateau(slope, stands):
     history = losses(slope)
-    assert Plateau().stands(history, WATCHED, 1000) == stands
-    assert not Plateau().stands(history[1:], WATCHED, 1000), "too few to say"
-    assert not Plateau().stands(history, WATCHED - 1, 1000), "one of them is of another batch"
+    assert PlateauTest().detect_plateau(history, WINDOW, 1000) == stands
+    assert not PlateauTest().detect_plateau(history[1:], WINDOW, 1000), "too few to say"
+    assert not PlateauTest().detect_plateau(history, WINDOW - 1, 1000), (
+        "one of them is of another batch"
+    )
 
 
 def test_not_again_before_twice_the_samples():
-    plateau, history = Plateau(), losses(0.0)
-    assert plateau.begin(256, history, 1000) == 128
-    assert not plateau.fell(history)
-    assert not plateau.stands(history, WATCHED, 1999)
-    assert plateau.stands(history, WATCHED, 2000)
+    plateau, history = PlateauTest(), losses(0.0)
+    assert plateau.start_test(256, history, 1000) == 128
+    assert not plateau.finish_test(history)
+    assert not plateau.detect_plateau(history, WINDOW, 1999)
+    assert plateau.detect_plateau(history, WINDOW, 2000)
 
 
 @pytest.mark.parametrize(("fall", "fell"), [(0.0, False), (0.05, False), (0.3, True)])
 def test_verdict_by_the_noise_of_the_losses(fall, fell):
-    plateau = Plateau()
-    plateau.begin(256, losses(0.0), 1000)
-    assert not plateau.over(losses(0.0), TEST - 1)
-    assert plateau.over(losses(0.0), TEST)
+    plateau = PlateauTest()
+    plateau.start_test(256, losses(0.0), 1000)
+    assert not plateau.is_test_finished(losses(0.0), TEST_STEPS - 1)
+    assert plateau.is_test_finished(losses(0.0), TEST_STEPS)
     seldom = [(5 * step, loss) for step, loss in losses(0.0)]  # as replicas are told
-    assert not plateau.over(seldom, TEST)
-    assert plateau.over(seldom, 5 * LAST)
-    assert plateau.fell([(step, loss - fall) for step, loss in losses(0.0, 1, LAST)]) == fell
+    assert not plateau.is_test_finished(seldom, TEST_STEPS)
+    assert plateau.is_test_finished(seldom, 5 * TEST_LOSSES)
+    assert (
+        plateau.finish_test([(step, loss - fall) for step, loss in losses(0.0, 1, TEST_LOSSES)])
+        == fell
+    )
     assert plateau.tested is None
 
 
@@ -53,22 +58,22 @@ def test_noise_alone_is_seldom_taken_for_a_fall():
     """In 1,000 tests without any."""
     result = 0
     for seed in range(1000):
-        plateau = Plateau()
-        plateau.begin(256, losses(0.0, 2 * seed), 1000)
-        result += plateau.fell(losses(0.0, 2 * seed + 1, LAST))
+        plateau = PlateauTest()
+        plateau.start_test(256, losses(0.0, 2 * seed), 1000)
+        result += plateau.finish_test(losses(0.0, 2 * seed + 1, TEST_LOSSES))
     assert result <= 5
 
 
 def test_state_round_trip():
-    guard = Guard()
-    guard.retreat.note(32, 128, 90.0, 300)
-    guard.plateau.begin(128, losses(0.0), 1000)
-    again = Guard()
+    guard = BatchGrowthGuard()
+    guard.rollback.record_change(32, 128, 90.0, 300)
+    guard.plateau.start_test(128, losses(0.0), 1000)
+    again = BatchGrowthGuard()
     again.load_state(guard.state())
     assert again == guard
 
 
-def stiff(longest: float) -> list[int]:
+def run_on_stiff_problem(longest: float) -> list[int]:
     """Return the batch sizes that `goodput` chooses in 3,000 steps of a synthetic training.
 
     The loss falls to a floor that rises as the learning rate exceeds `longest`.
@@ -85,20 +90,20 @@ def stiff(longest: float) -> list[int]:
         history.append((step, loss))
         samples += batch
         inputs = Seen(step, samples, samples / 1e4, 10_000, 4, noise, times=times)
-        policy.decide(replace(inputs, losses=history[-LOSSES:]))
+        policy.decide(replace(inputs, losses=history[-LOSS_HISTORY_LENGTH:]))
         batches.append(batch)
     return batches
 
 
 def test_goodput_leaves_a_batch_whose_learning_rate_is_too_large():
     """The learning rate of batch size 256 is tolerated; by B_S alone it would stay at 1,024."""
-    batches = stiff(0.3)
+    batches = run_on_stiff_problem(0.3)
     assert max(batches) == 1024
     assert batches.count(256) > 0.7 * len(batches)
 
 
 def test_goodput_keeps_a_batch_that_only_noise_holds_up():
-    batches = stiff(100.0)
+    batches = run_on_stiff_problem(100.0)
     assert batches.count(1024) > 0.9 * len(batches)
     tests = sum(b < a for a, b in zip(batches, batches[1:], strict=False))
     assert 1 <= tests <= 8

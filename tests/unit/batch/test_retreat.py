@@ -7,64 +7,70 @@ import pytest
 
 from hpctrain.batch import Goodput
 from hpctrain.batch.policy import Seen, StepTimes
-from hpctrain.batch.retreat import EARLIER, MENDING, PATIENCE, RECENT, Retreat
+from hpctrain.batch.retreat import (
+    BACKOFF_FACTOR,
+    BASELINE_LOSSES,
+    RECENT_LOSSES,
+    RECOVERY_STEPS,
+    GrowthRollback,
+)
 from hpctrain.noise.estimate import NoiseEstimate
-from tests.batch_inputs import noise, seen, times
+from tests.batch_inputs import make_inputs, make_noise, make_times
 
 
-def grown() -> Retreat:
-    retreat = Retreat()
-    retreat.note(32, 128, 90.0, 300)
-    retreat.note(128, 512, 400.0, 600)
+def grown() -> GrowthRollback:
+    retreat = GrowthRollback()
+    retreat.record_change(32, 128, 90.0, 300)
+    retreat.record_change(128, 512, 400.0, 600)
     return retreat
 
 
 def test_a_drop_of_the_noise_scale_is_detected():
     retreat = grown()
-    assert not retreat.sank(201.0)
-    assert retreat.sank(199.0)
-    assert retreat.take_back(512, 1000) == 128
-    assert not retreat.sank(199.0), "the growth before went by less"
-    assert retreat.sank(44.0)
-    assert not Retreat().sank(0.0)
+    assert not retreat.noise_scale_dropped(201.0)
+    assert retreat.noise_scale_dropped(199.0)
+    assert retreat.undo_last_growth(512, 1000) == 128
+    assert not retreat.noise_scale_dropped(199.0), "the growth before went by less"
+    assert retreat.noise_scale_dropped(44.0)
+    assert not GrowthRollback().noise_scale_dropped(0.0)
 
 
 def test_a_batch_size_is_blocked_for_the_backoff_period():
     retreat = grown()
-    retreat.take_back(512, 1000)
-    assert retreat.allows(256, 1000)
-    assert not retreat.allows(512, 1000)
-    assert not retreat.allows(1024, PATIENCE * 1000 - 1)
-    assert retreat.allows(512, PATIENCE * 1000)
-    assert not retreat.allows(1024, PATIENCE * 1000), "one after the other"
-    retreat.note(128, 512, 400.0, PATIENCE * 1000)
-    assert not retreat.allows(1024, PATIENCE * 1000)
-    assert retreat.allows(1024, PATIENCE * PATIENCE * 1000)
+    retreat.undo_last_growth(512, 1000)
+    assert retreat.is_batch_allowed(256, 1000)
+    assert not retreat.is_batch_allowed(512, 1000)
+    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000 - 1)
+    assert retreat.is_batch_allowed(512, BACKOFF_FACTOR * 1000)
+    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000), "one after the other"
+    retreat.record_change(128, 512, 400.0, BACKOFF_FACTOR * 1000)
+    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000)
+    assert retreat.is_batch_allowed(1024, BACKOFF_FACTOR * BACKOFF_FACTOR * 1000)
 
 
 @pytest.mark.parametrize(("rise", "rose"), [(0.0, False), (-0.5, False), (0.5, True)])
 def test_a_significant_rise_of_the_loss_is_detected(rise, rose):
     random = np.random.default_rng(5)
-    before = 1.0 + 0.1 * random.standard_normal(EARLIER)
-    after = 1.0 + rise + 0.1 * random.standard_normal(RECENT)
+    before = 1.0 + 0.1 * random.standard_normal(BASELINE_LOSSES)
+    after = 1.0 + rise + 0.1 * random.standard_normal(RECENT_LOSSES)
     losses = list(enumerate([*before, *after], start=1))
-    assert grown().rose(losses, RECENT) == rose
-    assert not Retreat().rose(losses, RECENT), "nothing to take back"
-    assert not grown().rose(losses[:4], RECENT), "too few to say"
+    assert grown().loss_increased(losses, RECENT_LOSSES) == rose
+    assert not GrowthRollback().loss_increased(losses, RECENT_LOSSES), "nothing to take back"
+    assert not grown().loss_increased(losses[:4], RECENT_LOSSES), "too few to say"
 
 
 def test_loss_falls_by_chance_at_most_seldom():
     """The mean loss is constant over 1,000 checks."""
     random = np.random.default_rng(6)
     losses = list(enumerate(1.0 + 0.1 * random.standard_normal(10_064), start=1))
-    rises = [grown().rose(losses[at : at + 64], 500) for at in range(0, 10_000, 10)]
+    rises = [grown().loss_increased(losses[at : at + 64], 500) for at in range(0, 10_000, 10)]
     assert sum(rises) <= 3
 
 
 def test_state_round_trip():
     retreat = grown()
-    retreat.take_back(512, 1000)
-    again = Retreat()
+    retreat.undo_last_growth(512, 1000)
+    again = GrowthRollback()
     again.load_state(retreat.state())
     assert again == retreat
 
@@ -84,18 +90,18 @@ def test_goodput_rolls_back_blocks_the_size_and_retries_it():
     assert batches.count(128) > 0.97 * len(batches)
     tries = sum(b > 128 >= a for a, b in zip(batches, batches[1:], strict=False))
     assert 2 <= tries <= 8
-    assert MENDING < 2000
+    assert RECOVERY_STEPS < 2000
 
 
 def test_goodput_does_not_roll_back_below_a_raised_minimum():
     """A run that grew from 32 resumes with 64 ranks, which cannot share 32 samples."""
-    policy, line = Goodput(batch_global=32, batch_max=2048).build(), times(800)
+    policy, line = Goodput(batch_global=32, batch_max=2048).build(), make_times(800)
     for step in (5, 15, 25):
-        policy.decide(seen(step, noise=noise(3000), times=line))
+        policy.decide(make_inputs(step, noise=make_noise(3000), times=line))
     again = Goodput(batch_global=64, batch_max=2048).build()
     again.load_state(policy.state())
     batches = [
-        again.decide(seen(35 + 40 * at, noise=noise(b_s), times=line)).batch_global
+        again.decide(make_inputs(35 + 40 * at, noise=make_noise(b_s), times=line)).batch_global
         for at, b_s in enumerate([3000, 100, 20, 10])
     ]
     assert batches[0] == 2048

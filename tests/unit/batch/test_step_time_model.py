@@ -9,7 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.batch import StepTimes
-from hpctrain.batch.step_time_model import HALF_LIFE, SIZES, WINDOW, TimesFit
+from hpctrain.batch.step_time_model import (
+    HALF_LIFE_STEPS,
+    MAX_BATCH_SIZES,
+    WINDOW,
+    StepTimeEstimator,
+)
 
 FIXED, PER_SAMPLE, PER_PASS = 0.02, 1e-4, 0.004
 
@@ -21,18 +26,18 @@ def row(batch, *, slow=1.0):
 
 
 def fitted(rows):
-    fit = TimesFit()
+    fit = StepTimeEstimator()
     for entry in rows:
-        fit.add(*entry)
+        fit.record_step(*entry)
     return fit
 
 
 def test_nothing_before_the_third_step_and_then_the_one_size_rule():
-    fit = TimesFit()
-    assert fit.times is None
-    assert fit.add(*row(128)) is None
-    assert fit.add(*row(128)) is None
-    line = fit.add(*row(128))
+    fit = StepTimeEstimator()
+    assert fit.step_times is None
+    assert fit.record_step(*row(128)) is None
+    assert fit.record_step(*row(128)) is None
+    line = fit.record_step(*row(128))
     assert line.fixed_s == pytest.approx(FIXED)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE + PER_PASS / 128)
     assert line.b_half < (FIXED + PER_PASS) / PER_SAMPLE, "too small rather than too large"
@@ -80,15 +85,15 @@ def test_recent_sizes_weigh_more():
 
 
 def test_the_only_other_size_is_not_forgotten():
-    line = fitted([row(64)] * 5 + [row(256)] * (30 * HALF_LIFE)).times
+    line = fitted([row(64)] * 5 + [row(256)] * (30 * HALF_LIFE_STEPS)).times
     assert line.fixed_s == pytest.approx(FIXED + PER_PASS)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE)
 
 
 def test_memory_is_bounded():
-    fit = fitted(row(batch) for batch in range(1, 4 * SIZES) for _ in range(2 * WINDOW))
+    fit = fitted(row(batch) for batch in range(1, 4 * MAX_BATCH_SIZES) for _ in range(2 * WINDOW))
     tensor = fit.state().tensors["steps"].tensor
-    assert tensor.shape == (SIZES * WINDOW, 4)
+    assert tensor.shape == (MAX_BATCH_SIZES * WINDOW, 4)
     assert not tensor.isnan().any()
 
 
@@ -107,17 +112,17 @@ def test_both_numbers_are_positive_or_there_is_no_line(rows):
 @given(ROWS, ROWS)
 def test_a_restored_estimator_continues_identically(before, after):
     uninterrupted, half = fitted(before), fitted(before)
-    fresh = TimesFit()
+    fresh = StepTimeEstimator()
     fresh.load_state(half.state())
-    assert fresh.times == uninterrupted.times
+    assert fresh.step_times == uninterrupted.times
     for entry in after:
-        assert fresh.add(*entry) == uninterrupted.add(*entry)
+        assert fresh.record_step(*entry) == uninterrupted.add(*entry)
 
 
 def test_another_number_of_ranks_starts_afresh():
     state = fitted([row(64)] * 5).state()
     assert state.tensors["steps"].resize == "reset"
     del state.tensors["steps"]
-    fresh = TimesFit()
+    fresh = StepTimeEstimator()
     fresh.load_state(state)
-    assert fresh.times is None
+    assert fresh.step_times is None

@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 
 SUBMIT = "submit a.toml --scheduler slurm"
-SLIPS = [
+MISTAKES = [
     ("trian a.toml", "Did you mean 'train'?"),
     ("a.tml", "neither a command nor a configuration"),
     ("train.py", "mpirun -n 4 python train.py"),
@@ -34,12 +34,12 @@ SLIPS = [
 ]
 
 
-@pytest.mark.parametrize(("typed", "answer"), SLIPS)
+@pytest.mark.parametrize(("typed", "answer"), MISTAKES)
 def test_a_mistyped_command_is_answered_with_what_to_write(
     typed, answer, tmp_path, monkeypatch, capfd
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(typed.split()) in (2, 78)
     output = capfd.readouterr().err
     assert answer in output
@@ -52,7 +52,7 @@ def test_home_is_found_where_no_shell_has_put_it(tmp_path, monkeypatch):
     (tmp_path / "rest.toml").write_text(
         '[data]\nkind = "digits"\n[model]\nkind = "mlp"\n[lr]\nbase = 1\n[train]\nepochs = 1\n'
     )
-    assert load("~/common.toml").run.seed == 3
+    assert load_config("~/common.toml").run.seed == 3
 
 
 @pytest.mark.parametrize(

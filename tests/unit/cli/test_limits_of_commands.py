@@ -23,7 +23,7 @@ RELEASED = Path(__file__).resolve().parents[2] / "released" / "topk"
 
 def refusal(monkeypatch, *argv):
     errors = io.StringIO()
-    monkeypatch.setattr(main, "_voices", (sys.stdout, errors))
+    monkeypatch.setattr(main, "_original_streams", (sys.stdout, errors))
     assert main.run_command_line([*map(str, argv)]) in (2, 65, 78)
     return errors.getvalue()
 
@@ -50,7 +50,7 @@ def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, mon
     assert message in refusal(monkeypatch, command, run)
 
 
-@pytest.mark.parametrize("read", [jsonl.read, reverse_reader.newest_first])
+@pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_reader.read_reversed])
 def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
     monkeypatch.setattr(bounded_read, "MAX_JSON_BYTES", 1024)
     replace(tmp_path / "metrics.jsonl", 1 << 20)

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import UsageError
-from hpctrain.runs.status import Status
+from hpctrain.runs.status import RunStatus
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,7 @@ def run(name: str, hours: float = 0.0, **keys: object) -> Path:
     folder.mkdir(parents=True)
     fields = {"state": "complete", "step": 4000, "samples": 400, "epoch": 1.0, "attempt": 1}
     fields |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
-    status = Status(**fields | {"job_id": None, "updated_s": time.time() - 3600 * hours} | keys)
+    status = RunStatus(**fields | {"job_id": None, "updated_s": time.time() - 3600 * hours} | keys)
     (folder / "status.json").write_text(status.to_json())
     result = [{"kind": "eval", "step": 9, "loss": 0.5}, {"kind": "step", "step": 10, "loss": 0.25}]
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in result))

@@ -10,7 +10,7 @@ START = """
 import sys
 from hpctrain.cli import main
 from hpctrain.cli import startup_timeout
-main.SAYS_AFTER_S, startup_timeout.LONGEST_S = 0.1, 0.5
+main.WARN_AFTER_S, startup_timeout.IO_TIMEOUT_S = 0.1, 0.5
 sys.exit(main.run_command_line(["train", sys.argv[1]]))
 """
 

@@ -7,12 +7,12 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hpctrain.compress.error_feedback import Feedback, LocalRule
-from hpctrain.compress.topk_select import Selector
+from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.topk_select import TopkSelector
 
 N, BLOCK = 230, 64
 RULES = [
-    LocalRule(momentum, nesterov, weight_decay, feedback, masking)
+    LocalUpdateRule(momentum, nesterov, weight_decay, feedback, masking)
     for momentum, nesterov, weight_decay, feedback, masking in product(
         (0.0, 0.9), (False, True), (0.0, 0.01), (True, False), (False, True)
     )
@@ -28,7 +28,7 @@ NAMED = {"argvalues": RULES, "ids": lambda r: (
 class Textbook:
     """The formulas of `compress/error_feedback.py` in float64."""
 
-    def __init__(self, rule: LocalRule) -> None:
+    def __init__(self, rule: LocalUpdateRule) -> None:
         self.rule = rule
         self.residual, self.velocity = np.zeros(N), np.zeros(N)
 
@@ -51,14 +51,14 @@ class Textbook:
             self.residual = np.zeros(N)
 
 
-class Piece:
+class FeedbackFixture:
     """An `ErrorFeedback` together with the buffers that it works on."""
 
-    def __init__(self, rule: LocalRule, neighbours: int = 0, *, waits: bool = True) -> None:
+    def __init__(self, rule: LocalUpdateRule, neighbours: int = 0, *, waits: bool = True) -> None:
         self.grads = [np.zeros(N, np.float32) for _ in range(neighbours + 1)]
         self.params = np.random.default_rng(1).standard_normal(N).astype(np.float32)
         self.sums = None if waits else np.zeros(N, np.float32)
-        self.feedback = Feedback(
+        self.feedback = ErrorFeedback(
             rule, self.grads[0], self.grads[1:], self.params, self.sums, block=BLOCK
         )
 
@@ -69,7 +69,7 @@ class Piece:
             grad[:] = rng.standard_normal(N) * scale
         return np.sum(self.grads, axis=0, dtype=np.float64)
 
-    def memory(self) -> list[bytes]:
+    def state_bytes(self) -> list[bytes]:
         feedback = self.feedback
         return [feedback.residual_N.tobytes(), feedback.velocity_N.tobytes()]
 
@@ -85,30 +85,30 @@ def pick(acc: np.ndarray, k: int) -> np.ndarray:
 @pytest.mark.parametrize("rule", **NAMED)
 @pytest.mark.parametrize("neighbours", [0, 2])
 def test_many_steps_follow_the_formulas(rule, neighbours):
-    piece, book = Piece(rule, neighbours), Textbook(rule)
-    feedback, selector = piece.feedback, Selector(N, BLOCK)
+    piece, book = FeedbackFixture(rule, neighbours), Textbook(rule)
+    feedback, selector = piece.feedback, TopkSelector(N, BLOCK)
     for step in range(12):
         lr, clip = 0.1 + 0.05 * step, 0.7 if step % 3 else 1.0
         total = piece.fill(step)
-        assert feedback.fresh_sq() == pytest.approx(float(np.dot(total, total)), rel=1e-5)
-        feedback.begin(lr, clip)
+        assert feedback.grad_norm_sq() == pytest.approx(float(np.dot(total, total)), rel=1e-5)
+        feedback.begin_step(lr, clip)
         book.accumulate(total, piece.params, lr, clip)
         everywhere = slice(None)
-        sampled = feedback.sample(everywhere)
+        sampled = feedback.sample_accumulator(everywhere)
         close(sampled, book.acc)
-        close(feedback.sample(slice(3, None, 17)), book.acc[3::17])
+        close(feedback.sample_accumulator(slice(3, None, 17)), book.acc[3::17])
         if step % 2:
-            assert feedback.prepare_all()
-        picked = feedback.pick(selector, 20)
+            assert feedback.accumulate_all()
+        picked = feedback.select_topk(selector, 20)
         assert picked.finite
         close(feedback.acc_N, book.acc)
         np.testing.assert_allclose(feedback.acc_N, sampled, rtol=1e-5, atol=1e-6)
         indices = pick(feedback.acc_N, 20)
         np.testing.assert_array_equal(picked.indices_K, indices)
         sent = feedback.acc_N[indices].astype(np.float16).astype(np.float32)
-        feedback.take(indices, sent)
+        feedback.subtract_sent(indices, sent)
         dense = step == 7
-        feedback.commit(sent_all=dense)
+        feedback.commit_step(sent_all=dense)
         book.commit(indices, sent, sent_all=dense)
         close(feedback.residual_N, book.residual)
         if rule.momentum:
@@ -118,20 +118,20 @@ def test_many_steps_follow_the_formulas(rule, neighbours):
 
 
 @pytest.mark.parametrize("rule", **NAMED)
-def test_without_a_residual_everything_goes(rule):
-    piece, book = Piece(rule, 1, waits=False), Textbook(rule)
+def test_without_a_residual_everything_is_sent(rule):
+    piece, book = FeedbackFixture(rule, 1, waits=False), Textbook(rule)
     feedback = piece.feedback
     assert len(feedback.residual_N) == 0
     for step in range(6):
         total = piece.fill(step)
-        feedback.begin(0.3)
+        feedback.begin_step(0.3)
         book.accumulate(total, piece.params, 0.3, 1.0)
-        close(feedback.sample(slice(0, N)), book.acc)
-        assert feedback.prepare_all()
+        close(feedback.sample_accumulator(slice(0, N)), book.acc)
+        assert feedback.accumulate_all()
         close(feedback.acc_N, book.acc)
-        feedback.publish()
+        feedback.publish_accumulator()
         np.testing.assert_array_equal(piece.sums, feedback.acc_N)
-        feedback.commit(sent_all=True)
+        feedback.commit_step(sent_all=True)
         book.commit(np.empty(0, int), np.empty(0), sent_all=True)
         if rule.momentum:
             close(feedback.velocity_N, book.velocity)
@@ -139,32 +139,32 @@ def test_without_a_residual_everything_goes(rule):
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_publish_brings_acc_to_the_gradient(momentum):
-    piece = Piece(LocalRule(momentum))
+def test_publish_copies_the_accumulator_to_the_gradient(momentum):
+    piece = FeedbackFixture(LocalUpdateRule(momentum))
     for step in range(3):
         piece.fill(step)
-        piece.feedback.begin(0.5)
-        piece.feedback.prepare_all()
-        piece.feedback.publish()
+        piece.feedback.begin_step(0.5)
+        piece.feedback.accumulate_all()
+        piece.feedback.publish_accumulator()
         np.testing.assert_array_equal(piece.grads[0], piece.feedback.acc_N)
-        piece.feedback.commit()
+        piece.feedback.commit_step()
 
 
 @pytest.mark.parametrize("rule", **NAMED)
 def test_no_rounding_is_lost(rule):
     """acc = sent + residual exactly, entry by entry, whatever is sent."""
-    piece = Piece(rule)
+    piece = FeedbackFixture(rule)
     feedback = piece.feedback
     for step in range(4):
         piece.fill(step)
-        feedback.begin(0.1)
-        feedback.prepare_all()
+        feedback.begin_step(0.1)
+        feedback.accumulate_all()
         acc = feedback.acc_N.copy()
         indices = pick(acc, 50)
         # Half precision of a float32 leaves a difference that float32 holds exactly.
         sent = acc[indices].astype(np.float16).astype(np.float32)
-        feedback.take(indices, sent)
-        feedback.commit()
+        feedback.subtract_sent(indices, sent)
+        feedback.commit_step()
         if rule.feedback:
             rebuilt = feedback.residual_N.copy()
             rebuilt[indices] += sent
@@ -176,54 +176,54 @@ def test_no_rounding_is_lost(rule):
 @pytest.mark.parametrize("rule", **NAMED)
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf, 3e38])
 def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):
-    piece, twin = Piece(rule, 1), Piece(rule, 1)
+    piece, twin = FeedbackFixture(rule, 1), FeedbackFixture(rule, 1)
 
-    def take_step(piece: Piece, step: int) -> None:
+    def take_step(piece: FeedbackFixture, step: int) -> None:
         piece.fill(step)
-        piece.feedback.begin(0.1, 0.5)
-        piece.feedback.prepare_all()
+        piece.feedback.begin_step(0.1, 0.5)
+        piece.feedback.accumulate_all()
         indices = pick(piece.feedback.acc_N, 30)
-        piece.feedback.take(indices, piece.feedback.acc_N[indices])
-        piece.feedback.commit()
+        piece.feedback.subtract_sent(indices, piece.feedback.acc_N[indices])
+        piece.feedback.commit_step()
 
     for step in range(3):
         take_step(piece, step)
         take_step(twin, step)
-    before, norm = piece.memory(), piece.feedback.residual_sq
+    before, norm = piece.state_bytes(), piece.feedback.residual_sq
     for at in (0, BLOCK, N - 1):
         for rank in (0, 1):
             piece.fill(99)
             piece.grads[rank][at] = value
-            piece.feedback.begin(10.0 if at or value == 3e38 else 0.0)
-            piece.feedback.sample(slice(None))
+            piece.feedback.begin_step(10.0 if at or value == 3e38 else 0.0)
+            piece.feedback.sample_accumulator(slice(None))
             if rank:
-                assert not piece.feedback.prepare_all()
-            assert not piece.feedback.pick(Selector(N, BLOCK), 9).finite
-            assert piece.memory() == before
+                assert not piece.feedback.accumulate_all()
+            assert not piece.feedback.select_topk(TopkSelector(N, BLOCK), 9).finite
+            assert piece.state_bytes() == before
     # A finite step that another group skips, after values were already subtracted:
     piece.fill(98)
-    piece.feedback.begin(0.1)
-    assert piece.feedback.prepare_all()
-    piece.feedback.take(np.arange(9, dtype=np.uint32), np.ones(9, np.float32))
-    assert piece.memory() == before
+    piece.feedback.begin_step(0.1)
+    assert piece.feedback.accumulate_all()
+    piece.feedback.subtract_sent(np.arange(9, dtype=np.uint32), np.ones(9, np.float32))
+    assert piece.state_bytes() == before
     assert piece.feedback.residual_sq == norm
     take_step(piece, 5)
     take_step(twin, 5)
-    assert piece.memory() == twin.memory()
+    assert piece.state_bytes() == twin.state_bytes()
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize("masking", [False, True])
 def test_masking_sets_the_velocity_to_zero_where_something_was_sent(nesterov, masking):
-    piece = Piece(LocalRule(0.9, nesterov, masking=masking))
+    piece = FeedbackFixture(LocalUpdateRule(0.9, nesterov, masking=masking))
     feedback = piece.feedback
     for step in range(3):
         piece.fill(step)
-        feedback.begin(0.1)
-        feedback.prepare_all()
+        feedback.begin_step(0.1)
+        feedback.accumulate_all()
         indices = pick(feedback.acc_N, 40)
-        feedback.take(indices, feedback.acc_N[indices])
-        feedback.commit()
+        feedback.subtract_sent(indices, feedback.acc_N[indices])
+        feedback.commit_step()
         assert feedback.velocity_N[indices].any() != masking
         others = np.setdiff1d(np.arange(N), indices)
         assert feedback.velocity_N[others].all()
@@ -231,12 +231,12 @@ def test_masking_sets_the_velocity_to_zero_where_something_was_sent(nesterov, ma
 
 
 def test_a_warm_up_step_keeps_the_velocity_and_empties_the_residual():
-    piece = Piece(LocalRule(0.9))
+    piece = FeedbackFixture(LocalUpdateRule(0.9))
     feedback = piece.feedback
     piece.fill(0)
-    feedback.begin(0.1)
-    feedback.prepare_all()
-    feedback.commit(sent_all=True)
+    feedback.begin_step(0.1)
+    feedback.accumulate_all()
+    feedback.commit_step(sent_all=True)
     drawn = np.random.default_rng(0).standard_normal(N).astype(np.float32)
     np.testing.assert_array_equal(feedback.velocity_N, drawn)
     assert not feedback.residual_N.any()
@@ -244,37 +244,40 @@ def test_a_warm_up_step_keeps_the_velocity_and_empties_the_residual():
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_loaded_memory_continues_bitwise(momentum):
-    first, second = Piece(LocalRule(momentum)), Piece(LocalRule(momentum))
+    first, second = (
+        FeedbackFixture(LocalUpdateRule(momentum)),
+        FeedbackFixture(LocalUpdateRule(momentum)),
+    )
 
-    def take_step(piece: Piece, step: int) -> None:
+    def take_step(piece: FeedbackFixture, step: int) -> None:
         piece.fill(step)
-        piece.feedback.begin(0.1)
-        piece.feedback.prepare_all()
+        piece.feedback.begin_step(0.1)
+        piece.feedback.accumulate_all()
         indices = pick(piece.feedback.acc_N, 30)
-        piece.feedback.take(indices, piece.feedback.acc_N[indices])
-        piece.feedback.commit()
+        piece.feedback.subtract_sent(indices, piece.feedback.acc_N[indices])
+        piece.feedback.commit_step()
 
     for step in range(5):
         take_step(first, step)
     velocity = first.feedback.velocity_N.copy() if momentum else None
-    second.feedback.load(first.feedback.residual_N.copy(), velocity)
+    second.feedback.load_state_tensors(first.feedback.residual_N.copy(), velocity)
     assert second.feedback.residual_sq == pytest.approx(first.feedback.residual_sq, rel=1e-4)
     for step in range(5, 9):
         take_step(first, step)
         take_step(second, step)
-        assert first.memory() == second.memory()
+        assert first.state_bytes() == second.state_bytes()
 
 
-def test_without_watch_the_norm_is_unknown_and_all_else_the_same():
-    watched, unwatched = Piece(LocalRule()), Piece(LocalRule())
+def test_without_track_norm_only_the_norm_differs():
+    watched, unwatched = FeedbackFixture(LocalUpdateRule()), FeedbackFixture(LocalUpdateRule())
     for step in range(3):
         for piece, watch in ((watched, True), (unwatched, False)):
             piece.fill(step)
-            piece.feedback.begin(0.1, watch=watch)
-            picked = piece.feedback.pick(Selector(N, BLOCK), 30)
-            piece.feedback.take(picked.indices_K, picked.values_K)
-            piece.feedback.commit()
-        assert watched.memory() == unwatched.memory()
+            piece.feedback.begin_step(0.1, track_norm=watch)
+            picked = piece.feedback.select_topk(TopkSelector(N, BLOCK), 30)
+            piece.feedback.subtract_sent(picked.indices_K, picked.values_K)
+            piece.feedback.commit_step()
+        assert watched.state_bytes() == unwatched.state_bytes()
         norm = float(np.dot(watched.feedback.residual_N, watched.feedback.residual_N))
         assert watched.feedback.residual_sq == pytest.approx(norm, rel=1e-4)
         assert np.isnan(unwatched.feedback.residual_sq)
@@ -282,11 +285,11 @@ def test_without_watch_the_norm_is_unknown_and_all_else_the_same():
 
 def test_residuals_are_never_rescaled():
     """The residual is in units of the update, so another learning rate does not change it."""
-    piece = Piece(LocalRule())
+    piece = FeedbackFixture(LocalUpdateRule())
     waiting = np.zeros(N)
     for step, lr in enumerate((1.0, 1e-3, 7.0, 0.0, 0.5)):
         waiting += lr * piece.fill(step)
-        piece.feedback.begin(lr)
-        piece.feedback.prepare_all()
-        piece.feedback.commit()
+        piece.feedback.begin_step(lr)
+        piece.feedback.accumulate_all()
+        piece.feedback.commit_step()
         np.testing.assert_allclose(piece.feedback.residual_N, waiting, rtol=1e-5, atol=1e-5)

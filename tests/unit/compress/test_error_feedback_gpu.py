@@ -7,22 +7,22 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.compress.error_feedback import Feedback, LocalRule
-from hpctrain.compress.error_feedback_gpu import DeviceFeedback
-from hpctrain.compress.topk_select import Selector
+from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.topk.exchange import Target
+from hpctrain.exchange.topk.exchange import UpdateTarget
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.transport.threads import run_threads
 
 N, K = 2_000, 20
 RULES = [
-    LocalRule(),
-    LocalRule(momentum=0.9, nesterov=True, weight_decay=0.01),
-    LocalRule(momentum=0.9, feedback=False),
-    LocalRule(momentum=0.9, masking=True),
+    LocalUpdateRule(),
+    LocalUpdateRule(momentum=0.9, nesterov=True, weight_decay=0.01),
+    LocalUpdateRule(momentum=0.9, feedback=False),
+    LocalUpdateRule(momentum=0.9, masking=True),
 ]
 
 
@@ -32,23 +32,23 @@ def test_it_follows_the_rule_of_the_host(rule):
     params_N = rng.standard_normal(N).astype(np.float32)
     grad_N = np.zeros(N, np.float32)
     tensor_N = torch.zeros(N)
-    host = Feedback(rule, grad_N, [], params_N)
-    device = DeviceFeedback(
-        rule, tensor_N, torch.from_numpy(params_N), np.zeros(N, np.float32), waits=True
+    host = ErrorFeedback(rule, grad_N, [], params_N)
+    device = GpuErrorFeedback(
+        rule, tensor_N, torch.from_numpy(params_N), np.zeros(N, np.float32), has_residual=True
     )
-    selector = Selector(N)
+    selector = TopkSelector(N)
     for step in range(12):
         fresh_N = rng.standard_normal(N).astype(np.float32)
         grad_N[:] = fresh_N
         tensor_N.copy_(torch.from_numpy(fresh_N))
         for feedback in (host, device):
-            feedback.begin(0.1 + 0.01 * step, 0.7)
-            picked = feedback.pick(selector, K)
+            feedback.begin_step(0.1 + 0.01 * step, 0.7)
+            picked = feedback.select_topk(selector, K)
             assert picked.finite
-            feedback.take(picked.indices_K, picked.values_K * np.float32(0.99))
+            feedback.subtract_sent(picked.indices_K, picked.values_K * np.float32(0.99))
             if step != 5:
-                feedback.commit(sent_all=step == 8)
-        for on_device, theirs in zip(host.stored(), device.stored(), strict=True):
+                feedback.commit_step(sent_all=step == 8)
+        for on_device, theirs in zip(host.state_tensors(), device.state_tensors(), strict=True):
             torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=1e-7)
         assert device.residual_sq == pytest.approx(host.residual_sq, rel=1e-4)
 
@@ -56,12 +56,12 @@ def test_it_follows_the_rule_of_the_host(rule):
 def test_values_that_are_not_finite_are_seen():
     tensor_N = torch.zeros(N)
     tensor_N[3] = torch.nan
-    feedback = DeviceFeedback(
-        LocalRule(), tensor_N, torch.zeros(N), np.zeros(N, np.float32), waits=True
+    feedback = GpuErrorFeedback(
+        LocalUpdateRule(), tensor_N, torch.zeros(N), np.zeros(N, np.float32), has_residual=True
     )
-    feedback.begin(1.0)
-    assert not feedback.pick(Selector(N), K).finite
-    assert not feedback.prepare_all()
+    feedback.begin_step(1.0)
+    assert not feedback.select_topk(TopkSelector(N), K).finite
+    assert not feedback.accumulate_all()
 
 
 def test_a_resumed_run_picks_the_same_entries():
@@ -69,13 +69,13 @@ def test_a_resumed_run_picks_the_same_entries():
     n, k, results = 200_000, 2_000, []
     grad_N = torch.zeros(n)
     for first in (0, 3):
-        feedback = DeviceFeedback(
-            LocalRule(), grad_N, torch.zeros(n), np.zeros(n, np.float32), waits=True
+        feedback = GpuErrorFeedback(
+            LocalUpdateRule(), grad_N, torch.zeros(n), np.zeros(n, np.float32), has_residual=True
         )
         for step in range(first, 5):
             grad_N.copy_(torch.arange(n) % 7 == 0)
-            feedback.begin(1.0, step=step)
-            results.append(feedback.pick(Selector(n), k).indices_K)
+            feedback.begin_step(1.0, step=step)
+            results.append(feedback.select_topk(TopkSelector(n), k).indices_K)
     assert len({picked.tobytes() for picked in results[:5]}) > 1
     np.testing.assert_array_equal(results[4], results[-1])
 
@@ -131,9 +131,9 @@ def test_on_a_gpu_ranks_send_and_no_kernel_is_compiled(monkeypatch):
 
 def test_results_reach_a_vector_of_any_device():
     vector_P = torch.zeros(10)
-    target = Target(vector_P, "update")
+    target = UpdateTarget(vector_P, "update")
     target._host_P = None  # as on a GPU
-    target.take(2, np.array([0, 3]), np.array([1.0, 2.0], np.float32))
-    target.take_sum(8, 10, np.ones(2, np.float32))
-    target.finish()
+    target.apply_sparse(2, np.array([0, 3]), np.array([1.0, 2.0], np.float32))
+    target.apply_dense(8, 10, np.ones(2, np.float32))
+    target.flush()
     assert vector_P.tolist() == [0, 0, -1, 0, 0, -2, 0, 0, -1, -1]

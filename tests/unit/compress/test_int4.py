@@ -5,15 +5,15 @@ import pytest
 import torch
 
 from hpctrain.compress import int4, int4_numba
-from hpctrain.compress.int4 import Bfloat16, FourBits
+from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
 from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES
 
 
 def read_back(x):
-    code, read = FourBits(len(x)), torch.full((len(x),), torch.nan)
+    code, read = Int4Codec(len(x)), torch.full((len(x),), torch.nan)
     message = np.empty(code.message_bytes(len(x)), np.uint8)
-    code.write(x.clone(), message)
-    code.add(message, read, to_zero=True)
+    code.encode(x.clone(), message)
+    code.decode_add(message, read, overwrite=True)
     return read
 
 
@@ -24,18 +24,18 @@ def heavy_tailed(n, seed=0):
 
 @pytest.mark.parametrize("n", [1, CHUNK - 1, CHUNK, CHUNK + 1, 300_000])
 def test_nothing_is_lost_and_the_error_is_half_a_level(n):
-    code, x = FourBits(n), heavy_tailed(n)
+    code, x = Int4Codec(n), heavy_tailed(n)
     left = x.clone()
     message = np.empty(code.message_bytes(n), np.uint8)
-    code.write(left, message)
+    code.encode(left, message)
     read = torch.zeros(n)
-    code.add(message, read)
+    code.decode_add(message, read)
     torch.testing.assert_close(read + left, x, rtol=0, atol=1e-6 * x.abs().max().item())
     for chunk, rest in zip(x.split(CHUNK), left.split(CHUNK), strict=True):
         assert rest.abs().max() <= chunk.abs().max() / 6 * 1.0001
 
 
-def test_zero_stays_zero_and_of_nothing_comes_nothing():
+def test_zeros_and_empty_vectors_are_preserved():
     x = torch.zeros(2 * CHUNK)
     x[0] = 3.0
     read = read_back(x)
@@ -44,7 +44,7 @@ def test_zero_stays_zero_and_of_nothing_comes_nothing():
 
 
 @pytest.mark.parametrize("bad", [float("inf"), float("nan")])
-def test_what_is_not_finite_reaches_every_reader(bad):
+def test_non_finite_values_survive_decoding(bad):
     x = heavy_tailed(3 * CHUNK)
     x[CHUNK + 5] = bad
     read = read_back(x)
@@ -66,7 +66,7 @@ def test_compiled_code_gives_the_same_bits(to_zero):
 
 
 @pytest.mark.parametrize(
-    "code", [FourBits(0), FourBits(1 << 20), Bfloat16()], ids=lambda c: c.kernel
+    "code", [Int4Codec(0), Int4Codec(1 << 20), Bfloat16Codec()], ids=lambda c: c.kernel
 )
 @pytest.mark.parametrize(
     "flaw", ["long", "short", "int8", "strided message", "float64", "strided vector", "matrix"]
@@ -98,6 +98,6 @@ def test_the_kernels_check_their_lengths_themselves(n, rows, width):
     vector, scales = np.ones(2 * CHUNK, np.float32)[:n], np.ones(2, np.int16)
     codes = np.ones(2 * CODE_BYTES, np.uint8)[: rows * width].reshape(rows, width)
     with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.write(vector, scales, codes)
+        int4_numba.encode_chunks(vector, scales, codes)
     with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.add(vector, scales, codes, False)
+        int4_numba.decode_add_chunks(vector, scales, codes, False)

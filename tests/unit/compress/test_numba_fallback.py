@@ -14,12 +14,12 @@ from torch import nn
 
 import hpctrain
 from hpctrain.compress import int4_numba, topk_select_numba
-from hpctrain.compress.int4 import FourBits
-from hpctrain.config.loader import from_mapping
+from hpctrain.compress.int4 import Int4Codec
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 if sys.version_info >= (3, 11):
@@ -82,7 +82,7 @@ def test_numba_is_a_requirement_and_the_released_extra_remains():
 
 def test_small_models_are_quantized_by_the_kernel_too():
     """The fallback would add 5 ms to each step of this model."""
-    assert FourBits(100_000).kernel == "numba"
+    assert Int4Codec(100_000).kernel == "numba"
 
 
 def test_no_kernel_is_cached_on_disk():
@@ -104,8 +104,10 @@ def test_no_kernel_is_cached_on_disk():
 )
 def test_a_configured_run_reports_the_fallback(tables, expected, tmp_path, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "numba", None)
-    loaded, options = from_mapping(RUN | tables), Options(out=tmp_path / "run")
-    run_threads(2, lambda comm: run_on(World(comm), loaded, options), node_of=[0, 1])
+    loaded, options = load_config_from_dict(RUN | tables), StartOptions(out=tmp_path / "run")
+    run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), node_of=[0, 1]
+    )
     assert_one_warning(capsys, expected)
 
 

@@ -16,14 +16,14 @@ def random_for(seed=0):
 
 
 def padded(levels, x):
-    return np.concatenate([x, np.zeros(levels.padded - len(x))]).astype(np.float32)
+    return np.concatenate([x, np.zeros(levels.padded_length - len(x))]).astype(np.float32)
 
 
 def round_trip(levels, x, seed=0):
     """Encode and decode a vector; return the decoded values and the message."""
     message = np.zeros(levels.message_bytes, np.uint8)
     levels.write(padded(levels, x), message, random_for(seed))
-    read = np.full(levels.padded, np.nan, np.float32)
+    read = np.full(levels.padded_length, np.nan, np.float32)
     for chunks in levels.blocks():
         levels.read(message, chunks, read[levels.entries(chunks)])
     assert not read[levels.n :].any()
@@ -40,7 +40,7 @@ def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chu
     read, message = round_trip(levels, random_for(n).standard_normal(n))
     assert message.size == levels.message_bytes
     assert np.isfinite(read).all()
-    assert len(np.unique(np.abs(read))) <= chunks * (levels.top + 1)
+    assert len(np.unique(np.abs(read))) <= chunks * (levels.max_level + 1)
 
 
 @pytest.mark.parametrize("n", LENGTHS)
@@ -60,7 +60,7 @@ def test_levels_are_those_of_the_formula(bits, n):
     top = 2 ** (bits - 1) - 1
     levels = Quantiser(n, "qsgd", bits, 64, unbiased=True)
     read, _ = round_trip(levels, x, seed=5)
-    draws = random_for(5).random(levels.padded, np.float32)
+    draws = random_for(5).random(levels.padded_length, np.float32)
     for start in range(0, n, 64):
         part, u = x[start : start + 64], draws[start : start + 64]
         norm = np.abs(part).max()
@@ -80,7 +80,7 @@ def test_unbiased_levels_have_the_right_expectation(bits):
 
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
 @pytest.mark.parametrize("tail", [0.3, 1, 3])
-def test_what_is_left_is_shorter_than_what_was_there(scheme, bits, tail):
+def test_the_error_has_a_smaller_norm_than_the_input(scheme, bits, tail):
     levels = Quantiser(1000, scheme, bits, 128)
     for seed in range(20):
         x = random_for(seed).standard_normal(1000)
@@ -95,8 +95,8 @@ def test_what_is_left_is_shorter_than_what_was_there(scheme, bits, tail):
 @pytest.mark.parametrize("unbiased", [False, True])
 def test_vectors_made_of_levels_are_kept_exactly(scheme, bits, unbiased):
     levels = Quantiser(64, scheme, bits, 32, unbiased)
-    x = random_for(0).integers(-levels.top, levels.top + 1, 64).astype(np.float32)
-    x[::32] = levels.top
+    x = random_for(0).integers(-levels.max_level, levels.max_level + 1, 64).astype(np.float32)
+    x[::32] = levels.max_level
     if scheme == "sign":
         x = np.where(x >= 0, 1, -1)
     for scale in (1.0, 0.25, 2.0**-60):
@@ -125,9 +125,9 @@ def test_a_draw_next_to_one_does_not_leave_the_levels():
 
     levels = Quantiser(32, "qsgd", 8, 32, True)
     message = np.zeros(levels.message_bytes, np.uint8)
-    levels.write(np.full(32, -5, np.float32), message, Draws())
+    levels.encode(np.full(32, -5, np.float32), message, Draws())
     read = np.empty(32, np.float32)
-    levels.read(message, levels.blocks()[0], read)
+    levels.decode_block(message, levels.chunk_blocks()[0], read)
     np.testing.assert_allclose(read, -5, rtol=1e-6)
 
 
@@ -137,8 +137,8 @@ def test_messages_add_up_in_rank_order(scheme, bits):
     levels = Quantiser(n, scheme, bits, 512)
     xs = [random_for(rank).standard_normal(n) for rank in range(3)]
     read, messages = zip(*(round_trip(levels, x, rank) for rank, x in enumerate(xs)), strict=True)
-    total, acc = np.empty(levels.padded, np.float32), padded(levels, xs[1])
-    assert levels.add_up(np.stack(messages), total, 1, acc)
+    total, acc = np.empty(levels.padded_length, np.float32), padded(levels, xs[1])
+    assert levels.sum_messages(np.stack(messages), total, 1, acc)
     np.testing.assert_array_equal(total[:n], read[0] + read[1] + read[2])
     np.testing.assert_array_equal(acc[:n], xs[1].astype(np.float32) - read[1])
     assert not acc[n:].any()
@@ -148,7 +148,7 @@ def test_a_sum_out_of_range_is_refused_and_nothing_changes():
     levels = Quantiser(32, "qsgd", 8, 32)
     _, message = round_trip(levels, np.full(32, 1e38))
     total, acc = np.zeros(32, np.float32), np.ones(32, np.float32)
-    assert not levels.add_up(np.stack([message] * 4), total, 0, acc)
+    assert not levels.sum_messages(np.stack([message] * 4), total, 0, acc)
     assert not total.any()
     assert (acc == 1).all()
-    assert levels.add_up(np.stack([message] * 3), total, 0, acc)
+    assert levels.sum_messages(np.stack([message] * 3), total, 0, acc)

@@ -12,35 +12,35 @@ from hypothesis import strategies as st
 
 from hpctrain.compress.sparse_codec import (
     HEADER_BYTES,
-    Coding,
-    Header,
-    IndexCoding,
-    Slot,
-    ValueCoding,
+    IndexFormat,
+    MessageHeader,
+    MessageSlot,
+    SparseEncoding,
+    ValueFormat,
     WireError,
 )
-from hpctrain.compress.topk_select import Picked
+from hpctrain.compress.topk_select import SparseEntries
 
-INDEX: tuple[IndexCoding, ...] = get_args(IndexCoding)
-VALUE: tuple[ValueCoding, ...] = get_args(ValueCoding)
-CODINGS = [Coding(index, value) for index in INDEX for value in VALUE]
+INDEX: tuple[IndexFormat, ...] = get_args(IndexFormat)
+VALUE: tuple[ValueFormat, ...] = get_args(ValueFormat)
+CODINGS = [SparseEncoding(index, value) for index in INDEX for value in VALUE]
 SIZES = [0, 1, 2, 999, 65_535, 65_536, 65_537, 200_001]
 NAMED = {"argvalues": CODINGS, "ids": lambda coding: f"{coding.index}-{coding.value}"}
 
 
-def entries(n: int, count: int, seed: int = 0, scale: float = 1.0) -> Picked:
+def entries(n: int, count: int, seed: int = 0, scale: float = 1.0) -> SparseEntries:
     rng = np.random.default_rng(seed)
     indices = np.sort(rng.choice(n, count, replace=False)) if count else np.empty(0, np.int64)
     values = (rng.standard_normal(count) * scale).astype(np.float32)
-    return Picked(indices.astype(np.uint32), values, finite=True)
+    return SparseEntries(indices.astype(np.uint32), values, finite=True)
 
 
-def slot_of(n: int, capacity: int, coding: Coding) -> tuple[Slot, np.ndarray]:
+def slot_of(n: int, capacity: int, coding: SparseEncoding) -> tuple[MessageSlot, np.ndarray]:
     memory = np.zeros(coding.slot_bytes(n, capacity), np.uint8)
-    return Slot(memory, n, capacity, coding), memory
+    return MessageSlot(memory, n, capacity, coding), memory
 
 
-def worst_error(coding: Coding, values_K: np.ndarray) -> np.ndarray:
+def worst_error(coding: SparseEncoding, values_K: np.ndarray) -> np.ndarray:
     """Return the documented error bound of each value."""
     magnitudes = np.abs(values_K.astype(np.float64))
     if coding.value == "float32" or not len(values_K):
@@ -52,14 +52,14 @@ def worst_error(coding: Coding, values_K: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("coding", **NAMED)
-def test_what_is_read_is_what_write_returned(coding):
+def test_decode_returns_what_encode_returned(coding):
     for n in SIZES:
         for count in (0, min(n, 1), n // 100, min(n, 20_000)):
             picked = entries(n, count, seed=n)
             slot, _ = slot_of(n, count, coding)
-            header = Header(residual_sq=2.5, wanted=77)
-            written = slot.write(3, 5, picked, header)
-            decoded, indices, values = slot.read(3, 5)
+            header = MessageHeader(residual_sq=2.5, proposed_k=77)
+            written = slot.encode(3, 5, picked, header)
+            decoded, indices, values = slot.decode(3, 5)
             assert decoded == header
             np.testing.assert_array_equal(
                 indices, picked.indices_K if coding.index != "none" else []
@@ -88,11 +88,13 @@ def test_what_is_read_is_what_write_returned(coding):
     value=st.sampled_from([v for v in VALUE if v not in ("none", "sign")]),
 )
 def test_rounding_stays_within_bounds_at_every_scale(values, value):
-    picked = Picked(np.arange(len(values), dtype=np.uint32), np.array(values, np.float32), True)
-    coding = Coding("uint32", value)
+    picked = SparseEntries(
+        np.arange(len(values), dtype=np.uint32), np.array(values, np.float32), True
+    )
+    coding = SparseEncoding("uint32", value)
     slot, _ = slot_of(50, 40, coding)
-    written = slot.write(0, 0, picked, Header())
-    np.testing.assert_array_equal(slot.read(0, 0)[2], written)
+    written = slot.encode(0, 0, picked, MessageHeader())
+    np.testing.assert_array_equal(slot.decode(0, 0)[2], written)
     error = np.abs(written.astype(np.float64) - picked.values_K)
     assert (error <= worst_error(coding, picked.values_K)).all()
     assert np.isfinite(written).all()
@@ -102,8 +104,8 @@ def test_rounding_stays_within_bounds_at_every_scale(values, value):
 @pytest.mark.parametrize("value", ["float16", "bfloat16", "sign"])
 def test_the_unit_of_the_values_does_not_matter(value, scale):
     picked = entries(1000, 100, scale=scale)
-    slot, _ = slot_of(1000, 100, Coding("block16", value))
-    written = slot.write(0, 0, picked, Header())
+    slot, _ = slot_of(1000, 100, SparseEncoding("block16", value))
+    written = slot.encode(0, 0, picked, MessageHeader())
     lost = np.linalg.norm((written - picked.values_K).astype(np.float64) / scale)
     assert lost < (8.0 if value == "sign" else 0.03)
     if value == "sign":
@@ -112,9 +114,9 @@ def test_the_unit_of_the_values_does_not_matter(value, scale):
 
 def test_float16_uses_the_whole_range_of_the_format():
     values = np.float32([1.0, 2.0**-14, 2.0**-14 * (1 + 2.0**-10), -3e-7])
-    picked = Picked(np.arange(4, dtype=np.uint32), values, True)
-    slot, _ = slot_of(4, 4, Coding("uint32", "float16"))
-    written = slot.write(0, 0, picked, Header())
+    picked = SparseEntries(np.arange(4, dtype=np.uint32), values, True)
+    slot, _ = slot_of(4, 4, SparseEncoding("uint32", "float16"))
+    written = slot.encode(0, 0, picked, MessageHeader())
     np.testing.assert_array_equal(written[:3], values[:3])
     np.testing.assert_allclose(written[3], -3e-7, rtol=2.0**-10)
 
@@ -133,7 +135,7 @@ def test_the_size_of_a_slot_is_the_formula(coding):
         assert nbytes == HEADER_BYTES + sum(-(-part // 8) * 8 for part in parts)
         assert nbytes % 8 == 0
     step = (coding.slot_bytes(70_000, 64_000) - coding.slot_bytes(70_000, 0)) / 64_000
-    assert step == coding.entry_bytes()
+    assert step == coding.bytes_per_element()
 
 
 @pytest.mark.parametrize("coding", **NAMED)
@@ -143,8 +145,8 @@ def test_a_slot_can_be_used_again_with_fewer_entries(coding):
     size = len(memory)
     for step, count in enumerate((500, 3, 0, 250)):
         picked = entries(n, count, seed=step)
-        written = slot.write(step, 1, picked, Header())
-        _, indices, values = slot.read(step, 1)
+        written = slot.encode(step, 1, picked, MessageHeader())
+        _, indices, values = slot.decode(step, 1)
         if coding.index != "none":
             np.testing.assert_array_equal(indices, picked.indices_K)
         if coding.value != "none":
@@ -156,64 +158,66 @@ def test_a_slot_can_be_used_again_with_fewer_entries(coding):
 @pytest.mark.parametrize("coding", **NAMED)
 def test_more_than_the_capacity_is_refused(coding):
     slot, _ = slot_of(100, 9, coding)
-    slot.write(0, 0, entries(100, 9), Header())
+    slot.encode(0, 0, entries(100, 9), MessageHeader())
     with pytest.raises(ValueError, match="10 entries do not fit a slot of 9"):
-        slot.write(0, 0, entries(100, 10), Header())
+        slot.encode(0, 0, entries(100, 10), MessageHeader())
 
 
-@pytest.mark.parametrize("header", [Header(), Header(False, 1.25, 3), Header(True, 0.0, 2**32 - 1)])
+@pytest.mark.parametrize(
+    "header", [MessageHeader(), MessageHeader(False, 1.25, 3), MessageHeader(True, 0.0, 2**32 - 1)]
+)
 @pytest.mark.parametrize("step", [0, 1, 2**31, 2**32 - 1, 2**32 + 5])
 def test_the_header_comes_back(header, step):
-    slot, _ = slot_of(10, 4, Coding())
-    slot.write(step, 4, entries(10, 4), header)
-    assert slot.read(step, 4)[0] == header
+    slot, _ = slot_of(10, 4, SparseEncoding())
+    slot.encode(step, 4, entries(10, 4), header)
+    assert slot.decode(step, 4)[0] == header
 
 
-def test_a_header_that_says_not_finite_may_carry_nothing():
-    empty = Picked(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
+def test_a_non_finite_header_may_have_no_elements():
+    empty = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
     for coding in CODINGS:
         slot, _ = slot_of(70_000, 9, coding)
-        slot.write(1, 0, empty, Header(finite=False, residual_sq=1.0))
-        header, indices, values = slot.read(1, 0)
+        slot.encode(1, 0, empty, MessageHeader(finite=False, residual_sq=1.0))
+        header, indices, values = slot.decode(1, 0)
         assert (header.finite, len(indices), len(values)) == (False, 0, 0)
 
 
 def test_another_step_or_bucket_is_refused():
-    slot, _ = slot_of(10, 4, Coding())
-    slot.write(7, 2, entries(10, 4), Header())
-    slot.read(7, 2)
+    slot, _ = slot_of(10, 4, SparseEncoding())
+    slot.encode(7, 2, entries(10, 4), MessageHeader())
+    slot.decode(7, 2)
     for step, bucket in ((8, 2), (7, 3), (6, 2), (7 + 2**16, 2)):
         with pytest.raises(WireError, match="step 7, bucket 2 arrived where step"):
-            slot.read(step, bucket)
+            slot.decode(step, bucket)
 
 
 def test_memory_that_nobody_wrote_is_refused():
-    slot, _ = slot_of(10, 4, Coding())
+    slot, _ = slot_of(10, 4, SparseEncoding())
     with pytest.raises(WireError):
-        slot.read(1, 0)
+        slot.decode(1, 0)
 
 
 @pytest.mark.parametrize("coding", **NAMED)
 def test_every_flipped_byte_is_refused(coding):
     slot, memory = slot_of(70_000, 21, coding)
-    slot.write(7, 2, entries(70_000, 17), Header(residual_sq=1.5, wanted=3))
-    slot.read(7, 2)
+    slot.encode(7, 2, entries(70_000, 17), MessageHeader(residual_sq=1.5, proposed_k=3))
+    slot.decode(7, 2)
     rng = np.random.default_rng(0)
     for at in range(len(memory)):
         before = memory[at]
         for flip in {1 << int(rng.integers(8)), 0xFF, int(rng.integers(1, 256))}:
             memory[at] = before ^ np.uint8(flip)
             with pytest.raises(WireError):
-                slot.read(7, 2)
+                slot.decode(7, 2)
         memory[at] = before
-    slot.read(7, 2)
+    slot.decode(7, 2)
 
 
 def test_a_lost_piece_of_a_message_is_refused():
-    slot, memory = slot_of(5000, 400, Coding())
-    slot.write(7, 2, entries(5000, 400), Header())
+    slot, memory = slot_of(5000, 400, SparseEncoding())
+    slot.encode(7, 2, entries(5000, 400), MessageHeader())
     stale = memory.copy()
-    slot.write(8, 2, entries(5000, 400, seed=9), Header())
+    slot.encode(8, 2, entries(5000, 400, seed=9), MessageHeader())
     memory[1000:] = stale[1000:]
     with pytest.raises(WireError, match="damaged"):
-        slot.read(8, 2)
+        slot.decode(8, 2)

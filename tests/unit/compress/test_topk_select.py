@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from hpctrain.compress import topk_select
-from hpctrain.compress.topk_select import BLOCK, Selector
+from hpctrain.compress.topk_select import BLOCK_ELEMENTS, TopkSelector
 from hpctrain.errors import ConfigError
 
 KERNELS = ["numpy", "numba"]
@@ -28,13 +28,15 @@ def heavy_tailed(n: int, seed: int = 0) -> np.ndarray:
     return (rng.standard_normal(n) * np.exp(rng.standard_normal(n))).astype(np.float32)
 
 
-@pytest.mark.parametrize("n", [0, 1, 2, 100, BLOCK - 1, BLOCK, BLOCK + 1, 300_000])
+@pytest.mark.parametrize(
+    "n", [0, 1, 2, 100, BLOCK_ELEMENTS - 1, BLOCK_ELEMENTS, BLOCK_ELEMENTS + 1, 300_000]
+)
 @pytest.mark.parametrize("density", [0.0, 0.001, 0.01, 0.3, 1.0])
 @pytest.mark.parametrize("kernel", KERNELS)
 def test_it_is_the_exact_top_k(n, density, kernel):
     x_N = heavy_tailed(n)
     k = int(np.ceil(density * n))
-    picked = Selector(n, kernel=kernel).pick(x_N, k)
+    picked = TopkSelector(n, kernel=kernel).select_topk(x_N, k)
     np.testing.assert_array_equal(picked.indices_K, expected(x_N, k))
     np.testing.assert_array_equal(picked.values_K, x_N[picked.indices_K])
     assert picked.indices_K.dtype == np.uint32
@@ -53,19 +55,19 @@ def test_it_is_the_exact_top_k(n, density, kernel):
     block=st.sampled_from([1, 7, 64]),
 )
 def test_ties_and_zeros(kernel, x_N, k, block):
-    picked = Selector(len(x_N), block, kernel).pick(x_N, k)
+    picked = TopkSelector(len(x_N), block, kernel).select_topk(x_N, k)
     np.testing.assert_array_equal(picked.indices_K, expected(x_N, k))
 
 
 def test_every_step_of_a_drifting_stream_has_exactly_k_entries():
     n, k = 50_000, 500
     rng = np.random.default_rng(3)
-    selector = Selector(n)
+    selector = TopkSelector(n)
     residual_N = np.zeros(n, np.float32)
     for step in range(300):
         scale = np.exp(np.sin(step / 20) * 4) * np.exp(rng.standard_normal(n))
         residual_N += (rng.standard_normal(n) * scale).astype(np.float32)
-        picked = selector.pick(residual_N, k)
+        picked = selector.select_topk(residual_N, k)
         assert len(picked.indices_K) == k
         residual_N[picked.indices_K] = 0.0
 
@@ -74,7 +76,7 @@ def test_entries_that_hide_from_the_sample_are_found():
     n = 1_000_000
     x_N = np.zeros(n, np.float32)
     x_N[17::1000] = 1.0
-    picked = Selector(n).pick(x_N, 900)
+    picked = TopkSelector(n).select_topk(x_N, 900)
     np.testing.assert_array_equal(picked.indices_K, np.arange(17, n, 1000)[:900])
 
 
@@ -91,10 +93,10 @@ def test_blocks_are_prepared_once_in_order_even_when_the_threshold_is_missed():
     def misleading(where: slice) -> np.ndarray:
         return np.full(len(source_N[where]), 1e3, np.float32)
 
-    picked = Selector(n).pick(x_N, 100, sample=misleading, prepare=prepare)
+    picked = TopkSelector(n).select_topk(x_N, 100, sample=misleading, prepare=prepare)
     np.testing.assert_array_equal(x_N, source_N)
     np.testing.assert_array_equal(picked.indices_K, expected(source_N, 100))
-    assert prepared == [(a, min(a + BLOCK, n)) for a in range(0, n, BLOCK)]
+    assert prepared == [(a, min(a + BLOCK_ELEMENTS, n)) for a in range(0, n, BLOCK_ELEMENTS)]
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
@@ -103,11 +105,11 @@ def test_blocks_are_prepared_once_in_order_even_when_the_threshold_is_missed():
 def test_one_value_that_is_not_finite_is_seen(value, at, kernel):
     x_N = heavy_tailed(100_000)
     x_N[at] = value
-    selector = Selector(len(x_N), kernel=kernel)
-    assert not selector.pick(x_N, 50).finite
-    assert not selector.pick(np.full(1000, value, np.float32), 50).finite
-    assert not selector.pick(x_N, 0).finite
-    assert not selector.pick(x_N, len(x_N)).finite
+    selector = TopkSelector(len(x_N), kernel=kernel)
+    assert not selector.select_topk(x_N, 50).finite
+    assert not selector.select_topk(np.full(1000, value, np.float32), 50).finite
+    assert not selector.select_topk(x_N, 0).finite
+    assert not selector.select_topk(x_N, len(x_N)).finite
 
 
 @given(
@@ -116,13 +118,13 @@ def test_one_value_that_is_not_finite_is_seen(value, at, kernel):
 )
 def test_both_kernels_find_the_same(x_B, threshold):
     first, second = (
-        topk_select.make_scan(kernel, 70)(x_B, threshold) for kernel in ("numpy", "numba")
+        topk_select.make_threshold_scan(kernel, 70)(x_B, threshold) for kernel in ("numpy", "numba")
     )
     np.testing.assert_array_equal(first, second)
 
 
 def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
-    scan = topk_select.make_scan("numba", 64)
+    scan = topk_select.make_threshold_scan("numba", 64)
     with pytest.raises(ValueError, match="longer than"):
         scan(np.zeros(65, np.float32), 1.0)
     for block in (np.zeros(64), np.zeros(128, np.float32)[::2]):
@@ -131,17 +133,17 @@ def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
 
 
 def test_small_vectors_are_not_worth_compiling():
-    assert (Selector(1000).kernel, Selector(1 << 20).kernel) == ("numpy", "numba")
-    assert Selector(1000, kernel="numba").kernel == "numba"
+    assert (TopkSelector(1000).kernel, TopkSelector(1 << 20).kernel) == ("numpy", "numba")
+    assert TopkSelector(1000, kernel="numba").kernel == "numba"
 
 
-def test_numba_is_asked_for_by_name_only_where_it_is_installed(monkeypatch):
+def test_requesting_numba_fails_if_it_is_not_installed(monkeypatch):
     monkeypatch.setitem(sys.modules, "numba", None)
-    assert Selector(1 << 30).kernel == Selector(1 << 30, kernel="numpy").kernel == "numpy"
+    assert TopkSelector(1 << 30).kernel == TopkSelector(1 << 30, kernel="numpy").kernel == "numpy"
     with pytest.raises(ConfigError, match="numba is not installed here"):
-        Selector(10, kernel="numba")
+        TopkSelector(10, kernel="numba")
 
 
 def test_indices_that_do_not_fit_are_refused():
     with pytest.raises(ValueError, match="uint32"):
-        Selector(1 << 32)
+        TopkSelector(1 << 32)

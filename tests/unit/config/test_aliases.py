@@ -7,11 +7,16 @@ import re
 
 import pytest
 
-from hpctrain.config.loader import file_schema, from_mapping, load, merged
-from hpctrain.config.toml_read import parse
-from hpctrain.config.toml_write import to_toml, tree_to_toml
+from hpctrain.config.loader import (
+    config_json_schema,
+    load_config,
+    load_config_from_dict,
+    merge_config_layers,
+)
+from hpctrain.config.toml_read import parse_toml
+from hpctrain.config.toml_write import config_to_toml, tree_to_toml
 from hpctrain.errors import ConfigError
-from hpctrain.launch.sweep_grid import expand
+from hpctrain.launch.sweep_grid import expand_grid
 
 COMMON = """name = "a"
 data = {kind = "digits"}
@@ -47,22 +52,27 @@ def write(tmp_path):
 
 def test_a_file_loads_and_is_saved_as_with_the_canonical_spelling(write):
     path, canonical = write(COMMON + AMERICAN), write(COMMON + british(AMERICAN), "b.toml")
-    assert load(path).run == load(canonical).run
-    assert to_toml(load(path).run) == to_toml(load(canonical).run)
-    assert not ALIASES.search(to_toml(load(path).run) + tree_to_toml(merged(path)[0]))
+    assert load_config(path).run == load_config(canonical).run
+    assert config_to_toml(load_config(path).run) == config_to_toml(load_config(canonical).run)
+    assert not ALIASES.search(
+        config_to_toml(load_config(path).run) + tree_to_toml(merge_config_layers(path)[0])
+    )
 
 
 def test_a_dictionary_takes_the_aliases_and_is_not_modified():
-    tree = parse(COMMON + AMERICAN, "")
-    assert from_mapping(tree).run == from_mapping(parse(COMMON + british(AMERICAN), "")).run
-    assert tree == parse(COMMON + AMERICAN, "")
+    tree = parse_toml(COMMON + AMERICAN, "")
+    assert (
+        load_config_from_dict(tree).run
+        == load_config_from_dict(parse_toml(COMMON + british(AMERICAN), "")).run
+    )
+    assert tree == parse_toml(COMMON + AMERICAN, "")
 
 
 @pytest.mark.parametrize(("spell_base", "spell_file"), [(british, str), (str, british)])
 def test_a_file_and_its_base_may_differ_in_spelling(write, spell_base, spell_file):
     write(COMMON + spell_base(AMERICAN) + "chunk = 256\n", "base.toml")
     text = 'base = "base.toml"\noptimizer = {weight_decay = 0.5}\nexchange = {kind = "quantize"}'
-    run = load(write(spell_file(text))).run
+    run = load_config(write(spell_file(text))).run
     assert (run.optimiser.kind, run.optimiser.weight_decay) == ("adamw", 0.5)
     assert run.exchange.chunk == 256  # the other spelling is no change of kind
 
@@ -70,8 +80,8 @@ def test_a_file_and_its_base_may_differ_in_spelling(write, spell_base, spell_fil
 def test_overrides_and_grids_may_mix_the_spellings(write):
     path = write(COMMON + '[optimiser]\nkind = "adamw"')
     overrides = ["optimiser.clip_norm=2.0", 'regularizer=[{kind="spectral"}]']
-    variants = expand(["optimizer.weight_decay=0.1,0.2", "exchange.kind=quantize"])
-    runs = [load(path, [*overrides, *variant.settings]).run for variant in variants]
+    variants = expand_grid(["optimizer.weight_decay=0.1,0.2", "exchange.kind=quantize"])
+    runs = [load_config(path, [*overrides, *variant.overrides]).run for variant in variants]
     assert [run.optimiser.weight_decay for run in runs] == [0.1, 0.2]
     assert (runs[0].optimiser.clip_norm, runs[0].exchange.kind) == (2.0, "quantise")
     assert len(runs[0].regulariser) == 1
@@ -83,18 +93,18 @@ def test_both_spellings_in_one_file_or_dictionary_are_refused(write, section):
     alias = section.strip("[]")
     message = f'"{alias}" and "{british(alias)}" are two spellings of the same section'
     with pytest.raises(ConfigError, match=f"a.toml: {message}"):
-        load(write(text))
+        load_config(write(text))
     with pytest.raises(ConfigError, match=f"the given dictionary: {message}"):
-        from_mapping(parse(text, ""))
+        load_config_from_dict(parse_toml(text, ""))
 
 
 def test_an_error_in_an_aliased_section_names_its_line(write):
     with pytest.raises(ConfigError, match=r'line 8: unknown key .*did you mean "momentum"'):
-        load(write(COMMON + '[optimizer]\nkind = "sgd"\nmomentun = 0.9'))
+        load_config(write(COMMON + '[optimizer]\nkind = "sgd"\nmomentun = 0.9'))
 
 
 def test_the_schema_accepts_the_aliases():
-    schema = file_schema()
+    schema = config_json_schema()
     for alias in ("optimizer", "regularizer"):
         assert schema["patternProperties"][f"^{alias}$"] == schema["properties"][british(alias)]
     assert '{"const": "quantize"}' in json.dumps(schema["properties"]["exchange"]["oneOf"])
@@ -105,5 +115,5 @@ def test_the_schema_accepts_the_aliases():
 )
 def test_diloco_and_local_sgd_as_sync_kinds_get_a_hint(write, kind, hint):
     with pytest.raises(ConfigError, match='did you mean "average"') as error:
-        load(write(f'{COMMON}[[sync]]\nkind = "{kind}"'))
+        load_config(write(f'{COMMON}[[sync]]\nkind = "{kind}"'))
     assert hint in str(error.value)

@@ -13,12 +13,18 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from hpctrain.cli.main import app
-from hpctrain.clock import Clock
-from hpctrain.config.loader import Loaded, file_schema, from_mapping, load, parse_overrides
-from hpctrain.config.toml_write import to_toml, toml_value
+from hpctrain.clock import TrainingClock
+from hpctrain.config.loader import (
+    LoadedConfig,
+    config_json_schema,
+    load_config,
+    load_config_from_dict,
+    parse_overrides,
+)
+from hpctrain.config.toml_write import config_to_toml, format_toml_value
 from hpctrain.config_base import Train
 from hpctrain.errors import ConfigError
-from hpctrain.runs.file_formats import signed
+from hpctrain.runs.file_formats import add_version_header
 
 MINIMAL = """
 [data]
@@ -44,16 +50,16 @@ def write(tmp_path: Path):
 
 def error_of(source: Path | None, *overrides: str) -> str:
     with pytest.raises(ConfigError) as caught:
-        load(source, overrides)
+        load_config(source, overrides)
     return str(caught.value)
 
 
-def origin(loaded: Loaded, key: str) -> str:
-    return next(where for name, _, where in loaded.rows() if name == key)
+def origin(loaded: LoadedConfig, key: str) -> str:
+    return next(where for name, _, where in loaded.iter_values_with_origins() if name == key)
 
 
 def test_embedded_run_is_valid_and_leaves_the_transport_open():
-    run = load(None).run
+    run = load_config(None).run
     assert run.name == "digits"
     assert run.exchange.dense_backend == "auto"
 
@@ -65,10 +71,10 @@ def test_embedded_run_is_valid_and_leaves_the_transport_open():
 def test_a_default_that_release_0_1_0_wrote_into_a_run_folder_is_still_a_default(
     write, release, first_line, meant
 ):
-    text = to_toml(load(write(MINIMAL), ["exchange.dense_backend=horovod"]).run)
-    assert load(write(text)).run.exchange.dense_backend == "horovod"  # a person's own file
+    text = config_to_toml(load_config(write(MINIMAL), ["exchange.dense_backend=horovod"]).run)
+    assert load_config(write(text)).run.exchange.dense_backend == "horovod"  # a person's own file
     write(json.dumps({"versions": {"hpctrain": release}}), "env.json")
-    resumed = load(write(first_line + text, "config.toml")).run
+    resumed = load_config(write(first_line + text, "config.toml")).run
     assert resumed.exchange.dense_backend == meant
 
 
@@ -87,31 +93,31 @@ kind = "average"
     )
     assert "put it last" in error_of(write(text))
     write("{}", "env.json")
-    for saved in (text, signed(text)):
-        assert len(load(write(saved, "config.toml")).run.sync) == 2
+    for saved in (text, add_version_header(text)):
+        assert len(load_config(write(saved, "config.toml")).run.sync) == 2
 
 
 def test_every_resolved_run_reads_back_equal(write):
     for source in [None, write(MINIMAL)]:
-        run = load(source).run
-        again = load(write(to_toml(run), "again.toml")).run
+        run = load_config(source).run
+        again = load_config(write(config_to_toml(run), "again.toml")).run
         assert again == run
 
 
 def test_the_config_command_prints_a_loadable_file(write):
     printed = CliRunner().invoke(app, ["config"]).stdout
-    assert load(write(printed, "mine.toml")).run.name == "mine"
+    assert load_config(write(printed, "mine.toml")).run.name == "mine"
     named = CliRunner().invoke(app, ["config", "--set", "name=kept"]).stdout
-    assert load(write(named, "mine.toml")).run.name == "kept"
+    assert load_config(write(named, "mine.toml")).run.name == "kept"
     # All kinds of [lr] have the same keys, so those of the file stay.
-    scaled = load(write(printed), ["lr.kind=sqrt", "lr.reference_batch=64"]).run
+    scaled = load_config(write(printed), ["lr.kind=sqrt", "lr.reference_batch=64"]).run
     assert (scaled.lr.kind, scaled.lr.base) == ("sqrt", 0.1)
 
 
 def test_precedence_is_defaults_base_file_set(write, tmp_path):
     write(MINIMAL + "[batch]\nbatch_global = 10\nmicro_batch = 5\n", "base.toml")
     path = write('base = "base.toml"\nseed = 3\n[batch]\nbatch_global = 20\n', "top.toml")
-    loaded = load(path, ["lr.base=0.5"])
+    loaded = load_config(path, ["lr.base=0.5"])
     assert (loaded.run.batch.batch_global, loaded.run.batch.micro_batch) == (20, 5)
     assert loaded.run.lr.base == 0.5
     assert loaded.run.name == "top"
@@ -124,7 +130,7 @@ def test_precedence_is_defaults_base_file_set(write, tmp_path):
 def test_a_changed_kind_replaces_the_table_of_the_base(write):
     write(MINIMAL.replace('kind = "mlp"', 'kind = "cnn"\nchannels = [4]'), "base.toml")
     path = write('base = "base.toml"\n[model]\nkind = "mlp"\n', "top.toml")
-    assert load(path).run.model.kind == "mlp"
+    assert load_config(path).run.model.kind == "mlp"
 
 
 def test_circle_of_bases_is_refused(write):
@@ -143,16 +149,16 @@ def test_missing_file_names_the_nearest(write, tmp_path):
 @pytest.mark.parametrize("name", ["Müller.toml", "数据.toml", "_try.toml", "(2) my.toml"])
 def test_a_run_may_be_called_anything_and_its_folder_is_the_same_either_way(write, name):
     path = write(MINIMAL, name)
-    by_file = load(path).run.name
+    by_file = load_config(path).run.name
     assert by_file.isascii()
-    assert load(write(MINIMAL), [f"name={path.stem}"]).run.name == by_file
+    assert load_config(write(MINIMAL), [f"name={path.stem}"]).run.name == by_file
     assert "name names a folder" in error_of(path, "name=runs/a").replace(' = "runs/a":', "")
 
 
 def test_a_byte_order_mark_is_skipped_and_another_encoding_named(tmp_path):
     path = tmp_path / "a.toml"
     path.write_text(MINIMAL, "utf-8-sig")
-    assert load(path).run.name == "a"
+    assert load_config(path).run.name == "a"
     path.write_text(MINIMAL, "utf-16")
     assert "not UTF-8" in error_of(path)
 
@@ -176,7 +182,7 @@ def test_common_typos_get_a_correction(write, override, message):
 
 def test_string_keys_accept_numbers_and_durations_accept_clock_times(write):
     path = write(MINIMAL + "[checkpoint]\nevery_s = 01:30:00\n")
-    run = load(path, ["name=4711", "data.root=2024.10"]).run
+    run = load_config(path, ["name=4711", "data.root=2024.10"]).run
     assert (run.name, run.data.root, run.checkpoint.every_s) == ("4711", "2024.10", 5400.0)
 
 
@@ -242,7 +248,7 @@ def test_a_missing_kind_and_a_scalar_for_a_section_are_reported(write):
 def test_two_lengths_in_one_layer_are_refused_and_a_later_layer_replaces_the_length(write):
     path = write(MINIMAL.replace("epochs = 1", "epochs = 1\nsteps = 3"))
     assert "exactly one of epochs, samples, steps" in error_of(path)
-    train = load(write(MINIMAL), ["train.steps=3"]).run.train
+    train = load_config(write(MINIMAL), ["train.steps=3"]).run.train
     assert (train.epochs, train.steps) == (None, 3)
 
 
@@ -250,13 +256,13 @@ def test_two_lengths_in_one_layer_are_refused_and_a_later_layer_replaces_the_len
 def test_a_held_out_file_replaces_the_fraction_of_an_earlier_layer(kind, write):
     data = f'kind = "{kind}"\ntrain = "a"\ntest_fraction = 0.05'
     path = write(MINIMAL.replace('kind = "digits"', data))
-    assert load(path, ["data.test=b"]).run.data.test == "b"
+    assert load_config(path, ["data.test=b"]).run.data.test == "b"
 
 
 @pytest.mark.parametrize(("batch", "total"), [(32, 2880), (64, 2880), (80, 2880), (500, 5760)])
 def test_a_length_in_steps_counts_the_short_last_batch_of_each_epoch(batch, total):
     steps = 60 if batch == 500 else 30 * -(-96 // batch)
-    assert Clock.of(Train(steps=steps), 96, batch).total_samples == total
+    assert TrainingClock.from_config(Train(steps=steps), 96, batch).total_samples == total
 
 
 def test_impossible_combinations_are_refused(write):
@@ -276,9 +282,11 @@ def test_impossible_combinations_are_refused(write):
 
 def test_a_renamed_key_is_accepted_and_shown_under_its_new_name(write):
     path = write(MINIMAL.replace("epochs = 1", 'epochs = 1\nautocast = "bfloat16"'))
-    assert ("train.precision", '"bfloat16"', str(path)) in load(path).rows()
-    assert load(path, ["train.precision=tf32"]).run.train.precision == "tf32"
-    assert load(path, ["train.autocast=off"]).run.train.precision == "float32"
+    assert ("train.precision", '"bfloat16"', str(path)) in load_config(
+        path
+    ).iter_values_with_origins()
+    assert load_config(path, ["train.precision=tf32"]).run.train.precision == "tf32"
+    assert load_config(path, ["train.autocast=off"]).run.train.precision == "float32"
     assert 'train.precision = "fp16"' in error_of(path, "train.autocast=fp16")
 
 
@@ -335,8 +343,8 @@ def test_a_batch_policy_that_does_not_fit_is_refused(write, overrides, parts):
     ],
 )
 def test_a_batch_policy_that_fits_reads_back_equal(write, overrides):
-    run = load(write(MINIMAL), overrides).run
-    assert load(write(to_toml(run), "again.toml")).run == run
+    run = load_config(write(MINIMAL), overrides).run
+    assert load_config(write(config_to_toml(run), "again.toml")).run == run
 
 
 def test_two_errors_are_both_reported(write):
@@ -358,20 +366,20 @@ def test_a_malformed_override_shows_the_expected_form(text):
 def test_mapping_is_validated_like_a_file():
     tree = {"data": {"kind": "digits"}, "model": {"kind": "mlp"}, "lr": {"base": 0.1},
             "train": {"steps": 2}}  # fmt: skip
-    assert from_mapping(tree).run.train.steps == 2
+    assert load_config_from_dict(tree).run.train.steps == 2
     with pytest.raises(ConfigError, match="table lr is missing"):
-        from_mapping({key: tree[key] for key in ("data", "model", "train")})
+        load_config_from_dict({key: tree[key] for key in ("data", "model", "train")})
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_any_text_survives_as_a_toml_value(text):
     from hpctrain.config.loader import tomllib
 
-    assert tomllib.loads(f"v = {toml_value(text)}")["v"] == text
+    assert tomllib.loads(f"v = {format_toml_value(text)}")["v"] == text
 
 
 def test_schema_describes_every_key_and_allows_base():
-    schema = file_schema()
+    schema = config_json_schema()
     assert "base" in schema["properties"]
     undocumented = [
         f"{name}.{key}"
@@ -400,6 +408,6 @@ def test_check_runs_without_a_launcher(write):
 
 
 def test_every_key_has_a_description():
-    for name, definition in file_schema()["$defs"].items():
+    for name, definition in config_json_schema()["$defs"].items():
         for key, descriptions in definition["properties"].items():
             assert descriptions.get("description"), f"{name}.{key}"

@@ -9,11 +9,11 @@ import types
 from pathlib import Path
 
 import pytest
-from contract.own import checks_of
+from contract.own import collect_checks
 
 from hpctrain.batch import CustomBatch
-from hpctrain.config.loader import file_schema, from_mapping, load
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import config_json_schema, load_config, load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -51,7 +51,7 @@ def tree_with(where: str) -> dict:
 
 @pytest.mark.parametrize("kind", ["mine:Halfway", "mine:Doubling", "mine:Lasso"])
 def test_the_contract_holds_for_the_examples(kind):
-    for check in checks_of(kind, "").values():
+    for check in collect_checks(kind, "").values():
         check()
 
 
@@ -74,9 +74,9 @@ def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
 
 @pytest.mark.parametrize("where", METHODS)
 def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, user_module):
-    run = from_mapping(tree_with(where)).run
-    (tmp_path / "config.toml").write_text(to_toml(run))
-    again = load(tmp_path / "config.toml").run
+    run = load_config_from_dict(tree_with(where)).run
+    (tmp_path / "config.toml").write_text(config_to_toml(run))
+    again = load_config(tmp_path / "config.toml").run
     assert again == run
     config = getattr(again, where)
     tree = METHODS[where]
@@ -88,9 +88,9 @@ def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, user_module):
 
 def test_in_python_the_class_is_the_table(user_module):
     custom = user_module.Vote(strength=0.5)
-    run = from_mapping(TREE | {"exchange": custom}).run
+    run = load_config_from_dict(TREE | {"exchange": custom}).run
     assert run.exchange is custom
-    assert 'kind = "mine:Vote"' in to_toml(run)
+    assert 'kind = "mine:Vote"' in config_to_toml(run)
 
 
 @pytest.mark.parametrize(
@@ -119,11 +119,11 @@ class Named(Vote):
 '''
     exec(source, vars(user_module))
     with pytest.raises(ConfigError, match=re.escape(message)):
-        from_mapping(TREE | {"exchange": table})
+        load_config_from_dict(TREE | {"exchange": table})
 
 
 def test_an_editor_takes_the_keys_of_any_class():
-    schema = file_schema()
+    schema = config_json_schema()
     for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegulariserTable"):
         assert schema["$defs"][name]["additionalProperties"] is True
     assert schema["$defs"]["Dense"]["additionalProperties"] is False
@@ -131,9 +131,9 @@ def test_an_editor_takes_the_keys_of_any_class():
 
 def test_a_batch_policy_may_be_a_function_which_is_looked_for_when_training_starts():
     table = {"kind": "nobody_has_this:make", "batch_max": 512}
-    policy = from_mapping(TREE | {"batch": table | {"args": {"every": 3}}}).run.batch
+    policy = load_config_from_dict(TREE | {"batch": table | {"args": {"every": 3}}}).run.batch
     assert isinstance(policy, CustomBatch)
     with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
         policy.build()
     with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
-        from_mapping(TREE | {"batch": table | {"patience": 3}})
+        load_config_from_dict(TREE | {"batch": table | {"patience": 3}})

@@ -30,28 +30,28 @@ from torch import nn
 from trained import trained
 
 import hpctrain
-from hpctrain.analysis.plan.cost_model import parse_link, read_doctor
-from hpctrain.analysis.publish import Tracker, publish
-from hpctrain.analysis.report.run_comparison import as_text, compare
+from hpctrain.analysis.plan.cost_model import parse_link, read_doctor_report
+from hpctrain.analysis.publish import ExperimentTracker, publish_run
+from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.batch.replay_policy import read_plan
-from hpctrain.config.loader import load as load_config
+from hpctrain.config.loader import load_config as load_config
 from hpctrain.data import ArrayFiles, CifarBinary, Idx, ImageFolder, Libsvm, Text
 from hpctrain.data.sources import digits
 from hpctrain.doctor import filesystem_type, job_allocation
 from hpctrain.errors import HpctrainError
 from hpctrain.launch import container_image, job_monitor, job_spec
 from hpctrain.launch.site_profile import load_site
-from hpctrain.launch.sweep_grid import expand
-from hpctrain.models.warm_start import start_from
+from hpctrain.launch.sweep_grid import expand_grid
+from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs import environment, legacy_config, status_text
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.file_formats import require_known_run
-from hpctrain.runs.lock.owner import Holder
+from hpctrain.runs.file_formats import check_run_formats
+from hpctrain.runs.lock.owner import LockOwner
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.transport import hierarchy, numa
-from hpctrain.units import option_seconds, seconds
+from hpctrain.units import parse_duration_option, parse_seconds
 
 MORE = int(os.environ.get("HPCTRAIN_MISTAKES", "1"))
 LIMIT_S = 2.0
@@ -268,7 +268,7 @@ def test_the_digits(tmp_path, monkeypatch):
 
     def use(content: bytes) -> None:
         digits._FILE.write_bytes(content)
-        digits._read.__wrapped__()
+        digits._read_digits.__wrapped__()
 
     try_all(mutate, sample, use, 40)
 
@@ -293,32 +293,32 @@ def run(tmp_path_factory):
     return folder
 
 
-class NullListener(Tracker):
-    def begin(self, name: str, settings: dict[str, str], known: str | None) -> str:
+class NullListener(ExperimentTracker):
+    def start_run(self, name: str, settings: dict[str, str], known: str | None) -> str:
         return known or "new"
 
-    def send(self, points: list[Any]) -> None:
+    def log_metrics(self, points: list[Any]) -> None:
         for point in points:
             assert isinstance(point.step, int)
 
-    def end(self, state: str) -> None:
+    def end_run(self, state: str) -> None:
         pass
 
 
 def read_run_folder(run: Path) -> None:
     """Call everything that reads a run directory without changing what training needs."""
     for item in (
-        require_known_run,
-        status_text.status,
-        status_text.evaluated,
-        job_monitor.frame,
-        lambda run: as_text(*compare([load_history(run)])),
-        lambda run: publish(run, "mlflow", NullListener()),
+        check_run_formats,
+        status_text.format_status,
+        status_text.read_last_evaluation,
+        job_monitor.render_watch_screen,
+        lambda run: format_text_table(*build_comparison_table([load_history(run)])),
+        lambda run: publish_run(run, "mlflow", NullListener()),
         lambda run: load_config(run / "config.toml"),
         lambda run: read_plan(run / "batch_plan.jsonl"),
-        lambda run: environment.data_files(run / "env.json"),
+        lambda run: environment.read_data_entry(run / "env.json"),
         lambda run: legacy_config.drop_old_defaults(run / "config.toml", "", {"exchange": {}}),
-        lambda run: Holder.read(run / "claims/00000001/owner.json"),
+        lambda run: LockOwner.from_file(run / "claims/00000001/owner.json"),
     ):
         with suppress(HpctrainError):
             item(run)
@@ -337,7 +337,7 @@ def read_run_folder(run: Path) -> None:
     ],
 )
 def test_a_run_folder(run, name, change, monkeypatch):
-    monkeypatch.setattr(job_monitor, "here", lambda: None)
+    monkeypatch.setattr(job_monitor, "detect_scheduler", lambda: None)
     file = run / name
     sample = file.read_bytes()
 
@@ -351,12 +351,12 @@ def test_a_run_folder(run, name, change, monkeypatch):
 
 @pytest.mark.parametrize("name", ["manifest.json", "state.json", "replicated.safetensors"])
 def test_a_checkpoint(run, name):
-    folder = manifest.checkpoints(run / "checkpoints")[0]
+    folder = manifest.list_checkpoints(run / "checkpoints")[0]
     file, sample = folder / name, (folder / name).read_bytes()
 
     def use(content: bytes) -> None:
         file.write_bytes(content)
-        restore.load(manifest.verify(folder).path, 0, 1)
+        restore.load_states(manifest.verify_checkpoint(folder).path, 0, 1)
 
     try_all(mutate if name.endswith("s") else mutate_json, sample, use, 60)
     file.write_bytes(sample)
@@ -369,7 +369,7 @@ def test_weights_to_start_from(tmp_path):
     def use(content: bytes) -> None:
         file.unlink()
         file.write_bytes(content)
-        start_from(module, file)
+        load_initial_weights(module, file)
 
     try_all(mutate, file.read_bytes(), use, 100)
 
@@ -397,19 +397,22 @@ def test_configuration_files(tmp_path):
 OPTIONS: dict[str, tuple[str, Callable[[str], object]]] = {
     "--set": ("lr.base=0.1", lambda text: load_config(None, [text])),
     "--set of a list": ("model.channels=[16, 32]", lambda text: load_config(None, [text])),
-    "--time": ("1-02:30:00", job_spec.parse_limit),
-    "--time with a unit": ("90.5m", job_spec.parse_limit),
-    "--signal-lead": ("90s", lambda text: option_seconds("--signal-lead", text)),
+    "--time": ("1-02:30:00", job_spec.parse_time_limit),
+    "--time with a unit": ("90.5m", job_spec.parse_time_limit),
+    "--signal-lead": ("90s", lambda text: parse_duration_option("--signal-lead", text)),
     "--mem": ("64 GiB", job_spec.parse_memory),
     "--seeds": ("1,2,5-7", job_spec.parse_seeds),
     "--env": ("A=b", lambda text: job_spec.parse_environment([text])),
-    "--launcher": ("srun --mpi='a b'", lambda text: job_spec.parse_words("--launcher", text)),
-    "--grid": ("lr.base=0.1,[1, 2],'a,b'", lambda text: expand([text], (1, 2))),
+    "--launcher": (
+        "srun --mpi='a b'",
+        lambda text: job_spec.split_command_line("--launcher", text),
+    ),
+    "--grid": ("lr.base=0.1,[1, 2],'a,b'", lambda text: expand_grid([text], (1, 2))),
     "--link": ("25gbit,2us", parse_link),
-    "groups": ("nodes:2", lambda text: SOME.groups(text)),
+    "groups": ("nodes:2", lambda text: SOME.group_ranks(text)),
 }
-SOME = hierarchy.Levels(
-    hierarchy.Topology.from_labels("aabb"), hierarchy.Switches(None, "none"), (0, 0, None, 1)
+SOME = hierarchy.Hierarchy(
+    hierarchy.Topology.from_labels("aabb"), hierarchy.SwitchPaths(None, "none"), (0, 0, None, 1)
 )
 
 
@@ -424,7 +427,7 @@ def test_durations():
         try_all(
             mutate,
             sample.encode(),
-            lambda text: seconds(text.decode(errors="replace")),
+            lambda text: parse_seconds(text.decode(errors="replace")),
             150,
             (ValueError,),
         )
@@ -459,12 +462,12 @@ def test_scheduler_output(tmp_path, monkeypatch):
 
     def doctor(text: str) -> None:
         (tmp_path / "doctor.json").write_text(text)
-        read_doctor(tmp_path / "doctor.json")
+        read_doctor_report(tmp_path / "doctor.json")
 
     def hosts(text: str) -> None:
         (tmp_path / "nodes").write_text(text, errors="surrogateescape")
         names = {"PBS_JOBID": "1", "PBS_NODEFILE": str(tmp_path / "nodes")}
-        assert answered("", lambda: job_allocation.find(names))
+        assert answered("", lambda: job_allocation.detect_job_allocation(names))
 
     def answered(text: str, use: Callable[[], object]) -> object:
         done = subprocess.CompletedProcess([], 0, text, "")
@@ -474,19 +477,23 @@ def test_scheduler_output(tmp_path, monkeypatch):
 
     def scheduler(name: str) -> None:
         item = SCHEDULERS[name]
-        item.queued("12")
-        item.mine()
-        item.waiting("fit", "")
-        list(item.profile({})[1])
+        item.describe_job("12")
+        item.list_user_jobs()
+        item.list_pending_jobs("fit", "")
+        list(item.inspect_site({})[1])
 
     def switches(text: str) -> None:
         result = {**address, "SLURM_TOPOLOGY_ADDR": text, "SLURMD_NODENAME": "a"}
         hierarchy.find_switches(
-            [hierarchy.Address.of("a", result)], hierarchy.Topology.from_labels("a")
+            [hierarchy.SlurmTopologyAddress.from_env("a", result)],
+            hierarchy.Topology.from_labels("a"),
         )
 
     as_text: list[tuple[str, Callable[[str], object]]] = [
-        ("1-00:10:05", lambda text: answered(text, lambda: job_allocation.find(slurm))),
+        (
+            "1-00:10:05",
+            lambda text: answered(text, lambda: job_allocation.detect_job_allocation(slurm)),
+        ),
         (
             "12 12 RUNNING, start 2026-01-01T00:00:00, None\n",
             lambda text: answered(text, lambda: scheduler("slurm")),
@@ -495,16 +502,21 @@ def test_scheduler_output(tmp_path, monkeypatch):
         ("s.a", switches),
         (
             "/dev/sda1 /a\\040b ext4 rw 0 0\n",
-            lambda text: filesystem_type.type_of(Path("/a"), text),
+            lambda text: filesystem_type.find_filesystem_type(Path("/a"), text),
         ),
-        ("0-3,8", numa.cores_in),
+        ("0-3,8", numa.parse_cpu_list),
         ("node1\nnode1\nnode2\n", hosts),
     ]
     as_json: list[tuple[object, Callable[[str], object]]] = [
-        (QSTAT, lambda text: answered(text, lambda: job_allocation.find({"PBS_JOBID": "1.a"}))),
+        (
+            QSTAT,
+            lambda text: answered(
+                text, lambda: job_allocation.detect_job_allocation({"PBS_JOBID": "1.a"})
+            ),
+        ),
         (QSTAT, lambda text: answered(text, lambda: scheduler("pbs"))),
         (DOCTOR, doctor),
-        ({"data": {"attributes": {"labels": {"a": "b"}}}}, container_image._labels_of),
+        ({"data": {"attributes": {"labels": {"a": "b"}}}}, container_image._parse_labels),
     ]
     for sample, use in as_text:
         try_all(mutate, sample.encode(), lambda t, u=use: u(t.decode(errors="replace")), 80)

@@ -13,11 +13,11 @@ import torch
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config import example_configs
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.config_base import load_function
 from hpctrain.data import ArrayFiles, ImageFolder, NamedColumns, Text
-from hpctrain.data.dataset_registry import NOVELS, NOVELS_FILES, PUBLISHED
-from hpctrain.data.required_files import data_set_of
+from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES
+from hpctrain.data.required_files import registered_dataset_name
 from hpctrain.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -41,23 +41,23 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert run_command_line(["config", "--example", path.stem]) == 0
     text = capsys.readouterr().out
     Path(path.name).write_text(text)
-    run = load(path.name).run
-    assert run == load(path).run
+    run = load_config(path.name).run
+    assert run == load_config(path).run
     comments = {line for line in path.read_text().splitlines() if "#" in line}
     assert comments <= set(text.splitlines())
 
-    name = data_set_of(run.data)
+    name = registered_dataset_name(run.data)
     assert (name is None) == (run.data.kind in ("digits", "synthetic"))
     if name:
-        assert run.data.missing().endswith(f"\n  hpctrain data {name}")
+        assert run.data.describe_missing_files().endswith(f"\n  hpctrain data {name}")
         with pytest.raises(DataError, match=f"\n  hpctrain data {name}$"):
-            run.data.files()
-        touch(*(NOVELS_FILES if name == NOVELS else [f.path for f in PUBLISHED[name].files]))
-    assert run.data.missing() is None
+            run.data.find_files()
+        touch(*(NOVELS_FILES if name == NOVELS else [f.path for f in DATASETS[name].files]))
+    assert run.data.describe_missing_files() is None
 
 
 def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
-    monkeypatch.setattr(example_configs, "FOLDER", tmp_path)
+    monkeypatch.setattr(example_configs, "EXAMPLES_DIR", tmp_path)
     Path("a.toml").write_text(
         '# A.\n[model]\nkind = "cnn"\nhidden = 3  # gone\n[train]\nepochs = 1\n'
         "# kept\nthreads = 2\n[[sync]]\nevery = 1\n"
@@ -66,7 +66,7 @@ def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
         '# B.\nbase = "a.toml"  # a\n\n# why\n[model]\nkind = "mlp"\nwidths = [\n  1,  # first\n]\n'
         "[train]\nsteps = 2\n[[sync]]\nevery = 2\n[[sync]]\nevery = 3\n# last\n"
     )
-    assert example_configs.example_text("b") == (
+    assert example_configs.render_example("b") == (
         "# B.\n#\n# The settings of a are included:\n# A.\n\n"
         '# why\n[model]\nkind = "mlp"\nwidths = [\n  1,  # first\n]\n\n'
         "[train]\n# kept\nthreads = 2\nsteps = 2\n\n"
@@ -86,7 +86,7 @@ def test_the_list_has_every_example_with_its_data_set(capsys):
     [(["flagshp"], "did you mean flagship?"), (["digits", "--set", "seed=1"], "Save the example")],
 )
 def test_a_wrong_request_prints_no_example(argv, message, capfd, monkeypatch):
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(["config", "--example", *argv]) == 2
     output = capfd.readouterr()
     assert not output.out
@@ -111,10 +111,12 @@ def test_check_warns_of_missing_data_without_torch():
 def test_missing_data_are_looked_for_in_the_environment_of_the_job(tmp_path):
     data = Text(train="text/tinyshakespeare.txt")
     environment = {"HPCTRAIN_DATA": str(tmp_path / "my data")}
-    assert data.missing(environment).endswith(f"tinyshakespeare --root '{tmp_path}/my data'")
+    assert data.describe_missing_files(environment).endswith(
+        f"tinyshakespeare --root '{tmp_path}/my data'"
+    )
     touch("my data/text/tinyshakespeare.txt.gz")
-    assert data.missing(environment) is None
-    assert data.missing({}) is not None
+    assert data.describe_missing_files(environment) is None
+    assert data.describe_missing_files({}) is not None
 
 
 @pytest.mark.parametrize(
@@ -146,7 +148,7 @@ def test_missing_user_files_are_reported_without_a_download_command(data):
 )
 def test_only_a_valid_spelling_is_advised(key, typed_name, advice):
     with pytest.raises(ConfigError) as error:
-        load(None, [f"{key}={typed_name}"])
+        load_config(None, [f"{key}={typed_name}"])
     message = str(error.value).partition(f'"{typed_name}"')[2]
     assert f'"{advice}' in message if advice else "write" not in message
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config_base import functions_from_elsewhere, load_function
+from hpctrain.config_base import find_external_functions, load_function
 from hpctrain.errors import ConfigError
 
 
@@ -73,6 +73,6 @@ def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):
         "optimiser": {"kind": "torch.optim:RMSprop", "group": [{}, {"kind": "nobodys:x"}]},
         "lr": {"schedule": "cosine"},
     }
-    names = list(functions_from_elsewhere(tree, near))
+    names = list(find_external_functions(tree, near))
     assert names[0].startswith('optimiser.kind = "torch.optim:RMSprop" (/')
     assert names[1:] == ['optimiser.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']

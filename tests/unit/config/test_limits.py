@@ -16,8 +16,8 @@ from data_files import load as load_data
 from hpctrain.batch.replay_policy import MAX_PLAN_BYTES
 from hpctrain.cli import options as cli_options
 from hpctrain.config import size_limits
-from hpctrain.config.loader import from_mapping, load, parse_overrides
-from hpctrain.config.toml_read import parse
+from hpctrain.config.loader import load_config, load_config_from_dict, parse_overrides
+from hpctrain.config.toml_read import parse_toml
 from hpctrain.config_base import MAX_THREADS
 from hpctrain.data import Libsvm, NamedColumns, file_io
 from hpctrain.data.sources import (
@@ -34,41 +34,41 @@ from hpctrain.launch.pip_requirements import MAX_REQUIREMENTS_BYTES
 from hpctrain.launch.site_profile import load_site
 from hpctrain.runs import bounded_read
 from hpctrain.runs.metrics import name_checks
-from hpctrain.units import memory_text, seconds
+from hpctrain.units import format_memory, parse_seconds
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "limits.md"
 LIMITS = {
-    "size of a TOML file": memory_text(size_limits.MAX_TOML_BYTES),
+    "size of a TOML file": format_memory(size_limits.MAX_TOML_BYTES),
     "files in a chain": size_limits.MAX_BASE_FILES,
     "nesting": size_limits.MAX_DEPTH,
     "digits": size_limits.MAX_DIGITS,
     "characters of one `--set`": size_limits.MAX_SET_CHARACTERS,
     "`train.threads`": MAX_THREADS,
-    "size of the file that `batch": memory_text(MAX_PLAN_BYTES),
+    "size of the file that `batch": format_memory(MAX_PLAN_BYTES),
     "mistakes": size_limits.MAX_LISTED_MISTAKES,
-    "size of a CSV": memory_text(chunked_text_reader.MAX_FILE_BYTES),
-    "length of a line in such": memory_text(chunked_text_reader.MAX_LINE_BYTES),
+    "size of a CSV": format_memory(chunked_text_reader.MAX_FILE_BYTES),
+    "length of a line in such": format_memory(chunked_text_reader.MAX_LINE_BYTES),
     "columns": csv_sniffer.MAX_COLUMNS,
     "characters of a cell": tabular.MAX_CELL_CHARACTERS,
     "categories": categorical_columns.MAX_CATEGORIES,
     "classes of a table": tabular.MAX_CLASSES,
     "magnitude": tabular.MAX_MAGNITUDE,
     "features": libsvm_parser.MAX_FEATURES,
-    "classes of a LIBSVM": libsvm._MOST_CLASSES,
+    "classes of a LIBSVM": libsvm._MAX_CLASSES,
     "counts": submit_options.MAX_COUNT,
     "runs": sweep_grid.MAX_RUNS,
     "bytes in the folder name": sweep_grid.MAX_NAME_BYTES,
     "days": job_spec.MAX_TIME_DAYS,
-    "seconds of `--signal-lead`": job_spec.MAX_LEAD_S,
-    "characters of `--queue`": submit_options.MAX_WORD,
+    "seconds of `--signal-lead`": job_spec.MAX_SIGNAL_LEAD_S,
+    "characters of `--queue`": submit_options.MAX_DIRECTIVE_LENGTH,
     "`verify --ranks`": cli_options.MAX_LOCAL_RANKS,
     "ranks that `plan`": cli_options.MAX_PLANNED_RANKS,
     "seconds of `--every`": cli_options.MAX_INTERVAL_S,
-    "size of the file of `--req": memory_text(MAX_REQUIREMENTS_BYTES),
+    "size of the file of `--req": format_memory(MAX_REQUIREMENTS_BYTES),
     "metric names": name_checks.MAX_NAMES,
     "characters of a metric": name_checks.MAX_NAME_LENGTH,
-    "size of a JSON file": memory_text(bounded_read.MAX_JSON_BYTES),
-    "length of a line in `metrics": memory_text(bounded_read.MAX_JSON_BYTES),
+    "size of a JSON file": format_memory(bounded_read.MAX_JSON_BYTES),
+    "length of a line in `metrics": format_memory(bounded_read.MAX_JSON_BYTES),
 }
 """The beginning of each row of the page, and its limit."""
 GOOD = 'data.kind = "synthetic"\nmodel.kind = "mlp"\nlr.base = 0.1\ntrain.steps = 2\n'
@@ -88,7 +88,7 @@ def sparse_file(path: Path, n_bytes: int) -> Path:
     return path
 
 
-@pytest.mark.parametrize("read", [load, load_site])
+@pytest.mark.parametrize("read", [load_config, load_site])
 def test_a_toml_file_must_be_small_and_have_an_end(read, tmp_path):
     os.mkfifo(tmp_path / "pipe.toml")
     (tmp_path / "device.toml").symlink_to(os.devnull)
@@ -107,18 +107,18 @@ def test_a_pipe_is_read_up_to_the_limit():
         with open(reader):
             return read(Path(f"/dev/fd/{reader}"))
 
-    assert read_pipe(load).run.train.steps == 2
-    with pytest.raises(bounded_read.RefusedFile, match="larger than 10 B"):
-        read_pipe(lambda path: bounded_read.read_small(path, 10, pipe=True))
+    assert read_pipe(load_config).run.train.steps == 2
+    with pytest.raises(bounded_read.RejectedFileError, match="larger than 10 B"):
+        read_pipe(lambda path: bounded_read.read_bounded(path, 10, pipe=True))
 
 
 def test_a_chain_of_base_files(tmp_path):
     (tmp_path / "0.toml").write_text(GOOD)
     for number in range(1, 34):
         (tmp_path / f"{number}.toml").write_text(f'base = "{number - 1}.toml"')
-    assert load(tmp_path / "32.toml").run.lr.base == 0.1
+    assert load_config(tmp_path / "32.toml").run.lr.base == 0.1
     with pytest.raises(ConfigError, match=r"33\.toml: its chain of base files is longer than 32"):
-        load(tmp_path / "33.toml")
+        load_config(tmp_path / "33.toml")
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_a_chain_of_base_files(tmp_path):
     ],
 )
 def test_nesting(nested):
-    for read in (lambda text: parse(text, "my.toml"), lambda text: parse_overrides([text])):
+    for read in (lambda text: parse_toml(text, "my.toml"), lambda text: parse_overrides([text])):
         assert read(nested(32))
         for depth in (33, 5000):
             with pytest.raises(ConfigError, match="more than 32 levels"):
@@ -143,20 +143,20 @@ def test_a_dictionary_that_contains_itself():
     tree = {}
     tree["model"] = tree
     with pytest.raises(ConfigError, match="more than 32 levels"):
-        from_mapping(tree)
+        load_config_from_dict(tree)
 
 
 @pytest.mark.parametrize("number", ["1" + "0" * 100, "9" * 5000, "0x" + "f" * 5000], ids=len)
 def test_long_integers(number):
     with pytest.raises(ConfigError, match="more than 100 digits"):
-        parse(f"seed = {number}", "my.toml")
+        parse_toml(f"seed = {number}", "my.toml")
 
 
 def test_messages_stay_short(tmp_path):
     path = tmp_path / "my.toml"
     path.write_text(f'{GOOD}seed = "{"x" * 9000}"\n' + "".join(f"k{n} = 1\n" for n in range(300)))
     with pytest.raises(ConfigError, match="only the first 20 are listed") as caught:
-        load(path)
+        load_config(path)
     lines = str(caught.value).splitlines()
     assert len(lines) == 21
     assert max(map(len, lines)) < 500
@@ -165,22 +165,25 @@ def test_messages_stay_short(tmp_path):
 
 
 def test_options_name_their_limits():
-    submit_options.JobOptions(nodes=999_999, queue="q" * 128).check()
+    submit_options.JobOptions(nodes=999_999, queue="q" * 128).check_options()
     for refused, message in [
         (
-            submit_options.JobOptions(nodes=10**6).check,
+            submit_options.JobOptions(nodes=10**6).check_options,
             "--nodes 1000000: must be between 1 and 999,999",
         ),
-        (submit_options.JobOptions(queue="q" * 129).check, "at most 128 characters"),
+        (submit_options.JobOptions(queue="q" * 129).check_options, "at most 128 characters"),
         (lambda: job_spec.parse_seeds("0-999,1000"), "at most 1000"),
-        (lambda: job_spec.parse_limit("9" * 20 + "d"), "up to 366 days"),
-        (lambda: sweep_grid.expand(["name=" + "x" * 250])[0].folder(Path("a")), "255 bytes"),
+        (lambda: job_spec.parse_time_limit("9" * 20 + "d"), "up to 366 days"),
+        (
+            lambda: sweep_grid.expand_grid(["name=" + "x" * 250])[0].run_folder(Path("a")),
+            "255 bytes",
+        ),
     ]:
         with pytest.raises(UsageError, match=message):
             refused()
     assert len(job_spec.parse_seeds("0-998,1000")) == 1000
     with pytest.raises(ValueError, match="at most 12 digits"):
-        seconds("1" * 13)
+        parse_seconds("1" * 13)
 
 
 def table(folder: Path, rows: list[str], **keys):

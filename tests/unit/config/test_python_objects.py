@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.config.loader import from_mapping, load
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config_base import load_function
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.trainer.entrypoint import mpirun
+from hpctrain.trainer.entrypoint import format_mpirun_command
 
 
 def net(spec):
@@ -44,7 +44,7 @@ def load_with(**tables):
         "lr": {"base": 0.1},
         "train": {"epochs": 1},
     }
-    return from_mapping(tree | tables).run
+    return load_config_from_dict(tree | tables).run
 
 
 def test_functions_and_classes_are_written_down_by_name(tmp_path):
@@ -58,8 +58,8 @@ def test_functions_and_classes_are_written_down_by_name(tmp_path):
     assert load_function("model", run.model.kind, None) is net
     assert load_function("optimiser", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
     assert run.lr.schedule == run.evaluate.metrics == f"{__name__}:half"
-    (tmp_path / "run.toml").write_text(to_toml(run))
-    assert load(tmp_path / "run.toml").run == run
+    (tmp_path / "run.toml").write_text(config_to_toml(run))
+    assert load_config(tmp_path / "run.toml").run == run
 
 
 def test_values_of_python_and_its_libraries_are_plain_ones():
@@ -124,4 +124,4 @@ def test_tab_shows_what_there_is_to_call():
 def test_the_next_command_works_for_root_and_on_few_cores(user, cores, library, argv, monkeypatch):
     monkeypatch.setattr("os.getuid", lambda: user)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
-    assert mpirun(4, library) == argv
+    assert format_mpirun_command(4, library) == argv

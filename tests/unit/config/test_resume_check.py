@@ -9,33 +9,40 @@ import pytest
 from data_files import write_mnist
 from typer.testing import CliRunner
 
-from hpctrain.analysis.report.html_page import page
+from hpctrain.analysis.report.html_page import render_page
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.cli.main import app
-from hpctrain.config.loader import load
-from hpctrain.config.toml_write import to_toml
+from hpctrain.config.loader import load_config
+from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress=none"]
 
 
 def train(folder: Path, *settings: str) -> int:
-    loaded = load(None, [*SMALL, *settings])
-    options = Options(out=folder, resume="auto")
-    return run_threads(1, lambda comm: run_on(World(comm), loaded, options))[0].step
+    loaded = load_config(None, [*SMALL, *settings])
+    options = StartOptions(out=folder, resume="auto")
+    return run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
+        0
+    ].step
 
 
 def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for number, settings in enumerate(([*SMALL, "lr.base=0.01", "train.steps=300"], []), start=1):
-        options = Options(resume="auto", walltime_s=0.001)
-        run_threads(1, lambda comm, s=settings, o=options: run_on(World(comm), load(None, s), o))
-        saved = load("runs/digits-001/config.toml").run
+        options = StartOptions(resume="auto", walltime_s=0.001)
+        run_threads(
+            1,
+            lambda comm, s=settings, o=options: run_training(
+                ProcessGroupInfo(comm), load_config(None, s), o
+            ),
+        )
+        saved = load_config("runs/digits-001/config.toml").run
         assert (saved.lr.base, saved.model.kind, saved.train.steps) == (0.01, "mlp", 300)
         assert read_status(Path("runs/digits-001")).attempt == number
 
@@ -45,7 +52,7 @@ def test_a_run_writes_down_how_its_images_were_scaled(tmp_path, monkeypatch):
     images = write_mnist(tmp_path)["train-images-idx3-ubyte"]
     keys = ["data.kind=idx", f"data.root={tmp_path}"]
     assert train(tmp_path / "run", *keys) == 2
-    result = load(tmp_path / "run/config.toml").run.data
+    result = load_config(tmp_path / "run/config.toml").run.data
     assert [*result.mean, *result.std] == pytest.approx([images.mean() / 255, images.std() / 255])
     assert train(tmp_path / "run", *keys) == 2, "the same settings"
 
@@ -77,12 +84,12 @@ def test_changed_settings_are_reported_from_their_first_step_on(tmp_path, capsys
     train(run, "train.steps=4", "lr.base=0.05", "record.every_steps=1", "record.progress=plain")
     argv = "lr.base 0.1 -> 0.05, train.steps 2 -> 4 from step 3"
     assert argv in capsys.readouterr().out
-    assert f"changed      {argv}\n" in status_text.status(run)
-    assert argv in status_text.logs(run)
+    assert f"changed      {argv}\n" in status_text.format_status(run)
+    assert argv in status_text.tail_log(run)
     history = load_history(run)
     assert history.changes == [(3, argv)]
-    assert history.changed_at("samples") == [3 * 64]
-    assert f"dotted line: {argv.replace('>', '&gt;')}" in page([history], [""])
+    assert history.setting_change_positions("samples") == [3 * 64]
+    assert f"dotted line: {argv.replace('>', '&gt;')}" in render_page([history], [""])
 
     # What was trained since the checkpoint is lost, and with it the change.
     shutil.rmtree(run / "checkpoints/step-00000004")
@@ -110,10 +117,11 @@ def test_a_complete_run_refuses_other_settings(tmp_path, monkeypatch):
         with pytest.raises(UsageError, match="Give another folder"):
             raise done.exception
 
-    Path("digits.toml").write_text(to_toml(load(None, SMALL).run))
+    Path("digits.toml").write_text(config_to_toml(load_config(None, SMALL).run))
     started = []
     monkeypatch.setattr(
-        "hpctrain.launch.sweep._run", lambda argv, variables: started.append(argv[-2]) or 0
+        "hpctrain.launch.sweep._run_forwarding_signals",
+        lambda argv, variables: started.append(argv[-2]) or 0,
     )
     for steps, count in ((3, 1), (9, 2)):
         extra = [f"--set=train.steps={steps}", "--set=lr.base=0.01"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.config.loader import from_mapping, load
-from hpctrain.config.toml_read import line_of
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.config.toml_read import find_key_line
 from hpctrain.errors import ConfigError
 
 FILE = """[data]
@@ -77,7 +77,7 @@ def test_the_answer_names_the_line_and_what_to_write(tmp_path, right, typed, lin
     path = tmp_path / "a.toml"
     path.write_text(FILE.replace(right, typed, 1))
     with pytest.raises(ConfigError) as caught:
-        load(path)
+        load_config(path)
     message = str(caught.value)
     assert message.startswith(f"{path}, line {line}: " if line else f"{path}: "), message
     assert answer in message
@@ -89,11 +89,11 @@ def test_hints_for_set_and_dictionaries_give_the_full_key():
     with pytest.raises(
         ConfigError, match=r'--set: unknown key epochs; did you mean "train.epochs"'
     ):
-        load(None, ["epochs=3"])
+        load_config(None, ["epochs=3"])
     with pytest.raises(ConfigError, match="lr = 0.1: must be a table.* write lr.base = 0.1"):
-        load(None, ["lr=0.1"])
+        load_config(None, ["lr=0.1"])
     with pytest.raises(ConfigError, match=r'key lr.base; did you mean \{"lr": \{"base": ...\}\}'):
-        from_mapping({"lr.base": 0.1})
+        load_config_from_dict({"lr.base": 0.1})
 
 
 def test_a_line_is_found_in_any_toml():
@@ -105,11 +105,11 @@ def test_a_line_is_found_in_any_toml():
         ("c", 1, "b"): 9,
         ("c", 1, "d", "e", "f"): 10,
     }
-    assert {key: line_of(text, key) for key in places} == places
-    assert line_of(text, ("nothing",)) == 0
+    assert {key: find_key_line(text, key) for key in places} == places
+    assert find_key_line(text, ("nothing",)) == 0
 
 
 @pytest.mark.parametrize("kind", ["digits.", "digits,", "\uff44\uff49\uff47\uff49\uff54\uff53"])
 def test_a_kind_with_punctuation_or_in_full_width(kind):
     with pytest.raises(ConfigError, match='did you mean "digits"'):
-        from_mapping({"data": {"kind": kind}})
+        load_config_from_dict({"data": {"kind": kind}})

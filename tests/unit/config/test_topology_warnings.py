@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config.loader import load, validate
+from hpctrain.config.loader import load_config, validate_config
 from hpctrain.config.topology_warnings import layout_warnings
 from hpctrain.errors import ConfigError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"
@@ -22,7 +22,7 @@ FLOAT64 = ["exchange.kind=none", "train.dtype=float64"]
 
 
 def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
-    return layout_warnings(load(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
+    return layout_warnings(load_config(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides,
 
 
 def test_top_k_acts_between_the_gpus_of_a_node():
-    run = load(CONFIGS / "fashion-topk.toml").run
+    run = load_config(CONFIGS / "fashion-topk.toml").run
     assert len(layout_warnings(run, 1, 4)) == 1
     assert layout_warnings(run, 1, 4, gpus=True) == []
 
@@ -96,7 +96,7 @@ def test_other_warnings(name, nodes, ranks, overrides, fragment):
 )
 def test_loading_refuses_what_no_start_would_take(overrides, fragment):
     with pytest.raises(ConfigError) as raised:
-        load(CONFIGS / "fashion-cnn.toml", overrides)
+        load_config(CONFIGS / "fashion-cnn.toml", overrides)
     assert fragment in str(raised.value)
 
 
@@ -105,13 +105,13 @@ def test_loading_refuses_what_no_start_would_take(overrides, fragment):
 )
 def test_loading_refuses_groups_that_fit_no_machine(groups, fragment):
     with pytest.raises(ConfigError, match=fragment):
-        load(CONFIGS / "full.toml", [f"topology.groups={groups}"])
+        load_config(CONFIGS / "full.toml", [f"topology.groups={groups}"])
 
 
 def test_a_run_that_began_on_one_rank_keeps_its_settings():
-    tree = load(CONFIGS / "fashion-cnn.toml", ASYNCHRONOUS).tree
+    tree = load_config(CONFIGS / "fashion-cnn.toml", ASYNCHRONOUS).tree
     tree["batch"]["measure"] = "on"
-    assert validate(tree, "a run", {}, of_a_run=True).batch.measure == "on"
+    assert validate_config(tree, "a run", {}, is_saved=True).batch.measure == "on"
 
 
 def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
@@ -119,8 +119,13 @@ def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
         (CONFIGS / "full.toml").read_text().replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
     )
     (tmp_path / "full.toml").write_text(text.replace("epochs = 3", "samples = 128"))
-    loaded = load(tmp_path / "full.toml", ["record.progress=plain"])
-    run_threads(2, lambda comm: run_on(World(comm), loaded, Options(out=tmp_path / "run")))
+    loaded = load_config(tmp_path / "full.toml", ["record.progress=plain"])
+    run_threads(
+        2,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=tmp_path / "run")
+        ),
+    )
     shown = " ".join(capfd.readouterr().out.split())
     assert "normtest sets it from the measured gradient diversity, up to 512" in shown
     assert "1 replica: leader over group every 4 steps" in shown

@@ -8,13 +8,15 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.custom_loop.resume.carried_state_check import noting_held_over
-from hpctrain.errors import say
+from hpctrain.custom_loop.resume.carried_state_check import warn_on_carried_tensors
+from hpctrain.errors import warn_user
 
 
 def steps(count):
     """Yield step numbers like `sync.steps` in a tracked loop."""
-    return noting_held_over(iter(range(count)), sys._getframe(1), lambda _, text: say(text))
+    return warn_on_carried_tensors(
+        iter(range(count)), sys._getframe(1), lambda _, text: warn_user(text)
+    )
 
 
 def draw():

@@ -9,7 +9,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from contract.custom_loops import LOOPS, N, batch, ends_where_one_process_ends, net, square, values
+from contract.custom_loops import (
+    LOOPS,
+    N,
+    assert_matches_single_process,
+    batch,
+    net,
+    square,
+    values,
+)
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
@@ -24,7 +32,7 @@ from hpctrain.transport.threads import RankError, run_threads
 @pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
 def test_parameters_match_a_single_process(loop, size):
-    run_threads(size, lambda comm: ends_where_one_process_ends(comm, loop))
+    run_threads(size, lambda comm: assert_matches_single_process(comm, loop))
 
 
 def with_ranks(size: int, program: Callable[..., object], **options: object) -> list[object]:

@@ -76,7 +76,7 @@ def shuffled_by_its_batches():
 def test_a_sampler_with_a_private_generator_resumes(make, saved_at):
     def rank_program(comm):
         loader, states = share(make(), comm=comm), []
-        loader.between = lambda: states.append(copy.deepcopy(loader.state_dict()))
+        loader.on_batch_boundary = lambda: states.append(copy.deepcopy(loader.state_dict()))
         expected = [batch.tolist() for _ in range(3) for batch in loader]
         again = share(make(), comm=comm)
         again.load_state_dict(states[saved_at])

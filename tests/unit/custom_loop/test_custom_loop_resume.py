@@ -65,7 +65,7 @@ def script(comm, out, kind, stop_at=None):
 
     for step in sync.steps(4):
         if step == stop_at:
-            sync._script.tracking._keeper.stop._stop_file_seen = True
+            sync._context.resume_manager._run_manager.stop._stop_file_seen = True
 
         def closure(step=step):
             inputs, targets = batch(step, slice(comm.rank, None, 2))
@@ -107,7 +107,7 @@ def muon_and_adamw(comm, out, entry, stop_at=None):
         sync = track(model, [muon, adamw], comm=comm, out=out, schedule=schedule)
     for step in sync.steps(6):
         if step == stop_at:
-            sync._script.tracking._keeper.stop._stop_file_seen = True
+            sync._script.resume_manager._run_manager.stop._stop_file_seen = True
         inputs, targets = batch(step, slice(comm.rank, None, comm.size))
         square(model(inputs), targets).backward()
         muon.step()
@@ -160,7 +160,7 @@ def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as
             sync.track(out=tmp_path / out, batches=batches)
             for step in sync.steps(5):
                 if step == stop_at:
-                    sync._script.tracking._keeper.stop._stop_file_seen = True
+                    sync._context.resume_manager._run_manager.stop._stop_file_seen = True
                 used.append(batches.fetch())
                 model(used[-1]).square().mean().backward()
                 sync.step()
@@ -192,7 +192,7 @@ def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
             for _ in range(loops):
                 for step in sync.steps(24 // loops):
                     if step == stop_at:
-                        sync._script.tracking._keeper.stop._stop_file_seen = True
+                        sync._context.resume_manager._run_manager.stop._stop_file_seen = True
                     counters["batch"] = counters["batch"] + 1
                     counters["best"] *= 2
                     optimizer.step()
@@ -236,7 +236,7 @@ def test_relaunching_a_finished_script_tolerates_unset_loop_variables(tmp_path):
             for _ in sync.steps(count):
                 model(torch.ones(1, 2)).mean().backward()
                 sync.step()
-            was_complete = sync._script.tracking.was_complete
+            was_complete = sync._context.resume_manager.excuse_error_after_completion
             return was_complete(NameError("loss")), was_complete(UsageError("no folder"))
 
     for count, past in ((2, False), (2, True), (3, False)):

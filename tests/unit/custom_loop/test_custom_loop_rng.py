@@ -304,7 +304,7 @@ def drawn_in(folder, stop_at=None):
         result = {}
         for step in sync.steps(4):
             if step == stop_at:
-                sync._script.tracking._keeper.stop._stop_file_seen = True
+                sync._context.resume_manager._run_manager.stop._stop_file_seen = True
             result[step] = [draw() for draw in ORDERS.values()], noise()
             one_pass(model, optimizer)
         sync.join()

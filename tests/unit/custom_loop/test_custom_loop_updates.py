@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.grad_sync.fsdp import ShardedModel
+from hpctrain.custom_loop.grad_sync.fsdp import FsdpGradientReducer
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
 from hpctrain.transport.threads import RankError, run_threads
@@ -145,9 +145,9 @@ def test_the_default_device_does_not_affect_internal_tensors(exchange):
 
 def test_dependent_model_outputs_are_weighted_once():
     """A model of fully_shard that returns its loss and the logits; its hooks alone."""
-    sharded = ShardedModel.__new__(ShardedModel)
-    sharded.open, sharded._divides = True, False
-    sharded._passes = SimpleNamespace(
+    sharded = FsdpGradientReducer.__new__(FsdpGradientReducer)
+    sharded.is_accumulating, sharded._needs_early_divisor = True, False
+    sharded._coordinator = SimpleNamespace(
         unfinished=True, accumulating=False, pending=0.5, on_gradient=lambda gradient: 0.5
     )
 
@@ -157,7 +157,7 @@ def test_dependent_model_outputs_are_weighted_once():
             return {"loss": logits.sum(), "logits": logits}
 
     model = Model(1, 1)
-    model.register_forward_hook(sharded._watch_output)
+    model.register_forward_hook(sharded._hook_outputs)
     for expected, loss in ((0.5, lambda o: o["loss"]), (1.0, lambda o: o["loss"] + o["logits"])):
         model.zero_grad()
         loss(model(torch.ones(1, 1))).backward()

@@ -69,7 +69,7 @@ def job(out, loop, make=distributed, stop_at=None):
         def train(batch, *extra):
             trained.append((batch.tolist(), *extra))
             if len(trained) == stop_at:
-                track._script.tracking._keeper.stop._stop_file_seen = True
+                track._context.resume_manager._run_manager.stop._stop_file_seen = True
 
         with hpctrain.track(
             model, optimizer, loader=loader, held=counters, out=out, comm=comm

@@ -176,7 +176,7 @@ def test_an_evaluation_inside_a_pass_changes_nothing(kind):
     def rank_program(comm, evaluates):
         torch.manual_seed(2)
         loader, rows, counted = share(make(kind), comm=comm), [], 0
-        loader.between = comm.barrier
+        loader.on_batch_boundary = comm.barrier
         for _ in range(2):
             for batch in loader:
                 rows.append(batch.tolist())

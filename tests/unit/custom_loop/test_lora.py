@@ -8,10 +8,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -36,8 +36,10 @@ def test_the_adapters_are_trained_and_the_base_model_is_unchanged(tmp_path, monk
         "lr": {"base": 0.01},
         "train": {"epochs": 3},
     }
-    options = Options(out=tmp_path / "run")
-    done = run_threads(2, lambda comm: run_on(World(comm), from_mapping(tree), options))
+    options = StartOptions(out=tmp_path / "run")
+    done = run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
+    )
     assert done[0].results["accuracy"] > 0.8
     left = load_file(tmp_path / "run/model.safetensors")
     lora.model(spec).load_state_dict(left, strict=True)

@@ -69,7 +69,7 @@ def test_gpus_give_the_result_of_a_loss_with_no_weight(gpu, wire_dtype, idle):
 def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
     results = []
     for patience_s in (60.0, -1.0):
-        monkeypatch.setattr(int4_allreduce_gpu, "_PATIENCE_S", patience_s)
+        monkeypatch.setattr(int4_allreduce_gpu, "_DIVISOR_TIMEOUT_S", patience_s)
         results.append(train(Dense(wire_dtype="int4", **SMALL), "cuda", "zero weight", steps=2)[0])
     assert torch.equal(*results)
 

@@ -13,7 +13,7 @@ from hpctrain import reconcile, share
 from hpctrain.custom_loop.watchdog import ScriptWatchdog
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.sync import Average, Leader, Qsparse
-from hpctrain.transport.stall_diagnosis import RankPosition
+from hpctrain.transport.stall_diagnosis import RankStatus
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -204,8 +204,8 @@ def test_unequal_step_counts_warn_and_then_abort(capfd):
     """Rank 0 gets these positions: all ranks wait, and the first has finished its loop."""
     ended = []
     (watch,) = run_threads(1, lambda comm: ScriptWatchdog(comm, ended.append))
-    ends = RankPosition(4, "sync.join()", -1, 9.0, waits=True, at="")
-    syncing = RankPosition(5, "a round", -1, 12.0, waits=True, at="")
+    ends = RankStatus(4, "sync.join()", -1, 9.0, waits=True, at="")
+    syncing = RankStatus(5, "a round", -1, 12.0, waits=True, at="")
     watch.check_step_counts([ends, syncing])
     watch.check_step_counts([replace(ends, idle_s=11.0), replace(syncing, waits=False)])
     watch.check_step_counts([replace(ends, idle_s=11.0, step=5), syncing])

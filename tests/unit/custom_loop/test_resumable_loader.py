@@ -187,7 +187,7 @@ def run(make, out, stop_at=None, tracked=True):
                 optimizer.step()
                 trained.append((epoch, x.tolist(), drawn()))
                 if len(trained) == stop_at:
-                    track._script.tracking._keeper.stop._stop_file_seen = True
+                    track._context.resume_manager._run_manager.stop._stop_file_seen = True
         if tracked:
             track.join()
         return model.weight.tolist()
@@ -282,11 +282,11 @@ def test_a_prefetched_batch_is_repeated_after_a_resume(tmp_path, kind):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         loader = KINDS[kind](batch_size=4, num_workers=1)
         with hpctrain.track(model, optimizer, loader=loader, out=tmp_path, comm=comm) as track:
-            (tracked,) = track._script.tracking.loaders.values()
-            tracked.ahead = 1
+            (tracked,) = track._context.resume_manager.loaders.values()
+            tracked.num_prefetched = 1
             for x in loader:
                 trained.append(x[:, 0].tolist())
-                track._script.tracking._keeper.stop._stop_file_seen = stops
+                track._context.resume_manager._run_manager.stop._stop_file_seen = stops
 
     with pytest.raises(RankError):
         run_threads(1, lambda comm: rank_program(comm, True))
@@ -322,7 +322,7 @@ def test_progress_counts_training_batches_but_not_validation(tmp_path):
             for number, _ in enumerate(loader, 1):
                 with torch.no_grad():
                     assert sum(map(len, loader)) == N // 2
-                tracking = track._script.tracking
+                tracking = track._context.resume_manager
                 assert loader.batch == number
                 result.append((tracking.step, tracking.samples, round(tracking.epoch, 2)))
         for copied in (copy.copy(loader), pickle.loads(pickle.dumps(loader))):
@@ -353,7 +353,7 @@ def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, cap
             for x in loader:
                 trained.extend((epoch, number) for number in x.tolist())
                 if loader.batch == stop_at and epoch == 1:
-                    track._script.tracking._keeper.stop._stop_file_seen = True
+                    track._context.resume_manager._run_manager.stop._stop_file_seen = True
         track.join()
 
     with pytest.raises(RankError):
@@ -369,15 +369,15 @@ def test_workers_end_with_a_script_whose_loader_did_not_start():
     script = """
 import time
 from multiprocessing import get_context
-from hpctrain.data.worker_signals import LeftAlone, starting_workers
+from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
 
 
 def work():
-    LeftAlone(None)(0)
+    IgnoreStopSignals(None)(0)
     time.sleep(600)
 
 
-with starting_workers():
+with shield_new_workers():
     get_context("fork").Process(target=work, daemon=True).start()
     raise OSError("half of it")
 """

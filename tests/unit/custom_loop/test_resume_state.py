@@ -15,18 +15,18 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.custom_loop.resume.state_adapters import Entries, Kept
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.custom_loop.resume.state_adapters import DictState, StateDictAdapter
 from hpctrain.errors import ConfigError
 from hpctrain.models import checksum
-from hpctrain.models.module_state import load_module_state, module_state
+from hpctrain.models.module_state import get_module_state, load_module_state
 from hpctrain.runs.checkpoint import manifest, tensor_reader
 from hpctrain.runs.checkpoint.snapshot import SnapshotMemory
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 from tests.fake_gpu import GPU, one_gpu
 from tests.resuming import Script, assert_exact, mlp, run
@@ -39,13 +39,15 @@ def exact(make, folder, ranks=1, **options):
 
 def configured(comm, model, steps, out):
     tables = {"data": {"kind": "digits"}, "model": {"kind": model}, "train": {"steps": steps}}
-    run_on(
-        World(comm), from_mapping(tables | {"lr": {"base": 0.05}}), Options(out=out, resume="auto")
+    run_training(
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tables | {"lr": {"base": 0.05}}),
+        StartOptions(out=out, resume="auto"),
     )
 
 
 def newest(folder):
-    return manifest.latest(folder / "checkpoints").path
+    return manifest.find_latest(folder / "checkpoints").path
 
 
 class Ramp(nn.Module):
@@ -176,7 +178,7 @@ def test_unsupported_extra_state_causes_a_warning(tmp_path):
 
 
 def test_names_below_compiled_ddp_of_an_old_checkpoint():
-    old, net = module_state(nn.ModuleDict({"module": mlp()})), mlp()
+    old, net = get_module_state(nn.ModuleDict({"module": mlp()})), mlp()
     nn.init.zeros_(net[0].weight)
     load_module_state(net, old)
     assert torch.equal(net[0].weight, mlp()[0].weight)
@@ -394,7 +396,7 @@ def test_a_configured_run_names_the_rank_whose_parameters_differ(tmp_path, capsy
 
 
 def test_an_error_while_loading_shows_its_cause(tmp_path):
-    class Broken(Entries):
+    class Broken(DictState):
         def load_state_dict(self, state):
             raise KeyError("no such vocabulary")
 
@@ -410,7 +412,7 @@ def test_an_error_while_loading_shows_its_cause(tmp_path):
 
 def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
     run_threads(1, lambda comm: run(Script(), comm, tmp_path, 6))
-    read, real = [], tensor_reader.Files._read
+    read, real = [], tensor_reader.CheckpointReader._read_from_file
 
     def noting(self, rank, key, entry):
         tensor = real(self, rank, key, entry)
@@ -420,7 +422,7 @@ def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
         return tensor
 
     alive, script = [], Script()
-    monkeypatch.setattr(tensor_reader.Files, "_read", noting)
+    monkeypatch.setattr(tensor_reader.CheckpointReader, "_read_from_file", noting)
     run_threads(1, lambda comm: run(script, comm, tmp_path))
     n_state = sum(len(state) for state in script.optimizer.state.values())
     assert n_state <= max(alive) <= n_state + 1
@@ -428,10 +430,14 @@ def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
 
 def test_tensors_added_to_an_object_are_restored_on_the_gpu(monkeypatch):
     def program(comm):
-        state = Kept("held", Entries({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})).state()
+        state = StateDictAdapter(
+            "held", DictState({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})
+        ).state()
         stored = {name: Placed(item.tensor.cpu()) for name, item in state.tensors.items()}
         entries = {}
-        Kept("held", Entries(entries), gpu=GPU).load_state(State(stored, state.counters))
+        StateDictAdapter("held", DictState(entries), gpu=GPU).load_state(
+            State(stored, state.counters)
+        )
         return entries["a"].is_cuda, entries["b"].is_cuda
 
     with one_gpu(monkeypatch):
@@ -441,7 +447,7 @@ def test_tensors_added_to_an_object_are_restored_on_the_gpu(monkeypatch):
 def test_a_snapshot_is_in_host_memory_under_another_default_device():
     parts = {"model": State({"w": Placed(torch.ones(3))})}
     with torch.device("meta"):
-        snapshot = SnapshotMemory(0, 1).take(1, parts)
+        snapshot = SnapshotMemory(0, 1).take_snapshot(1, parts)
     assert snapshot.replicated["model/w"].tolist() == [1.0] * 3
 
 
@@ -464,10 +470,10 @@ def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
 
 
 def gpu_checksum(tensor):
-    return checksum._weighted_sums(tensor.contiguous().view(-1).view(torch.uint8)).tolist()
+    return checksum._device_checksum(tensor.contiguous().view(-1).view(torch.uint8)).tolist()
 
 
-@pytest.mark.parametrize("of", [lambda t: checksum.checksums([t]), gpu_checksum])
+@pytest.mark.parametrize("of", [lambda t: checksum.checksum_each([t]), gpu_checksum])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64])
 def test_a_checksum_notices_order_sign_and_single_entries(of, dtype):
     values = (torch.randn(64, 130) * 100).to(dtype)

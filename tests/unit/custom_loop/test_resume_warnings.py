@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler, swa_utils
 from hpctrain.custom_loop.resume import grad_accumulation
 from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings, read_warnings
-from hpctrain.runs.status_text import status
+from hpctrain.runs.status_text import format_status
 from hpctrain.trainer import stop_request
 from hpctrain.transport.threads import run_threads
 from tests.resuming import Script, assert_exact, mlp, run
@@ -80,11 +80,11 @@ def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     assert (reported, name in text, "track(..., " in text) == (category, True, True)
     once(Uses(make, act), tmp_path / "forgot")
     assert capsys.readouterr().err.count("warning:") == 1
-    assert "is not saved" in " ".join(status(tmp_path / "forgot").split())
+    assert "is not saved" in " ".join(format_status(tmp_path / "forgot").split())
 
     once(Uses(make, act, ignore_warnings=[category]), tmp_path / "forgot", epochs=4)
     run_threads(1, lambda comm: assert_exact(lambda: Uses(make, act, True), comm, tmp_path))
-    assert "warning" not in capsys.readouterr().err + status(tmp_path / "forgot")
+    assert "warning" not in capsys.readouterr().err + format_status(tmp_path / "forgot")
 
 
 def test_an_optimizer_of_a_model_that_was_not_given(tmp_path):
@@ -180,7 +180,7 @@ def near_the_deadline(request):
 def test_an_urgent_stop_checkpoints_and_warns_of_lost_gradients(
     request_stop, tmp_path, monkeypatch
 ):
-    monkeypatch.setitem(grad_accumulation.PATIENCE_S, stop_request.TERM, 0.0)
+    monkeypatch.setitem(grad_accumulation.SIGNAL_TIMEOUT_S, stop_request.TERM, 0.0)
     assert once(Accumulates(), tmp_path, 3, batches=120, request=request_stop) <= 5
     ((category, text),) = read_warnings(tmp_path)
     assert (category, "could not wait for the next update" in text) == ("gradients", True)

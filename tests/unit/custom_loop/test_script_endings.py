@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.custom_loop import env_vars
-from hpctrain.custom_loop.handle import script_on
+from hpctrain.custom_loop.handle import get_script_context
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.model_export import export_model
@@ -58,7 +58,7 @@ class Script:
             self.step(x)
 
     def request_stop(self):
-        script_on(self.comm).tracking._keeper.stop._stop_file_seen = True
+        get_script_context(self.comm).resume_manager._run_manager.stop._stop_file_seen = True
 
 
 def by_break(script):
@@ -88,7 +88,7 @@ def with_steps_after_the_loop(script):
 
 
 def saved_weight(run):
-    export_model(manifest.latest(run / "checkpoints").path, run / "model.safetensors")
+    export_model(manifest.find_latest(run / "checkpoints").path, run / "model.safetensors")
     return load_file(run / "model.safetensors")["weight"]
 
 
@@ -206,7 +206,7 @@ def test_values_that_are_infinite_by_design_are_saved(tmp_path):
             script.epoch()
 
     run_threads(1, program)
-    assert manifest.latest(tmp_path / "checkpoints").step == 4
+    assert manifest.find_latest(tmp_path / "checkpoints").step == 4
 
 
 def test_export_warns_where_the_checkpoint_is_older_than_the_run(tmp_path):
@@ -216,7 +216,7 @@ def test_export_warns_where_the_checkpoint_is_older_than_the_run(tmp_path):
 
     run_threads(1, program)
     assert "warning" not in CliRunner().invoke(app, ["export", str(tmp_path)]).output
-    RunFolder(tmp_path).end("failed", 50, 100, 12.5, 70)
+    RunFolder(tmp_path).write_final_status("failed", 50, 100, 12.5, 70)
     output = CliRunner().invoke(app, ["export", str(tmp_path)]).output
     assert "the run reached step 50, but its newest good checkpoint is of step 4" in output
 
@@ -243,10 +243,10 @@ def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, mon
 
     for name in ("start", "changed"):
         (tmp_path / name).mkdir()
-    monkeypatch.setenv(env_vars.START_FOLDER, str(tmp_path / begun_in))
+    monkeypatch.setenv(env_vars.START_FOLDER_VAR, str(tmp_path / begun_in))
     monkeypatch.chdir(tmp_path / "changed")
     assert failure(1, lambda comm: program(comm, stops=True)).code == 75
-    monkeypatch.setenv(env_vars.START_FOLDER, str(tmp_path / "start"))
+    monkeypatch.setenv(env_vars.START_FOLDER_VAR, str(tmp_path / "start"))
     monkeypatch.chdir(tmp_path / "changed")
     run_threads(1, lambda comm: program(comm, stops=False))
     (status,) = tmp_path.rglob("status.json")
@@ -270,10 +270,10 @@ def test_a_single_rank_is_watched_where_the_user_sets_a_limit(tmp_path, monkeypa
 
 def test_a_forked_process_starts_in_the_directory_of_the_fork(tmp_path):
     code = (
-        "import os, sys; from hpctrain.custom_loop.env_vars import start_folder\n"
+        "import os, sys; from hpctrain.custom_loop.env_vars import get_start_folder\n"
         "os.chdir(sys.argv[1])\n"
         "if os.fork(): os.wait()\n"
-        "else: os.chdir('/'); print(start_folder(interactive=False))"
+        "else: os.chdir('/'); print(get_start_folder(interactive=False))"
     )
     stdout = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
     assert stdout.strip() == str(tmp_path)

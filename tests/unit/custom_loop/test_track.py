@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop import track
-from hpctrain.custom_loop.tracked_model import UnusedGradients
+from hpctrain.custom_loop.tracked_model import PendingGradients
 from hpctrain.errors import UsageError
 from hpctrain.sync.average import Average
 
@@ -40,15 +40,15 @@ def test_torchrun_is_rejected_with_the_mpirun_command(begins, monkeypatch):
 def test_ranks_without_a_process_group_are_rejected(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py"])
     with pytest.raises(UsageError, match=r"init_process_group.*attach"):
-        track._require_together(SimpleNamespace(size=2))
-    track._require_together(SimpleNamespace(size=1))
+        track._check_process_group(SimpleNamespace(size=2))
+    track._check_process_group(SimpleNamespace(size=1))
 
 
 @pytest.mark.parametrize("to_none", [False, True])
 def test_pending_gradients_are_detected(to_none):
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    unused = UnusedGradients(optimizer, model)
+    unused = PendingGradients(optimizer, model)
     results = []
     for accumulates in (True, True, False, True):
         model(torch.ones(4, 2)).sum().backward()
@@ -63,7 +63,7 @@ def test_pending_gradients_are_detected(to_none):
 def test_gradients_of_other_parameters_are_not_pending():
     """If a GAN is one module, the other half's gradients must not count."""
     first, other = nn.Linear(2, 3), nn.Linear(3, 1)
-    unused = UnusedGradients(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
+    unused = PendingGradients(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
     other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
@@ -75,5 +75,5 @@ def test_an_optimizer_of_replaced_parameters_is_rejected():
     optimizer = torch.optim.SGD(model.parameters())
     model.load_state_dict(nn.Linear(2, 1).state_dict(), assign=True)
     with pytest.raises(UsageError, match="none of the model's parameters.*assign=True"):
-        track._require_trained(model, optimizer)
-    track._require_trained(model, torch.optim.SGD(model.parameters()))
+        track._check_optimizer_updates_model(model, optimizer)
+    track._check_optimizer_updates_model(model, torch.optim.SGD(model.parameters()))

@@ -11,12 +11,12 @@ import pytest
 import torch
 from recorded import losses
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
-from hpctrain.trainer.startup_banner import task_in_words
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.startup_banner import describe_task
 from hpctrain.transport.threads import RankError, run_threads
 
 N = 30
@@ -76,9 +76,11 @@ def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
             "batch": {"batch_global": 6}, "train": {"epochs": 3, "dtype": "float64"},
             "record": {"every_steps": 1, "progress": "none"},
         }  # fmt: skip
-        loaded = from_mapping(tree)
+        loaded = load_config_from_dict(tree)
         out = tmp_path / f"{ranks}-{workers}"
-        run_threads(ranks, lambda comm: run_on(World(comm), loaded, Options(out=out)))
+        run_threads(
+            ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=out))
+        )
         return losses(out)
 
     alone = train(1, 0)
@@ -117,9 +119,9 @@ def test_float_labels_get_a_hint_and_work_as_classes(form, folder, tmp_path):
     assert data.spec.task == "regression"
     hint = 'classes? then data.task = "classification"'
     values = 3 if form == "one-hot" else 1
-    assert task_in_words(data) == f"regression, {values} value(s) for each sample; {hint}"
+    assert describe_task(data) == f"regression, {values} value(s) for each sample; {hint}"
     data = load(folder, task="classification", **keys)
-    assert task_in_words(data) == "3 classes"
+    assert describe_task(data) == "3 classes"
     assert (data.spec.task, data.spec.n_outputs, data.spec.many_labels) == (
         "classification", 3, False,
     )  # fmt: skip
@@ -153,7 +155,7 @@ def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
     keys = {"inputs": "x.npy", "targets": "y.npy"}
 
     def summary(**extra):
-        return task_in_words(load(tmp_path, **keys, **extra))
+        return describe_task(load(tmp_path, **keys, **extra))
 
     assert summary() == "3 classes"
     assert summary(limit_train=50) == "3 classes; all training samples are of one class"
@@ -178,9 +180,12 @@ def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
         "model": {"kind": "mlp"}, "lr": {"base": 0.05}, "batch": {"batch_global": 24},
         "train": {"steps": 3}, "record": {"progress": "none"},
     }  # fmt: skip
-    options = Options(out=tmp_path / "run")
+    options = StartOptions(out=tmp_path / "run")
     with pytest.raises(RankError, match=r"samples of step 0 hold inf or NaN, on rank\(s\) \["):
-        run_threads(2, lambda comm: run_on(World(comm), from_mapping(tree), options))
+        run_threads(
+            2,
+            lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options),
+        )
 
 
 def test_a_value_that_is_no_class_is_named(folder, tmp_path):

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.augment import PAD, crop_flip, draw
+from hpctrain.data.augment import PAD, crop_flip, sample_crop_flip
 
 IMAGES = random_images(60, (3, 9, 11))
 
@@ -23,7 +23,7 @@ def by_hand(image: np.ndarray, top: int, left: int, mirrored: bool) -> np.ndarra
 def test_equals_numpys_padding_image_by_image():
     samples = np.arange(100, 160)
     got = crop_flip(IMAGES, 5, 2, samples)
-    for image, result, *drawn in zip(IMAGES, got, *draw(5, 2, samples), strict=True):
+    for image, result, *drawn in zip(IMAGES, got, *sample_crop_flip(5, 2, samples), strict=True):
         np.testing.assert_array_equal(result, by_hand(image, *drawn))
     assert got.flags.c_contiguous
 
@@ -39,7 +39,7 @@ def test_a_sample_is_augmented_alike_in_whatever_batch(chosen, epoch):
 
 def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
     samples = np.arange(90_000)
-    top, left, mirrored = draw(0, 0, samples)
+    top, left, mirrored = sample_crop_flip(0, 0, samples)
     expected = len(samples) / (2 * PAD + 1)
     for place in (top, left):
         counts = np.bincount(place, minlength=2 * PAD + 1)
@@ -48,7 +48,7 @@ def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
     assert abs(mirrored.mean() - 0.5) < 5 * 0.5 / np.sqrt(len(samples))
     assert abs(np.corrcoef([top, left, mirrored])[np.triu_indices(3, 1)]).max() < 0.02
     assert abs(np.corrcoef(top[1:], top[:-1])[0, 1]) < 0.02
-    for other in (draw(0, 1, samples), draw(1, 0, samples)):
+    for other in (sample_crop_flip(0, 1, samples), sample_crop_flip(1, 0, samples)):
         assert abs((other[0] == top).mean() - 1 / 9) < 0.01
 
 

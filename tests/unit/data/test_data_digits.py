@@ -13,7 +13,7 @@ from hpctrain.data.spec import Spec
 
 def test_the_file_holds_what_scikit_learn_has_in_the_same_order():
     pixels, labels = load_digits(return_X_y=True)
-    for actual, expected in zip(digits._read(), (pixels, labels), strict=True):
+    for actual, expected in zip(digits._read_digits(), (pixels, labels), strict=True):
         assert actual.dtype == np.uint8
         np.testing.assert_array_equal(actual, expected)
 

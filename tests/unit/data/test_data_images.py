@@ -14,15 +14,15 @@ from PIL import Image
 from recorded import losses
 from safetensors.torch import load_file
 
-from hpctrain.analysis.evaluation import evaluate_run
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.loader import load as read_file
+from hpctrain.analysis.evaluation import evaluate_checkpoint
+from hpctrain.config.loader import load_config as read_file
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ImageFolder
 from hpctrain.data.sources import image_folder
 from hpctrain.errors import DataError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
-from hpctrain.trainer.startup_banner import task_in_words
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.startup_banner import describe_task
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -65,7 +65,7 @@ def test_workers_read_what_the_rank_would(augment, folder):
 def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
     """A list of a million files would take 170 MB in each worker."""
     calls = []
-    monkeypatch.setattr(image_folder, "Workers", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(image_folder, "WorkerPool", lambda *arguments: calls.append(arguments))
     load(folder, workers=2)
     assert calls
     assert "cat" not in str(calls)
@@ -85,9 +85,11 @@ def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
             "model": {"kind": "cnn"}, "lr": {"base": 0.05}, "batch": {"batch_global": 8},
             "train": {"steps": steps}, "record": {"every_steps": 1, "progress": "none"},
         }  # fmt: skip
-        loaded = from_mapping(tree)
-        options = Options(out=tmp_path / run, resume=resume)
-        (outcome,) = run_threads(1, lambda comm: run_on(World(comm), loaded, options))
+        loaded = load_config_from_dict(tree)
+        options = StartOptions(out=tmp_path / run, resume=resume)
+        (outcome,) = run_threads(
+            1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options)
+        )
         return losses(tmp_path / run), outcome.results["accuracy"]
 
     intact, accuracy = train("whole", 12)
@@ -125,7 +127,7 @@ def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_pat
     data = load(tmp_path, test="train", workers=0)
     assert data.classes == ["cat", "dog"]
     hint = "the held-out set is the training set"
-    assert task_in_words(data) == f"2 classes: cat, dog; {hint}"
+    assert describe_task(data) == f"2 classes: cat, dog; {hint}"
     assert np.bincount(data.train.labels()).tolist() == [12, 12]
 
 
@@ -158,9 +160,11 @@ def test_implausible_class_folders_are_rejected_before_the_first_step(folders, m
         "data": {"kind": "images", "train": str(tmp_path / "set"), "side": 8, "workers": 0},
         "model": {"kind": "logistic"}, "lr": {"base": 0.1}, "train": {"steps": 1},
     }  # fmt: skip
-    run = Options(out=tmp_path / "run")
+    run = StartOptions(out=tmp_path / "run")
     with pytest.raises(RankError) as refusal:
-        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), run))
+        run_threads(
+            1, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), run)
+        )
     assert isinstance(refusal.value.__cause__, DataError)
     assert re.search(message, str(refusal.value.__cause__))
     assert not (tmp_path / "run").exists()
@@ -178,8 +182,11 @@ def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
             "model": {"kind": "logistic"}, "lr": {"base": 0.05}, "batch": {"batch_global": 4},
             "train": {"steps": steps}, "record": {"progress": "none"},
         }  # fmt: skip
-        options = Options(out=tmp_path / "run", resume="auto")
-        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), options))
+        options = StartOptions(out=tmp_path / "run", resume="auto")
+        run_threads(
+            1,
+            lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options),
+        )
         return {len(tensor) for tensor in load_file(tmp_path / "run/model.safetensors").values()}
 
     config = tmp_path / "run" / "config.toml"
@@ -189,7 +196,9 @@ def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
     assert "every_folder = true" in config.read_text()
     assert train(6) == {3}
     loaded = read_file(config, ["data.every_folder=false"])
-    (result,) = run_threads(1, lambda comm: evaluate_run(loaded, World(comm), tmp_path / "run"))
+    (result,) = run_threads(
+        1, lambda comm: evaluate_checkpoint(loaded, ProcessGroupInfo(comm), tmp_path / "run")
+    )
     assert result.step == 6
 
 

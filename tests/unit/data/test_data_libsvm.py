@@ -10,15 +10,15 @@ import numpy as np
 import pytest
 from data_files import load, load_on
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import Libsvm
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
-from hpctrain.runs.metrics.jsonl import read
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.runs.metrics.jsonl import read_jsonl
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.threads import run_threads
 
@@ -187,7 +187,7 @@ def test_sparse_storage_gives_the_same_batches_as_dense(tmp_path, monkeypatch, t
         assert isinstance(data.train, libsvm.SparseSamples)
         assert data.train.nbytes < dense.train.nbytes / 2
         assert data.spec == dense.spec
-        ordered = SampleOrder(40, 0, 0, 1).next(40).indices
+        ordered = GlobalBatchSampler(40, 0, 0, 1).next_indices(40).indices
         for chosen in (ordered, np.array([39, 0, 0, 17]), np.array([0])):
             for sparse, plain in zip(
                 data.train.batch(chosen, 0), dense.train.batch(chosen, 0), strict=True
@@ -211,10 +211,12 @@ def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
     tree |= {"model": {"kind": "logistic"}, "lr": {"base": 0.01}, "record": {"progress": "none"}}
 
     def notes(steps: int) -> list[str]:
-        loaded = from_mapping(tree | {"train": {"steps": steps}})
-        options = Options(out=run, resume="auto")
-        run_threads(1, lambda comm: run_on(World(comm), loaded, options))
-        return [line["text"] for line in read(run / "metrics.jsonl") if line["kind"] == "note"]
+        loaded = load_config_from_dict(tree | {"train": {"steps": steps}})
+        options = StartOptions(out=run, resume="auto")
+        run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+        return [
+            line["text"] for line in read_jsonl(run / "metrics.jsonl") if line["kind"] == "note"
+        ]
 
     notes(1)
     assert "has changed since" not in " ".join(notes(2))

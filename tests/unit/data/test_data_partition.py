@@ -7,12 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import Digits, Synthetic
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import by_dirichlet, by_label, hold_out, shards_of
+from hpctrain.data.partition import (
+    partition_by_label,
+    partition_dataset,
+    partition_dirichlet,
+    train_test_split,
+)
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -22,9 +27,9 @@ LABELS = st.lists(st.integers(0, 5), min_size=1, max_size=80).map(np.array)
 @given(labels=LABELS, size=st.integers(1, 8), alpha=st.sampled_from([1e-3, 0.1, 1.0, 100.0]))
 def test_every_sample_is_in_exactly_one_part(labels, size, alpha):
     for parts in (
-        by_label(labels, len(labels), size),
-        by_label(None, len(labels), size),
-        by_dirichlet(labels, size, alpha, 3),
+        partition_by_label(labels, len(labels), size),
+        partition_by_label(None, len(labels), size),
+        partition_dirichlet(labels, size, alpha, 3),
     ):
         assert len(parts) == size
         assert sorted(np.concatenate(parts).tolist()) == list(range(len(labels)))
@@ -32,7 +37,7 @@ def test_every_sample_is_in_exactly_one_part(labels, size, alpha):
 
 def test_label_pieces_are_contiguous_in_the_sorted_order_and_equal():
     labels = np.random.default_rng(0).integers(0, 10, 1000)
-    parts = by_label(labels, 1000, 5)
+    parts = partition_by_label(labels, 1000, 5)
     assert [len(part) for part in parts] == [200] * 5
     bounds = [(labels[part].min(), labels[part].max()) for part in parts]
     assert all(a[1] <= b[0] for a, b in zip(bounds, bounds[1:], strict=False))
@@ -43,7 +48,7 @@ def test_alpha_decides_how_mixed_the_parts_are():
 
     def spread(alpha: float) -> float:
         """Standard deviation over ranks of a class's share: 0 = all ranks alike."""
-        parts = by_dirichlet(labels, 4, alpha, 0)
+        parts = partition_dirichlet(labels, 4, alpha, 0)
         counts = np.array([np.bincount(labels[part], minlength=10) for part in parts])
         return float((counts / 2000).std(0).mean())
 
@@ -55,7 +60,7 @@ def test_alpha_decides_how_mixed_the_parts_are():
 
 def test_parts_depend_on_the_seed_alone():
     labels = np.arange(500) % 7
-    first, again, other = (by_dirichlet(labels, 3, 0.5, seed) for seed in (1, 1, 2))
+    first, again, other = (partition_dirichlet(labels, 3, 0.5, seed) for seed in (1, 1, 2))
     assert all(np.array_equal(a, b) for a, b in zip(first, again, strict=True))
     assert not all(np.array_equal(a, b) for a, b in zip(first, other, strict=True))
 
@@ -64,18 +69,18 @@ def test_dirichlet_needs_labels():
     floats = ArraySamples(np.zeros((4, 2), np.float32), np.zeros((4, 1), np.float32))
     source = Digits(partition="dirichlet", alpha=1.0)
     with pytest.raises(ConfigError, match="these data have none"):
-        shards_of(source, floats, 2, 0)
+        partition_dataset(source, floats, 2, 0)
 
 
 def test_shards_of():
     samples = ArraySamples(np.zeros((6, 2), np.float32), np.array([1, 0, 1, 0, 1, 0]))
-    assert shards_of(Digits(), samples, 2, 0) is None
-    parts = shards_of(Digits(partition="shard"), samples, 2, 0)
+    assert partition_dataset(Digits(), samples, 2, 0) is None
+    parts = partition_dataset(Digits(partition="shard"), samples, 2, 0)
     assert parts is not None
     assert [part.tolist() for part in parts] == [[1, 3, 5], [0, 2, 4]]
     source = Synthetic(partition="dirichlet", alpha=0.5)
-    parts = shards_of(source, samples, 2, 0)
-    expected = by_dirichlet(samples.targets, 2, 0.5, 0)
+    parts = partition_dataset(source, samples, 2, 0)
+    expected = partition_dirichlet(samples.targets, 2, 0.5, 0)
     assert parts is not None
     assert [p.tolist() for p in parts] == [p.tolist() for p in expected]
 
@@ -84,8 +89,10 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
     tree = MLP | {"data": {"kind": "digits", "partition": "dirichlet", "alpha": 0.1}}
 
     def body(comm):
-        with open_trainer(from_mapping(tree), World(comm), Options(dry_run=True)) as trainer:
-            consumed = sum(trainer.ctx.loader.next(50).batch_global for _ in range(30))
+        with open_trainer(
+            load_config_from_dict(tree), ProcessGroupInfo(comm), StartOptions(dry_run=True)
+        ) as trainer:
+            consumed = sum(trainer.ctx.loader.next_batch(50).batch_global for _ in range(30))
             return trainer.ctx.clock.total_samples, consumed
 
     (schedule, consumed), _ = run_threads(2, body)
@@ -94,10 +101,10 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
 
 def test_hold_out_takes_its_share_of_every_class_and_never_changes():
     labels = np.array([0] * 50 + [1] * 30 + [2] * 20)
-    train, test = hold_out(labels, 100, 0.2)
+    train, test = train_test_split(labels, 100, 0.2)
     assert np.bincount(labels[test]).tolist() == [10, 6, 4]
     assert sorted([*train, *test]) == list(range(100))
-    assert np.array_equal(test, hold_out(labels, 100, 0.2)[1])
+    assert np.array_equal(test, train_test_split(labels, 100, 0.2)[1])
 
 
 @pytest.mark.parametrize(("fraction", "amount"), [(0.1, "none"), (0.95, "all")])
@@ -105,4 +112,4 @@ def test_nothing_left_to_evaluate_or_to_train_on_is_refused(fraction, amount):
     """Five samples of each class round to none of them, or to all."""
     labels = np.arange(10) % 2
     with pytest.raises(DataError, match=f"{fraction} of each class holds out {amount} of the 10"):
-        hold_out(labels, 10, fraction)
+        train_test_split(labels, 10, fraction)

@@ -12,14 +12,14 @@ import pandas
 import pytest
 from data_files import load, load_on
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.loader import load as read_file
-from hpctrain.config.resume_check import as_begun
+from hpctrain.config.loader import load_config as read_file
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config.resume_check import with_original_classes
 from hpctrain.config.toml_write import tree_to_toml
 from hpctrain.data import NamedColumns
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]
@@ -28,7 +28,7 @@ PLAIN = NAMES + "".join(f"{size},{age},{price}\n" for size, age, price in ROWS)
 GERMAN = PLAIN.replace(",", ";").replace(".", ",")
 
 
-def each(form):
+def format_rows(form):
     return "".join(form.format(n, *row) for n, row in enumerate(ROWS))
 
 
@@ -40,32 +40,32 @@ SAVED = {
     "byte-order mark": ("\ufeff" + PLAIN, {}),
     "Windows lines": (PLAIN.replace("\n", "\r\n"), {}),
     "UTF-16": (PLAIN.encode("utf-16"), {}),
-    "numbers of rows": ("," + NAMES + each("{0},{1},{2},{3}\n"), {}),
-    "quoted": (NAMES + each('"{1}","{2}","{3}"\n'), {}),
-    "thousands": (NAMES + each('{1},{2},"{3:,.2f}"\n'), {"options": {"thousands": ","}}),
-    "dates": ("day," + NAMES + each("2024-01-{0:02},{1},{2},{3}\n"), {"leave_out": ["day"]}),
+    "numbers of rows": ("," + NAMES + format_rows("{0},{1},{2},{3}\n"), {}),
+    "quoted": (NAMES + format_rows('"{1}","{2}","{3}"\n'), {}),
+    "thousands": (NAMES + format_rows('{1},{2},"{3:,.2f}"\n'), {"options": {"thousands": ","}}),
+    "dates": ("day," + NAMES + format_rows("2024-01-{0:02},{1},{2},{3}\n"), {"leave_out": ["day"]}),
     "a line for Excel": ("sep=;\r\n" + PLAIN.replace(",", ";"), {}),
     "comments": ("# station 4\n# 2024\n" + PLAIN, {}),
-    "NumPy": ("# size age price\n" + each("{1:e} {2:e} {3:e}\n"), {}),
+    "NumPy": ("# size age price\n" + format_rows("{1:e} {2:e} {3:e}\n"), {}),
     "gzip": (gzip.compress(PLAIN.encode()), {}),
     "Windows letters": (
         PLAIN.replace("size", "Größe").encode("cp1252"),
         {"options": {"encoding": "cp1252"}},
     ),
-    "R": (NAMES + each("{0},{1},{2},{3}\n"), {"options": {"index_col": 0}}),
+    "R": (NAMES + format_rows("{0},{1},{2},{3}\n"), {"options": {"index_col": 0}}),
     "no names": (PLAIN[len(NAMES) :], {"options": {"names": ["size", "age", "price"]}}),
     "sums": (PLAIN + "Total,,\n", {"options": {"nrows": 40}}),
     "empty cells": (PLAIN + "3.5,,20\n", {"drop_empty": True}),
 }
 
 
-def saved(folder, content):
+def write_csv(folder, content):
     path = folder / "houses.csv"
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return {"train": str(path), "targets": "price"}
 
 
-def rows_of(data):
+def unscaled_rows(data):
     """All samples in the units of the file, by size."""
     parts = []
     for samples in (data.train, data.test):
@@ -81,7 +81,7 @@ def rows_of(data):
 @pytest.mark.parametrize("kind", SAVED)
 def test_common_csv_dialects_are_read_or_rejected_with_a_key(kind, tmp_path):
     content, key = SAVED[kind]
-    fields = saved(tmp_path, content)
+    fields = write_csv(tmp_path, content)
     if key:
         with pytest.raises((DataError, ConfigError)) as caught:
             load(NamedColumns(**fields))
@@ -90,7 +90,7 @@ def test_common_csv_dialects_are_read_or_rejected_with_a_key(kind, tmp_path):
             assert name in message
             assert str(value) in message or isinstance(value, list | bool)
     data = load(NamedColumns(**fields, **key))
-    assert rows_of(data) == pytest.approx(np.array(ROWS), rel=1e-5, abs=1e-3)
+    assert unscaled_rows(data) == pytest.approx(np.array(ROWS), rel=1e-5, abs=1e-3)
     assert data.columns.startswith(("price from size, age", "price from Größe, age"))
 
 
@@ -105,23 +105,23 @@ def test_parquet_with_and_without_an_index(tmp_path):
     }
     for variant in (frame, frame[::-1], frame.set_index("age")):
         variant.to_parquet(fields["train"])
-        assert rows_of(load(NamedColumns(**fields))) == pytest.approx(
+        assert unscaled_rows(load(NamedColumns(**fields))) == pytest.approx(
             np.array(ROWS), rel=1e-5, abs=1e-3
         )
 
 
 def test_a_number_that_can_be_read_in_two_ways_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1}.500\n" for i in range(40))
-    fields = saved(tmp_path, text)
+    fields = write_csv(tmp_path, text)
     with pytest.raises(DataError, match=r'price holds 1\.500.* decimal = "\." .* thousands = "\."'):
         load(NamedColumns(**fields))
     data = load(NamedColumns(**fields, options={"thousands": "."}))
-    assert rows_of(data)[0].tolist() == pytest.approx([0, 1500], abs=1e-3)
+    assert unscaled_rows(data)[0].tolist() == pytest.approx([0, 1500], abs=1e-3)
 
 
 def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1},500\n" for i in range(40))
-    fields = saved(tmp_path, text)
+    fields = write_csv(tmp_path, text)
     with pytest.raises(DataError, match=r'decimal = ",".* or .*thousands = ","'):
         load(NamedColumns(**fields))
 
@@ -131,15 +131,15 @@ def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
     [
         (NAMES, {}, "has no rows"),
         (
-            NAMES + each("{1},n{0},{3}\n"),
+            NAMES + format_rows("{1},n{0},{3}\n"),
             {},
             r'age holds 32 different texts in training.*leave_out = \["age"\]',
         ),
-        (NAMES + each("{1},?,{3}\n"), {}, r'age holds "\?".* na_values = \["\?"\]'),
-        (NAMES + each('{1},"1.{0:03},5",{3}\n'), {}, r'decimal = ",", thousands = "\."'),
-        (NAMES + each("{1},{2},7\n"), {}, "price is 7 in every row: nothing to learn"),
+        (NAMES + format_rows("{1},?,{3}\n"), {}, r'age holds "\?".* na_values = \["\?"\]'),
+        (NAMES + format_rows('{1},"1.{0:03},5",{3}\n'), {}, r'decimal = ",", thousands = "\."'),
+        (NAMES + format_rows("{1},{2},7\n"), {}, "price is 7 in every row: nothing to learn"),
         (
-            NAMES + each("{1},NA,{3}\n") + "1,old,2\n" * 9,
+            NAMES + format_rows("{1},NA,{3}\n") + "1,old,2\n" * 9,
             {},
             r"empty cells in age \(40\).* keep_default_na = false",
         ),
@@ -155,12 +155,12 @@ def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
 )
 def test_unusable_tables_and_keys_are_rejected(text, keys, message, tmp_path):
     with pytest.raises((DataError, ConfigError), match=message):
-        load(NamedColumns(**saved(tmp_path, text), **keys))
+        load(NamedColumns(**write_csv(tmp_path, text), **keys))
 
 
 def test_text_columns_are_one_hot_and_classes_are_sorted(tmp_path):
     text = "kind,city,size\n" + "".join(f"{'ab'[i % 2]},{'RKL'[i % 3]}.,{i}\n" for i in range(60))
-    fields = saved(tmp_path, text) | {"standardise": False}
+    fields = write_csv(tmp_path, text) | {"standardise": False}
     data = load(NamedColumns(**fields | {"targets": "kind"}))
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     assert (data.classes, data.spec.n_outputs, inputs.shape[1]) == (["a", "b"], 2, 4)
@@ -171,7 +171,7 @@ def test_text_columns_are_one_hot_and_classes_are_sorted(tmp_path):
 
 def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
     city = "city,flat,size\n"
-    fields = saved(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
+    fields = write_csv(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
     fields |= {"targets": "size", "test": str(tmp_path / "new.csv")}
     rows = [f"{'KO'[i % 2]}.,0.2,{i % 9}\n" for i in range(200)]
     (tmp_path / "new.csv").write_text(city + "".join(rows))
@@ -186,9 +186,9 @@ def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
 
 def test_other_files_are_encoded_with_the_trained_categories_and_classes(tmp_path):
     text = "kind,city\n" + "".join(f"{i % 3},{'RKL'[i % 3]}.\n" for i in range(60))
-    fields = saved(tmp_path, text) | {"targets": "kind"}
+    fields = write_csv(tmp_path, text) | {"targets": "kind"}
     inferred = load(NamedColumns(**fields)).found
-    saved(tmp_path, "kind,city\n" + "".join(f"{1 + i % 2},{'KL'[i % 2]}.\n" for i in range(40)))
+    write_csv(tmp_path, "kind,city\n" + "".join(f"{1 + i % 2},{'KL'[i % 2]}.\n" for i in range(40)))
     data = load(NamedColumns(**fields | inferred))
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     assert (data.classes, inputs.shape[1], data.spec.n_outputs) == (["0", "1", "2"], 3, 3)
@@ -198,7 +198,7 @@ def test_other_files_are_encoded_with_the_trained_categories_and_classes(tmp_pat
 
 
 def test_statistics_are_those_of_the_training_rows(tmp_path):
-    data = load_on(2, NamedColumns(**saved(tmp_path, PLAIN)))[1]
+    data = load_on(2, NamedColumns(**write_csv(tmp_path, PLAIN)))[1]
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     for part in (inputs, targets):
         assert part.mean(0).tolist() == pytest.approx([0] * part.shape[1], abs=1e-6)
@@ -219,7 +219,7 @@ def test_statistics_are_those_of_the_training_rows(tmp_path):
 )
 def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, question, tmp_path):
     text = "mark,size,age\n" + "".join(f"{1 + i % 5},{i}.5,{i}\n" for i in range(60))
-    data = load(NamedColumns(**saved(tmp_path, text) | {"targets": column}, **keys))
+    data = load(NamedColumns(**write_csv(tmp_path, text) | {"targets": column}, **keys))
     assert (data.spec.task, data.question) == (task, question)
 
 
@@ -230,13 +230,13 @@ def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_pat
     }  # fmt: skip
     monkeypatch.setitem(sys.modules, "own_numbers", module)
     tree = {
-        "data": {"kind": "table", **saved(tmp_path, PLAIN)}, "model": {"kind": "mlp"},
+        "data": {"kind": "table", **write_csv(tmp_path, PLAIN)}, "model": {"kind": "mlp"},
         "lr": {"base": 0.01}, "batch": {"batch_global": 8}, "train": {"epochs": 40},
         "record": {"progress": "none"}, "evaluate": {"metrics": "own_numbers:mae"},
     }  # fmt: skip
-    run = from_mapping(tree)
-    out = Options(out=tmp_path / "run")
-    results = run_threads(2, lambda comm: run_on(World(comm), run, out))[0].results
+    run = load_config_from_dict(tree)
+    out = StartOptions(out=tmp_path / "run")
+    results = run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), run, out))[0].results
     assert 10 < results["rmse"] < 0.1 * np.std([row[2] for row in ROWS])
     assert 0.3 * results["rmse"] < results["mae"] <= results["rmse"]
     assert results["largest"] in [pytest.approx(price) for _, _, price in ROWS]
@@ -253,30 +253,30 @@ NAMED_ROWS = "name," + NAMES + "".join(f"{'n' * (n + 2)},{n}.5,{7 - n},{n}00\n" 
     "last", ["Total,18,27,1500", "Summe,18,27,1500", ",18,27,1500", "Alle,,,1500", "Mean,3,4.5,250"]
 )
 def test_a_totals_row_is_refused_in_a_small_table_of_names(last, tmp_path):
-    fields = saved(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
+    fields = write_csv(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
     with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, 7 keeps it"):
         load(NamedColumns(**fields))
-    assert rows_of(load(NamedColumns(**fields, options={"nrows": 6})))[-1] == pytest.approx(
+    assert unscaled_rows(load(NamedColumns(**fields, options={"nrows": 6})))[-1] == pytest.approx(
         [5.5, 2, 500]
     )
 
 
 def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
-    fields = saved(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
-    assert rows_of(load(NamedColumns(**fields)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
+    fields = write_csv(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
+    assert unscaled_rows(load(NamedColumns(**fields)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (NAMES + each("{1},{2},${3}\n"), r'Remove "\$" from the cells; .* as numbers$'),
-        (NAMES + each("{1}%,{2},{3}\n"), 'Remove "%" from the cells'),
+        (NAMES + format_rows("{1},{2},${3}\n"), r'Remove "\$" from the cells; .* as numbers$'),
+        (NAMES + format_rows("{1}%,{2},{3}\n"), 'Remove "%" from the cells'),
         (PLAIN + "inf,1,2\n", r"csv: infinite values in size \(1\), of 41 rows"),
         (PLAIN + "#DIV/0!,1,2\n3,1,2\n", r'na_values = \["#DIV/0!"\]'),
         (PLAIN + " ,1,2\n3,1,2\n", r"empty cells in size \(1\)"),
-        (NAMES + each("{1},{2},1\xa0{0:03}\n"), "without the separator between thousands"),
+        (NAMES + format_rows("{1},{2},1\xa0{0:03}\n"), "without the separator between thousands"),
         (NAMES + "m2,years,EUR\n" + PLAIN[len(NAMES) :], "if the first row holds units"),
-        (NAMES + "1,?,2\n" + each("{1},old,{3}\n"), r'age holds "\?", among words'),
+        (NAMES + "1,?,2\n" + format_rows("{1},old,{3}\n"), r'age holds "\?", among words'),
         ("size;price\n1;950\n2;1.200\n3;1.450\n", r"1\.200, which can be read in two ways"),
         (f"```csv\n{PLAIN}```\n", "Markdown code fence"),
         (PLAIN.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
@@ -285,13 +285,13 @@ def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
 )
 def test_a_refusal_names_its_cause(text, message, tmp_path):
     with pytest.raises(DataError, match=message):
-        load(NamedColumns(**saved(tmp_path, text)))
+        load(NamedColumns(**write_csv(tmp_path, text)))
 
 
 @pytest.mark.parametrize("options", [{"encoding": "none"}, {"index_col": 9}, {"chunksize": 5}])
 def test_options_that_pandas_cannot_follow(options, tmp_path):
     with pytest.raises(ConfigError, match=r"data\.options"):
-        load(NamedColumns(**saved(tmp_path, PLAIN), options=options))
+        load(NamedColumns(**write_csv(tmp_path, PLAIN), options=options))
 
 
 @pytest.mark.parametrize("rows", [[18], range(39)], ids=["line 20", "every line"])
@@ -299,14 +299,14 @@ def test_options_that_pandas_cannot_follow(options, tmp_path):
 def test_another_separator_inside_a_cell(separators, rows, tmp_path):
     sep, inside = separators
     lines = [f"a{inside if n in rows else ''}b{sep}{n}.5\n" for n in range(39)]
-    data = load(NamedColumns(**saved(tmp_path, f"tags{sep}price\n" + "".join(lines))))
+    data = load(NamedColumns(**write_csv(tmp_path, f"tags{sep}price\n" + "".join(lines))))
     assert data.columns.startswith("price from tags (")
     assert f"a{inside}b" in data.columns
 
 
 @pytest.mark.parametrize("name", ["PK", "PAR1"])
 def test_a_first_column_named_like_the_mark_of_a_binary_format(name, tmp_path):
-    data = load(NamedColumns(**saved(tmp_path, PLAIN.replace("size", name))))
+    data = load(NamedColumns(**write_csv(tmp_path, PLAIN.replace("size", name))))
     assert data.columns == f"price from {name}, age"
 
 
@@ -317,7 +317,7 @@ def test_a_folder_of_parquet_files(tmp_path):
         load(fields)
     frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"]).assign(age=[3, 9] * 20)
     frame.to_parquet(tmp_path, partition_cols=["age"])
-    assert rows_of(load(fields)) == pytest.approx(frame.to_numpy(), rel=1e-5)
+    assert unscaled_rows(load(fields)) == pytest.approx(frame.to_numpy(), rel=1e-5)
 
 
 @pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
@@ -330,7 +330,7 @@ def test_parquet_cells_that_are_no_single_values(cell, tmp_path):
 
 def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
     rows = [f"{n if n != 4 else ''},{['None', 'Mild', 'Severe'][n % 3]}\n" for n in range(60)]
-    fields = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
+    fields = write_csv(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
     assert load(NamedColumns(**fields)).columns == (
         "price from size; dropped 21 of 60 rows for empty cells in size (1), price (20); NA, None "
         "and null count as empty unless data.options = { keep_default_na = false }"
@@ -348,27 +348,27 @@ def cities(*names):
 
 def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
     text = cities(COMPOSED, "Lyon", DECOMPOSED)
-    assert load(NamedColumns(**saved(tmp_path, text))).found["words"] == {
+    assert load(NamedColumns(**write_csv(tmp_path, text))).found["words"] == {
         "city": ["Lyon", COMPOSED]
     }
-    fields = saved(tmp_path, text.replace("city", DECOMPOSED))
+    fields = write_csv(tmp_path, text.replace("city", DECOMPOSED))
     for name in (COMPOSED, DECOMPOSED):
         assert load(NamedColumns(**fields | {"targets": name})).classes == ["Lyon", COMPOSED]
 
 
 @pytest.mark.parametrize("learnt", [[DECOMPOSED, "Lyon"], [DECOMPOSED, "Lyon", COMPOSED]])
 def test_a_released_run_keeps_its_decomposed_categories(learnt, tmp_path):
-    data = saved(tmp_path, cities(*learnt)) | {"kind": "table", "standardise": False}
+    data = write_csv(tmp_path, cities(*learnt)) | {"kind": "table", "standardise": False}
     tree = {"data": data, "model": {"kind": "mlp"}, "lr": {"base": 0.1}, "train": {"steps": 1}}
     (tmp_path / "config.toml").write_text(tree_to_toml({"data": {"words": {"city": learnt}}}))
-    resumed = load(as_begun(from_mapping(tree).run, tmp_path).data)
+    resumed = load(with_original_classes(load_config_from_dict(tree).run, tmp_path).data)
     inputs, targets = resumed.train.batch(np.arange(len(resumed.train)), 0)
     assert inputs.tolist() == np.eye(len(learnt))[targets[:, 0].long() % len(learnt)].tolist()
 
 
 @pytest.mark.parametrize("other", ["LYON", "Lyon.", "\uff2cyon", "Lyon\u200b"])
 def test_similar_spellings_get_a_warning(other, tmp_path):
-    fields = saved(tmp_path, cities("Lyon", "Rome", other))
+    fields = write_csv(tmp_path, cities("Lyon", "Rome", other))
     pair = " and ".join(map(repr, sorted(["Lyon", other])))
     for target in ("price", "city"):
         assert load(NamedColumns(**fields | {"targets": target})).columns.endswith(

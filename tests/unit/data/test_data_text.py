@@ -69,7 +69,7 @@ def test_windows_never_overlap_or_leave_the_text(n, context, epoch):
             continue
         inputs, targets = samples.batch(np.arange(len(samples)), epoch)
         assert np.array_equal(targets, inputs + 1)
-        start = samples.shift(epoch)
+        start = samples.epoch_offset(epoch)
         assert 0 <= start < context
         flat = inputs.flatten().tolist()
         assert flat == list(range(start, start + len(samples) * context))
@@ -80,7 +80,7 @@ def test_windows_never_overlap_or_leave_the_text(n, context, epoch):
 
 def test_every_epoch_cuts_elsewhere():
     samples = TextSamples(np.zeros(1000, np.uint8), 64, 0)
-    assert len({samples.shift(epoch) for epoch in range(50)}) > 20
+    assert len({samples.epoch_offset(epoch) for epoch in range(50)}) > 20
 
 
 @pytest.mark.parametrize("context", [8, 9])

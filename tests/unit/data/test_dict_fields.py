@@ -59,7 +59,7 @@ COLUMNS = {
 @pytest.fixture(autouse=True)
 def module(monkeypatch):
     hub = types.ModuleType("hub")
-    hub.make = lambda: Columns(COLUMNS)
+    hub.from_assignment = lambda: Columns(COLUMNS)
     named = types.SimpleNamespace(names=["cat", "dog", "owl", "rat"])
     hub.named = lambda: Columns(COLUMNS, features={"label": named})
     hub.pairs = lambda: [(1.0, 2.0)] * 9
@@ -124,7 +124,7 @@ def test_without_field_names_the_error_lists_the_fields():
 
 def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
     config = CustomData(kind="hub:plain")
-    sets = load(config.in_pairs())
+    sets = load(config.with_pair_items())
     assert sets.spec == Spec("classification", (2,), "float32", 2)
     assert sets.found == {"inputs": "x", "targets": "label"}
     assert sets.question == "label from x"
@@ -136,7 +136,7 @@ def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
     assert torch.equal(targets, named[1])
     assert load(config).spec.task == "own"  # a custom model takes them as they are
     with pytest.raises(DataError, match="'Ada'"):  # of several fields none is chosen
-        load(CustomData(kind="hub:make").in_pairs())
+        load(CustomData(kind="hub:make").with_pair_items())
 
 
 @pytest.mark.parametrize(

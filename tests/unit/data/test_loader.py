@@ -11,7 +11,7 @@ import torch
 
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.loader import Batch, Loader
-from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.errors import ConfigError, DataError
 
 N = 50
@@ -23,7 +23,7 @@ def numbered() -> ArraySamples:
 
 
 def loader(samples=None, rank=0, size=1, **options) -> Loader:
-    return Loader(samples or numbered(), SampleOrder(N, 4, rank, size), **options)
+    return Loader(samples or numbered(), GlobalBatchSampler(N, 4, rank, size), **options)
 
 
 def numbers(batch: Batch) -> list[int]:
@@ -34,7 +34,7 @@ def numbers(batch: Batch) -> list[int]:
 def test_background_batches_are_those_of_the_foreground(prefetch):
     with loader(prefetch=0) as plain, loader(prefetch=prefetch) as ahead:
         for batch_global in [8, 8, 8, 5, 5, 30, 8, 8, 8, 8, 8, 1, 60, 60, 7]:
-            expected, got = plain.next(batch_global), ahead.next(batch_global)
+            expected, got = plain.next_batch(batch_global), ahead.next_batch(batch_global)
             assert numbers(got) == numbers(expected)
             assert (got.epoch, got.batch_global) == (expected.epoch, expected.batch_global)
             assert got.starts_epoch == expected.starts_epoch
@@ -55,28 +55,28 @@ def test_samples_left_limits_batches_and_prefetching(prefetch):
     left, served = 27, []
     with loader(Counting(numbered().inputs, numbered().targets), prefetch=prefetch) as source:
         while left:
-            served += numbers(batch := source.next(10, left))
+            served += numbers(batch := source.next_batch(10, left))
             left -= batch.batch_global
-    assert served == numbers(loader(prefetch=0).next(27))
+    assert served == numbers(loader(prefetch=0).next_batch(27))
     assert loaded == [10, 10, 7]
 
 
 def test_state_excludes_prefetched_batches():
     with loader(prefetch=4) as first:
         for _ in range(3):
-            first.next(8)
+            first.next_batch(8)
         state = first.state()
-        expected = [numbers(first.next(8)) for _ in range(4)]
+        expected = [numbers(first.next_batch(8)) for _ in range(4)]
     with loader(prefetch=4) as second:
-        second.next(31)  # makes ahead from a place that load_state leaves
+        second.next_batch(31)  # makes ahead from a place that load_state leaves
         second.load_state(state)
-        assert [numbers(second.next(8)) for _ in range(4)] == expected
+        assert [numbers(second.next_batch(8)) for _ in range(4)] == expected
 
 
 @pytest.mark.parametrize(("samples", "sizes"), [(10, [4, 3, 3]), (9, [3, 3, 3]), (4, [4])])
 def test_micro_batches(samples, sizes):
     with loader(micro_batch=4) as source:
-        batch = source.next(samples)
+        batch = source.next_batch(samples)
         assert [len(targets) for _, targets in batch.micro_batches] == sizes
         assert batch.batch_local == samples
         for inputs, targets in batch.micro_batches:
@@ -88,11 +88,11 @@ def test_ranks_share_a_batch_and_some_may_have_none():
     batches = []
     for rank in range(4):
         with loader(rank=rank, size=4) as source:
-            batches.append(source.next(3))
+            batches.append(source.next_batch(3))
     assert sorted(b.batch_local for b in batches) == [0, 1, 1, 1]
     empty = next(b for b in batches if b.batch_local == 0)
     assert (empty.micro_batches, empty.batch_global) == ((), 3)
-    assert [i for b in batches for i in numbers(b)] == numbers(loader(prefetch=0).next(3))
+    assert [i for b in batches for i in numbers(b)] == numbers(loader(prefetch=0).next_batch(3))
 
 
 @pytest.mark.parametrize("prefetch", [0, 1, 2])
@@ -107,20 +107,20 @@ def test_a_failing_read_comes_out_unchanged_and_costs_nothing(prefetch):
 
     reference = loader(prefetch=0)
     with loader(Failing(numbered().inputs, numbered().targets), prefetch=prefetch) as source:
-        place = numbers(loader(prefetch=0).next(N)).index(13)
-        got = [numbers(source.next(7)) for _ in range(place // 7)]
+        place = numbers(loader(prefetch=0).next_batch(N)).index(13)
+        got = [numbers(source.next_batch(7)) for _ in range(place // 7)]
         with pytest.raises(DataError, match="^sample 13 is unreadable$"):
-            source.next(7)
+            source.next_batch(7)
         assert source.samples_seen == 7 * len(got)
         Failing.broken = False
-        got += [numbers(source.next(7)) for _ in range(2)]
+        got += [numbers(source.next_batch(7)) for _ in range(2)]
         assert 13 in got[-2]
-    assert got == [numbers(reference.next(7)) for _ in got]
+    assert got == [numbers(reference.next_batch(7)) for _ in got]
 
 
 def test_an_impossible_request_is_refused_by_next():
     with loader() as source, pytest.raises(ConfigError, match="at least one sample"):
-        source.next(0)
+        source.next_batch(0)
 
 
 def test_close_joins_the_thread():
@@ -130,12 +130,12 @@ def test_close_joins_the_thread():
         return [thread.name for thread in set(threading.enumerate()) - before]
 
     with loader(prefetch=2) as source:
-        source.next(5)
+        source.next_batch(5)
         assert [name.startswith("hpctrain-loader") for name in new_threads()] == [True]
     source.close()
     assert new_threads() == []
     with loader(prefetch=0) as source:
-        source.next(5)
+        source.next_batch(5)
         assert new_threads() == []
 
 
@@ -151,7 +151,7 @@ def test_the_next_batch_is_prefetched_in_the_background():
             return super().batch(indices, epoch)
 
     with loader(Watched(numbered().inputs, numbered().targets), prefetch=1) as source:
-        source.next(5)
+        source.next_batch(5)
         assert loaded.wait(20)  # nobody asked for the second batch
     assert not any(calls)
 
@@ -170,12 +170,12 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
             loaded.release()
             return super().stored(indices, epoch)
 
-    monkeypatch.setattr("hpctrain.data.loader.ToDevice", FakeCopier)
+    monkeypatch.setattr("hpctrain.data.loader.DeviceCopier", FakeCopier)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self: self)
     samples = Counted(numbered().inputs, numbered().targets)
     options = {"processes": processes, "device": torch.device("cuda"), "micro_batch": 2}
     with loader(samples, **options) as source:
-        source.next(3)
+        source.next_batch(3)
         for _ in range(1 + (2 * processes or 1)):
             assert loaded.acquire(timeout=20)
     assert sent == [2, 2]
@@ -186,6 +186,6 @@ def test_on_cuda():
     device = torch.device("cuda", 0)
     with loader(micro_batch=4, device=device) as source, loader(prefetch=0) as plain:
         for _ in range(20):
-            batch = source.next(10)
+            batch = source.next_batch(10)
             assert all(t.device == device for pair in batch.micro_batches for t in pair)
-            assert numbers(batch) == numbers(plain.next(10))
+            assert numbers(batch) == numbers(plain.next_batch(10))

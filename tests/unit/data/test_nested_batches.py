@@ -18,14 +18,14 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, TensorDataset
 
-from hpctrain.analysis.evaluation import evaluate_run
+from hpctrain.analysis.evaluation import evaluate_checkpoint
 from hpctrain.analysis.report.run_history import load_history
-from hpctrain.config.loader import from_mapping
-from hpctrain.config.loader import load as read_file
-from hpctrain.data.partition import hold_out
+from hpctrain.config.loader import load_config as read_file
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.data.partition import train_test_split
 from hpctrain.runs import status_text
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 N, WORDS = 24, 11
@@ -115,9 +115,11 @@ def train(folder, name, ranks, **batch):
         "batch": {"batch_global": 8} | batch, "train": {"epochs": 3, "dtype": "float64"},
         "record": {"every_steps": 1, "progress": "none"},
     }  # fmt: skip
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     outcomes = run_threads(
-        ranks, lambda comm: run_on(World(comm), loaded, Options(out=folder)), only_waits=True
+        ranks,
+        lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder)),
+        only_waits=True,
     )
     return losses(folder), outcomes[0].results
 
@@ -138,7 +140,7 @@ def test_the_exported_model_has_the_recorded_loss_in_plain_pytorch(tmp_path):
     _, results = train(tmp_path / "run", "segmentation", 2)
     net = nn.Conv2d(2, 3, 3, padding=1).double()
     net.load_state_dict(load_file(tmp_path / "run" / "model.safetensors"))
-    _, held_out = hold_out(None, N, 0.2)
+    _, held_out = train_test_split(None, N, 0.2)
     items = [Maps()[row] for row in held_out.tolist()]
     images, classes = (torch.stack(part) for part in zip(*items, strict=True))
     expected = F.cross_entropy(net(images.double()), classes, ignore_index=255)
@@ -157,8 +159,10 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
         "record": {"progress": "plain"}, "evaluate": {"every_steps": 1, "keep_best": "rmse"},
         "exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 2}],
     }  # fmt: skip
-    run, loaded = tmp_path / "run", from_mapping(tree)
-    outcomes = run_threads(3, lambda comm: run_on(World(comm), loaded, Options(out=run)))
+    run, loaded = tmp_path / "run", load_config_from_dict(tree)
+    outcomes = run_threads(
+        3, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+    )
     net = nn.Linear(2, 3).double()
     weights = load_file(run / "model.safetensors").values()
     net.load_state_dict({"bias" if t.ndim == 1 else "weight": t for t in weights})
@@ -172,10 +176,13 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
     output = capsys.readouterr().out
     assert f" {text}" in output
     assert "regression, 3 value(s) for each sample" in output
-    assert text in status_text.status(run)
-    assert load_history(run).extreme("rmse", smallest=True) == min(actual)
+    assert text in status_text.format_status(run)
+    assert load_history(run).best_value("rmse", smallest=True) == min(actual)
     (again,) = run_threads(
-        1, lambda comm: evaluate_run(read_file(run / "config.toml"), World(comm), run)
+        1,
+        lambda comm: evaluate_checkpoint(
+            read_file(run / "config.toml"), ProcessGroupInfo(comm), run
+        ),
     )
     assert again.results["rmse"] == pytest.approx(expected, rel=1e-12)
 
@@ -194,5 +201,10 @@ def test_what_no_built_in_loss_knows_is_refused_with_the_remedy(model, message, 
     }  # fmt: skip
     with pytest.raises(RankError, match=message):
         run_threads(
-            1, lambda comm: run_on(World(comm), from_mapping(tree), Options(out=tmp_path / "run"))
+            1,
+            lambda comm: run_training(
+                ProcessGroupInfo(comm),
+                load_config_from_dict(tree),
+                StartOptions(out=tmp_path / "run"),
+            ),
         )

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.analysis.diversity import measure_run
-from hpctrain.config.loader import from_mapping
+from hpctrain.analysis.diversity import measure_run_diversity
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
-from hpctrain.data.node_staging import staged
+from hpctrain.data.node_staging import stage_data
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -35,7 +35,7 @@ def on_two_nodes(source, size=4):
     logged = []
     try:
         configs = run_threads(
-            size, lambda comm: staged(source, comm.node(), logged.append), node_of=[0, 0, 1, 1]
+            size, lambda comm: stage_data(source, comm.node(), logged.append), node_of=[0, 0, 1, 1]
         )
     except RankError as error:
         raise error.__cause__ from None
@@ -156,7 +156,7 @@ def test_an_unset_variable_and_a_full_disk_are_reported(arrays, monkeypatch):
 
 
 def test_other_data_stay_where_they_are():
-    assert staged(Digits(), None, print) == Digits()
+    assert stage_data(Digits(), None, print) == Digits()
 
 
 def test_staging_does_not_change_the_losses(arrays, tmp_path):
@@ -165,10 +165,17 @@ def test_staging_does_not_change_the_losses(arrays, tmp_path):
     losses = []
     for name, stage in (("far", {}), ("near", {"stage": str(tmp_path / "disk")})):
         tree = MLP | {"data": data | stage, "batch": {"batch_global": 8}}
-        options = Options(out=tmp_path / name)
-        run_threads(2, lambda comm, t=tree, o=options: run_on(World(comm), from_mapping(t), o))
+        options = StartOptions(out=tmp_path / name)
+        run_threads(
+            2,
+            lambda comm, t=tree, o=options: run_training(
+                ProcessGroupInfo(comm), load_config_from_dict(t), o
+            ),
+        )
         losses.append(step_losses(tmp_path / name))
     assert losses[0] == losses[1]
     shutil.rmtree(tmp_path / "disk")
-    run_threads(1, lambda comm: measure_run(from_mapping(tree), World(comm)))
+    run_threads(
+        1, lambda comm: measure_run_diversity(load_config_from_dict(tree), ProcessGroupInfo(comm))
+    )
     assert list((tmp_path / "disk").rglob("x.npy")), "hpctrain diversity reads there too"

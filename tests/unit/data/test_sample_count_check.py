@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -27,7 +27,7 @@ def test_different_copies_are_refused(monkeypatch):
 
     module.load = load
     monkeypatch.setitem(sys.modules, "mine", module)
-    loaded = from_mapping(
+    loaded = load_config_from_dict(
         {
             "data": {"kind": "mine:load", "n_outputs": 2}, "model": {"kind": "logistic"},
             "lr": {"base": 0.1}, "batch": {"batch_global": 8}, "train": {"steps": 2},
@@ -36,5 +36,7 @@ def test_different_copies_are_refused(monkeypatch):
     message = r"different data: (40|36) training and .*; (40|36) training .* data\.stage"
     with pytest.raises(RankError, match=message):
         run_threads(
-            2, lambda comm: run_on(World(comm), loaded, Options(dry_run=True)), node_of=[0, 1]
+            2,
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(dry_run=True)),
+            node_of=[0, 1],
         )

@@ -10,7 +10,7 @@ import pytest
 from data_files import load_on
 
 from hpctrain.data import Digits
-from hpctrain.data.shared_memory import Survey, free_memory, load_once
+from hpctrain.data.shared_memory import LoadPlan, available_memory_bytes, load_shared
 from hpctrain.errors import ConfigError, DataError, HpctrainError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
@@ -29,11 +29,11 @@ def test_one_rank_fills_and_all_see_it(size):
     surveyed = []
 
     def load(comm: Communicator):
-        def survey() -> Survey:
+        def survey() -> LoadPlan:
             surveyed.append(comm.rank)
-            return Survey(SHAPES, write, {"early": "x"})
+            return LoadPlan(SHAPES, write, {"early": "x"})
 
-        return load_once(comm.node(), survey)
+        return load_shared(comm.node(), survey)
 
     for shared in run_threads(size, load):
         assert shared.facts == {"early": "x", "later": 2.5}
@@ -47,7 +47,7 @@ def test_one_rank_fills_and_all_see_it(size):
 
 def test_ranks_of_a_node_hold_the_same_memory_and_nodes_do_not():
     def load(comm: Communicator):
-        return load_once(comm.node(), lambda: Survey(SHAPES, write)).arrays["b"]
+        return load_shared(comm.node(), lambda: LoadPlan(SHAPES, write)).arrays["b"]
 
     first, second, other = run_threads(3, load, node_of=[0, 0, 1])
     assert np.shares_memory(first, second)
@@ -67,9 +67,9 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
         raise error
 
     def load(comm: Communicator) -> str:
-        survey = fail if phase == "survey" else lambda: Survey(SHAPES, fail)
+        survey = fail if phase == "survey" else lambda: LoadPlan(SHAPES, fail)
         with pytest.raises(type(error)) as caught:
-            load_once(comm.node(), survey)
+            load_shared(comm.node(), survey)
         comm.barrier()  # nobody is left waiting in the load
         return str(caught.value)
 
@@ -79,7 +79,7 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
 def test_a_defect_on_the_filling_rank_reaches_the_others_too():
     def load(comm: Communicator) -> str:
         with pytest.raises(ZeroDivisionError if comm.rank == 0 else HpctrainError) as caught:
-            load_once(comm.node(), lambda: Survey(SHAPES, lambda arrays: 1 // 0))
+            load_shared(comm.node(), lambda: LoadPlan(SHAPES, lambda arrays: 1 // 0))
         comm.barrier()
         return str(caught.value)
 
@@ -102,7 +102,7 @@ def test_available_memory_respects_the_cgroup_limit(row: str, job: str, names: A
     """Else the kernel kills the ranks where "needs 20 GB" would have been said."""
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable: 8000 kB\n")
-    assert free_memory(tmp_path) == 8000 * 1024
+    assert available_memory_bytes(tmp_path) == 8000 * 1024
     (tmp_path / "proc/self/cgroup").write_text(f"9:pids:/\n{row}\n")
     maximum, used, cached, shared = names
     for place, limit in (("slurm/job_7/step_0", "max"), ("slurm/job_7", "1000000")):
@@ -111,4 +111,4 @@ def test_available_memory_respects_the_cgroup_limit(row: str, job: str, names: A
         (folder / maximum).write_text(f"{limit}\n")
         (folder / used).write_text("700000\n")
         (folder / "memory.stat").write_text(f"anon 1\n{cached} 300000\n{shared} 100000\n")
-    assert free_memory(tmp_path) == 500_000
+    assert available_memory_bytes(tmp_path) == 500_000

@@ -13,22 +13,30 @@ from rich.console import Console
 
 from hpctrain import __version__
 from hpctrain.doctor import clock_skew, gpu_speed, job_allocation, network_bandwidth, storage_checks
-from hpctrain.doctor.facts import Allocation, Container, Facts, Gpus, Mpi, Probe, Space
-from hpctrain.doctor.filesystem_type import type_of
-from hpctrain.doctor.finding import Finding, worst
+from hpctrain.doctor.facts import (
+    ContainerInfo,
+    Facts,
+    FilesystemInfo,
+    GpuInfo,
+    ImportProbeResult,
+    JobAllocation,
+    MpiInfo,
+)
+from hpctrain.doctor.filesystem_type import find_filesystem_type
+from hpctrain.doctor.finding import Finding, max_severity
 from hpctrain.doctor.gpu_speed import GpuSpeed
-from hpctrain.doctor.import_probe import read
-from hpctrain.doctor.network_bandwidth import Measured
-from hpctrain.doctor.report import Report
-from hpctrain.doctor.run_checks import judge
-from hpctrain.doctor.software_checks import mpi_family
-from hpctrain.transport.topology import Topology, fold, name_ranks
+from hpctrain.doctor.import_probe import parse_probe_output
+from hpctrain.doctor.network_bandwidth import BandwidthSample
+from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.run_checks import run_checks
+from hpctrain.doctor.software_checks import detect_mpi_family
+from hpctrain.transport.topology import Topology, format_ranges, format_ranks
 
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI someone"
 VERSIONS = {"hpctrain": "0.1.0", "python": "3.11.7", "torch": "2.6.0", "horovod": "0.28.1"}
 
 
-def mpi(rank: int, size: int, **changes: Any) -> Mpi:
+def mpi(rank: int, size: int, **changes: Any) -> MpiInfo:
     defaults = {
         "library": OPEN_MPI,
         "standard": "3.1",
@@ -38,12 +46,12 @@ def mpi(rank: int, size: int, **changes: Any) -> Mpi:
         "loaded": "/lib/libmpi.so.40",
         "transports": ["ucx"],
     }
-    return Mpi(rank=rank, size=size, **{**defaults, **changes})
+    return MpiInfo(rank=rank, size=size, **{**defaults, **changes})
 
 
-def disk(folder: str = "/tmp", **changes: Any) -> Space:
+def disk(folder: str = "/tmp", **changes: Any) -> FilesystemInfo:
     defaults = {"type": "ext4", "free_bytes": 1 << 36, "total_bytes": 1 << 37, "writable": True}
-    return Space(folder=folder, **{**defaults, **changes})
+    return FilesystemInfo(folder=folder, **{**defaults, **changes})
 
 
 def facts(rank: int, size: int = 1, **changes: Any) -> Facts:
@@ -60,7 +68,7 @@ def facts(rank: int, size: int = 1, **changes: Any) -> Facts:
         "cores": [rank % 2],
         "cores_of_node": 2,
         "omp_threads": 1,
-        "gpus": Gpus(devices=[]),
+        "gpus": GpuInfo(devices=[]),
         "memlock_bytes": -1,
         "open_files": 4096,
         "temporary": disk(),
@@ -79,7 +87,7 @@ def diagnose(ranks: list[Facts], node_of: list[int] | None = None) -> list[Findi
     labels = node_of or [rank.rank // 2 for rank in ranks]
     topology = Topology.from_labels(labels, [rank.host for rank in ranks])
     quiet = ("ok",)
-    findings = [entry for entry in judge(ranks, topology) if entry.level not in quiet]
+    findings = [entry for entry in run_checks(ranks, topology) if entry.level not in quiet]
     return [entry for entry in findings if (entry.check, entry.level) != ("gpus", "note")]
 
 
@@ -93,14 +101,16 @@ def test_healthy_ranks_give_no_warnings() -> None:
 
 
 def test_ranks_and_ranges_are_formatted() -> None:
-    assert fold([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
-    assert (name_ranks([3]), name_ranks([0, 1])) == ("rank 3", "ranks 0-1")
-    assert worst([]) == "ok"
-    assert worst([Finding("a", "warning", ""), Finding("b", "note", "")]) == "warning"
+    assert format_ranges([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
+    assert (format_ranks([3]), format_ranks([0, 1])) == ("rank 3", "ranks 0-1")
+    assert max_severity([]) == "ok"
+    assert max_severity([Finding("a", "warning", ""), Finding("b", "note", "")]) == "warning"
 
 
 def test_facts_survive_serialization() -> None:
-    original = facts(1, 2, allocation=Allocation(scheduler="PBS", job="5[0].x", seconds_left=1.5))
+    original = facts(
+        1, 2, allocation=JobAllocation(scheduler="PBS", job="5[0].x", seconds_left=1.5)
+    )
     assert Facts.model_validate(json.loads(json.dumps(original.model_dump()))) == original
 
 
@@ -124,7 +134,7 @@ def test_launcher_and_mpi() -> None:
     assert only(diagnose([facts(0, 1, launcher_size=4)]), "launcher").level == "warning"
     alone = facts(0, launcher_family="none", mpi=None, launcher_size=1)
     assert "mpirun" in only(diagnose([alone]), "launcher").fix
-    broken = alone.model_copy(update={"probe": Probe(problems={"mpi": "no libmpi"})})
+    broken = alone.model_copy(update={"probe": ImportProbeResult(problems={"mpi": "no libmpi"})})
     assert [entry.check for entry in diagnose([broken])] == ["launcher", "mpi"]
     level = only(diagnose(pair(mpi=mpi(1, 2, thread_level="funneled"))), "thread_level")
     assert "rank 1" in level.text
@@ -142,16 +152,19 @@ def test_launcher_and_mpi() -> None:
     ],
 )
 def test_families(text: str, family: str | None) -> None:
-    assert mpi_family(text) == family
+    assert detect_mpi_family(text) == family
 
 
 def test_a_node_without_numba_is_named() -> None:
-    assert diagnose([facts(0, probe=Probe(numba={"version": "0.60.0"}))]) == []
-    missing = Probe(numba={"problem": "numba is not installed here"})
+    assert diagnose([facts(0, probe=ImportProbeResult(numba={"version": "0.60.0"}))]) == []
+    missing = ImportProbeResult(numba={"problem": "numba is not installed here"})
     result = only(diagnose(pair(probe=missing)), "numba")
     assert (result.level, "pip install --upgrade numba" in result.fix) == ("warning", True)
     assert result.text.startswith("rank 1 on n0: numba is not installed here; without it 4-bit")
-    assert "signal 11" in only(diagnose(pair(probe=read(("numba",), "", -11, ""))), "numba").text
+    assert (
+        "signal 11"
+        in only(diagnose(pair(probe=parse_probe_output(("numba",), "", -11, ""))), "numba").text
+    )
 
 
 def test_horovod() -> None:
@@ -159,24 +172,26 @@ def test_horovod() -> None:
         "version": "0.28.1", "mpi": True, "nccl": False, "gloo": False,
         "dtypes": ["float", "half"], "mpi_library": "/lib/libmpi.so.12",
     }  # fmt: skip
-    result = only(diagnose([facts(0, probe=Probe(horovod=features))]), "horovod")
+    result = only(diagnose([facts(0, probe=ImportProbeResult(horovod=features))]), "horovod")
     assert result.level == "fault"
     assert "built for /lib/libmpi.so.12" in result.text
     features["mpi_library"] = "/other/libmpi.so.40"
-    assert diagnose([facts(0, probe=Probe(horovod=features))]) == []
+    assert diagnose([facts(0, probe=ImportProbeResult(horovod=features))]) == []
     missing = only(diagnose([facts(0, versions={**VERSIONS, "horovod": None})]), "horovod")
     assert (missing.level, "hpctrain horovod" in missing.fix) == ("note", True)
-    crashed = read(("torch", "horovod"), '{"stage":"torch","found":{},"problem":null}\n', -11, "")
+    crashed = parse_probe_output(
+        ("torch", "horovod"), '{"stage":"torch","found":{},"problem":null}\n', -11, ""
+    )
     assert "signal 11" in only(diagnose([facts(0, probe=crashed)][:1]), "horovod").text
 
 
 def test_probe_output_is_parsed() -> None:
     noise = 'hello\n{"stage": "torch", "found": null, "problem": "ImportError: libcuda"}\n[1]\n'
-    result = read(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
+    result = parse_probe_output(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
     assert result.problems["torch"] == "ImportError: libcuda"
     assert result.problems["horovod"].endswith("boom")
     assert result.problems["mpi"] == "not tried, as horovod failed"
-    assert "60 s" in read(("mpi",), "", None, "").problems["mpi"]
+    assert "60 s" in parse_probe_output(("mpi",), "", None, "").problems["mpi"]
 
 
 def test_cores() -> None:
@@ -190,8 +205,10 @@ def test_cores() -> None:
     assert diagnose(many)[-1].text == "the same on 6 more nodes"
 
 
-def gpu(*gpu_ids: str, visible: str | None = None) -> Gpus:
-    return Gpus(devices=["nvidia0"], torch_count=len(gpu_ids), seen=list(gpu_ids), visible=visible)
+def gpu(*gpu_ids: str, visible: str | None = None) -> GpuInfo:
+    return GpuInfo(
+        devices=["nvidia0"], torch_count=len(gpu_ids), seen=list(gpu_ids), visible=visible
+    )
 
 
 def test_gpus() -> None:
@@ -207,13 +224,13 @@ def test_gpus() -> None:
     assert diagnose(shared, [0, 1])[0].check == "nodes"  # on two nodes: each has its own GPU-0
     lacking = [facts(0, 2, gpus=gpu("GPU-0")), facts(1, 2)]
     assert "rank 1 see no GPU" in only(diagnose(lacking), "gpus").text
-    boxed = facts(0, gpus=gpu(), container=Container(kind="apptainer", image="/x.sif"))
+    boxed = facts(0, gpus=gpu(), container=ContainerInfo(kind="apptainer", image="/x.sif"))
     assert "--nv" in only(diagnose([boxed]), "gpus").fix
 
 
 def test_a_gpu_at_other_cores_than_its_rank() -> None:
     near = [list(range(16)), list(range(16, 32))]
-    both = Gpus(devices=["nvidia0"], torch_count=2, seen=["GPU-0", "GPU-1"], near=near)
+    both = GpuInfo(devices=["nvidia0"], torch_count=2, seen=["GPU-0", "GPU-1"], near=near)
     good = [facts(0, 2, gpus=both, cores=[0, 1]), facts(1, 2, gpus=both, cores=[16, 17])]
     assert diagnose(good) == []
     crossed = [facts(0, 2, gpus=both, cores=[0, 1]), facts(1, 2, gpus=both, cores=[2, 3])]
@@ -224,32 +241,34 @@ def test_a_gpu_at_other_cores_than_its_rank() -> None:
 
 def test_intel_gpus_are_named_as_training_names_them() -> None:
     torch = {"version": "2.6.0+xpu", "cuda": None, "hip": None, "xpu": True, "nccl": False}
-    result = only(diagnose(pair(probe=Probe(torch=torch))), "gpus")
+    result = only(diagnose(pair(probe=ImportProbeResult(torch=torch))), "gpus")
     assert result.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
     assert 'set train.device = "cpu"' in result.fix
-    assert only(diagnose(pair(gpus=Gpus(devices=["dri/renderD128"]))), "gpus").text == result.text
+    assert (
+        only(diagnose(pair(gpus=GpuInfo(devices=["dri/renderD128"]))), "gpus").text == result.text
+    )
 
 
 def test_slow_gpus_are_named() -> None:
     speeds = [GpuSpeed(r, f"n{r // 2}", "H100", 700.0, 5.0, {"node": 300.0 + r}) for r in range(4)]
     ranks = [facts(rank, 4, settings={"NCCL_IB_HCA": "mlx5"}) for rank in range(4)]
-    good, sums = gpu_speed.check(speeds, ranks)
+    good, sums = gpu_speed.check_gpu_speed(speeds, ranks)
     assert (good.level, good.values["tflops"]["3"]) == ("ok", 700.0)
     assert "inside a node 300 GB/s (slowest: n0); NCCL_IB_HCA=mlx5" in sums.text
     speeds[3] = replace(speeds[3], tflops=400.0)
-    slow = next(gpu_speed.check(speeds, ranks))
+    slow = next(gpu_speed.check_gpu_speed(speeds, ranks))
     assert slow.level == "warning"
     assert "rank 3: on n1 matrix products at 400 TFLOP/s and steps in 5 ms" in slow.text
     assert "the GPUs have 700 TFLOP/s" in slow.text
     speeds[3] = replace(speeds[3], tflops=700.0, step_ms=9.0)
-    assert next(gpu_speed.check(speeds, ranks)).text.startswith("rank 3: on n1")
-    assert list(gpu_speed.check([], ranks)) == []
+    assert next(gpu_speed.check_gpu_speed(speeds, ranks)).text.startswith("rank 3: on n1")
+    assert list(gpu_speed.check_gpu_speed([], ranks)) == []
 
 
 @pytest.mark.parametrize(("network", "level"), [("TCP", "note"), ("IB", "ok")])
 def test_gpu_allreduce_over_tcp_is_noted(network, level) -> None:
     speeds = [GpuSpeed(r, f"n{r}", "H100", 700.0, 5.0, {"cross": 2.0}, network) for r in range(2)]
-    _, sums = gpu_speed.check(speeds, [facts(rank, 2) for rank in range(2)])
+    _, sums = gpu_speed.check_gpu_speed(speeds, [facts(rank, 2) for rank in range(2)])
     assert sums.text.startswith(f"between nodes over {network} 2 GB/s")
     assert (sums.level, "plugin" in sums.fix) == (level, network == "TCP")
 
@@ -261,7 +280,9 @@ def test_nodes() -> None:
     assert only(diagnose(twins, [0, 1]), "nodes").text == "2 nodes have the host name n0"
     split = only(diagnose(pair(), [0, 1]), "nodes")
     assert "--sharens" in split.fix
-    half = [facts(0, 2, allocation=Allocation(scheduler="PBS", job="1", nodes=4, seconds_left=1e4))]
+    half = [
+        facts(0, 2, allocation=JobAllocation(scheduler="PBS", job="1", nodes=4, seconds_left=1e4))
+    ]
     assert (
         "the job has 4 nodes, the ranks run on 1"
         in only(diagnose([*half, facts(1, 2)]), "nodes").text
@@ -288,7 +309,7 @@ def test_unknown_facts_are_reported() -> None:
 
 
 def test_containers() -> None:
-    box = Container(kind="apptainer", image="/img/a.sif", labels={"org.hpctrain.mpi": "mpich"})
+    box = ContainerInfo(kind="apptainer", image="/img/a.sif", labels={"org.hpctrain.mpi": "mpich"})
     assert "made for mpich" in only(diagnose([facts(0, container=box)]), "container").text
     outside = only(diagnose(pair(container=box)), "container")
     assert (outside.level, outside.text[:6]) == ("fault", "rank 0")
@@ -332,7 +353,7 @@ def fake_scheduler(monkeypatch: Any, stdout: str | None) -> None:
     def call(*argv: str, **_: Any) -> tuple[int, str, str]:
         return int(stdout is None), stdout or "", ""
 
-    monkeypatch.setattr("hpctrain.runs.schedulers.commands.call", call)
+    monkeypatch.setattr("hpctrain.runs.schedulers.commands.run_command", call)
 
 
 @pytest.mark.parametrize(
@@ -342,14 +363,14 @@ def fake_scheduler(monkeypatch: Any, stdout: str | None) -> None:
 )  # fmt: skip
 def test_time_left_by_squeue(answer: str | None, left: float | None, monkeypatch: Any) -> None:
     fake_scheduler(monkeypatch, answer)
-    result = job_allocation.find(SLURM)
+    result = job_allocation.detect_job_allocation(SLURM)
     assert result is not None
     assert (result.seconds_left, result.nodes) == (left, 2)
 
 
 def test_time_left_by_the_environment_and_by_qstat(tmp_path: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(job_allocation.time, "time", lambda: 1000.0)
-    result = job_allocation.find({**SLURM, "SLURM_JOB_END_TIME": "1300"})
+    result = job_allocation.detect_job_allocation({**SLURM, "SLURM_JOB_END_TIME": "1300"})
     assert result is not None
     assert result.seconds_left == 300
     assert only(
@@ -362,24 +383,24 @@ def test_time_left_by_the_environment_and_by_qstat(tmp_path: Any, monkeypatch: A
     }
     environment = {"PBS_JOBID": "5[0].pbs", "PBS_NODEFILE": str(tmp_path / "nodes")}
     fake_scheduler(monkeypatch, json.dumps({"Jobs": {"5": job}}))
-    result = job_allocation.find(environment)
+    result = job_allocation.detect_job_allocation(environment)
     assert result is not None
     assert (result.seconds_left, result.nodes) == (3000, 2)
     for odd in ("{}", "no json", '{"Jobs": {}}', None):
         fake_scheduler(monkeypatch, odd)
-        result = job_allocation.find(environment)
+        result = job_allocation.detect_job_allocation(environment)
         assert result is not None
         assert result.seconds_left is None
-    assert job_allocation.find({}) is None
+    assert job_allocation.detect_job_allocation({}) is None
 
 
 def test_file_system_types() -> None:
     mounts = "/dev/a / ext4 rw 0 0\nsrv /my\\040disk nfs4 rw 0 0\nt /my\\040disk/tmp tmpfs rw 0 0\n"
-    assert type_of(Path("/home/x"), mounts) == "ext4"
-    assert type_of(Path("/my disk/x"), mounts) == "nfs4"
-    assert type_of(Path("/my disk/tmp"), mounts) == "tmpfs"
-    assert type_of(Path("/my diskette"), mounts) == "ext4"
-    assert type_of(Path("/x"), "") is None
+    assert find_filesystem_type(Path("/home/x"), mounts) == "ext4"
+    assert find_filesystem_type(Path("/my disk/x"), mounts) == "nfs4"
+    assert find_filesystem_type(Path("/my disk/tmp"), mounts) == "tmpfs"
+    assert find_filesystem_type(Path("/my diskette"), mounts) == "ext4"
+    assert find_filesystem_type(Path("/x"), "") is None
 
 
 @pytest.mark.parametrize(
@@ -400,7 +421,8 @@ def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
         "small_s": 0.001, "big_s": 0.02, "blind": (), "n_nodes": 2,
     }  # fmt: skip
     result = only(
-        list(storage_checks.check(storage_checks.Stored(**{**defaults, **changes}))), "run_folder"
+        list(storage_checks.check_storage(storage_checks.StorageFacts(**{**defaults, **changes}))),
+        "run_folder",
     )
     assert result.level == level
     assert expected in result.text
@@ -408,45 +430,59 @@ def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
 
 
 def test_clocks() -> None:
-    near = only(list(clock_skew.check([clock_skew.NodeClock("n1", 1e-4, 1e-4)])), "clocks")
+    near = only(
+        list(clock_skew.check_clock_skew([clock_skew.ClockOffset("n1", 1e-4, 1e-4)])), "clocks"
+    )
     assert near.text == "the nodes agree within 200 us"
-    far = only(list(clock_skew.check([clock_skew.NodeClock("n1", -3.0, 1e-4)])), "clocks")
+    far = only(
+        list(clock_skew.check_clock_skew([clock_skew.ClockOffset("n1", -3.0, 1e-4)])), "clocks"
+    )
     assert (far.level, far.text) == ("warning", "n1 is 3 s behind rank 0's node")
 
 
-def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[Measured]:
+def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[BandwidthSample]:
     defaults = {"scope": scope, "host": "n0", "size": 4, "algorithm": "ring", "carried": {}}
     seconds = dict(zip(network_bandwidth.SIZES_BYTES, (call_s, big_s / 4, big_s), strict=True))
-    return [Measured(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()]
+    return [
+        BandwidthSample(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()
+    ]
 
 
 def test_bandwidth() -> None:
     ranks = [facts(0, 4)]
-    good = only(list(network_bandwidth.check(timed("node", 0.001), ranks)), "allreduce_node")
+    good = only(
+        list(network_bandwidth.check_bandwidth(timed("node", 0.001), ranks)), "allreduce_node"
+    )
     assert good.text == "4 ranks inside a node: 1 MiB 6.29 GB/s, 4 MiB 6.29 GB/s, 8 B in 10 us"
     assert good.values["bus_mb_per_s"]["4194304"] == 6291.5
     slow = timed("node", 0.002, host="n9")
     both = only(
-        list(network_bandwidth.check([*timed("node", 0.001), *slow], ranks)), "allreduce_node"
+        list(network_bandwidth.check_bandwidth([*timed("node", 0.001), *slow], ranks)),
+        "allreduce_node",
     )
     assert "(slowest of 2: n9)" in both.text
     crowded = only(
-        list(network_bandwidth.check(timed("node", 0.1, call_s=0.02), ranks)), "allreduce_node"
+        list(network_bandwidth.check_bandwidth(timed("node", 0.1, call_s=0.02), ranks)),
+        "allreduce_node",
     )
     assert crowded.level == "warning"
-    link = only(list(network_bandwidth.check(timed("cross", 0.06), ranks)), "allreduce_cross")
+    link = only(
+        list(network_bandwidth.check_bandwidth(timed("cross", 0.06), ranks)), "allreduce_cross"
+    )
     assert (link.level, "105 MB/s" in link.text) == ("ok", True)
     unused = [facts(0, 4, fabric=["cxi/cxi0"])]
     assert (
         "cxi0"
-        in only(list(network_bandwidth.check(timed("cross", 0.06), unused)), "allreduce_cross").fix
+        in only(
+            list(network_bandwidth.check_bandwidth(timed("cross", 0.06), unused)), "allreduce_cross"
+        ).fix
     )
 
 
 def test_transport() -> None:
     ranks = [facts(0, 4, settings={"OMPI_MCA_pml": "ob1"})]
     measured = [*timed("node", 0.001), *timed("cross", 0.06, carried={"eth0": 1.02})]
-    findings = list(network_bandwidth.transport(measured, ranks))
+    findings = list(network_bandwidth.report_mpi_transport(measured, ranks))
     assert findings[0].text == (
         "inside a node through shared memory; between nodes over eth0 (kernel TCP); "
         "set: OMPI_MCA_pml=ob1; in memory: ucx"
@@ -457,9 +493,9 @@ def test_transport() -> None:
 def test_report_as_text_and_as_json() -> None:
     ranks = (facts(0),)
     long = Finding("a_check", "fault", "words " * 30, "do this", {"n": 1})
-    report = Report(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))
+    report = DoctorReport(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))
     stream = io.StringIO()
-    report.show(Console(file=stream, width=80, color_system=None))
+    report.print_table(Console(file=stream, width=80, color_system=None))
     lines = stream.getvalue().splitlines()
     assert lines[0] == f"hpctrain {__version__}: 1 rank on 1 node"
     assert lines[2] == "ok       b        fine"

@@ -13,9 +13,9 @@ from conftest import outside_any_launch
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.doctor import clock_skew, collect_facts, network_bandwidth, storage_checks
-from hpctrain.doctor.report import Report
-from hpctrain.doctor.run_doctor import examine, examine_alone, tell
-from hpctrain.doctor.topology_command import survey
+from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.run_doctor import diagnose_all_ranks, diagnose_single_process, print_on_rank0
+from hpctrain.doctor.topology_command import gather_topology
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.launcher_env import launch_from_environment
@@ -76,10 +76,10 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError("no such device")
 
-    monkeypatch.setattr(collect_facts, "_fabric", fail)
+    monkeypatch.setattr(collect_facts, "_list_fabric_devices", fail)
     launch = launch_from_environment({})
-    result = collect_facts.collect(
-        launch, {"OMP_NUM_THREADS": "4,2"}, alone=False, first_on_node=False
+    result = collect_facts.collect_facts(
+        launch, {"OMP_NUM_THREADS": "4,2"}, without_mpi=False, first_on_node=False
     )
     assert result.unknown == {"fabric": "OSError: no such device"}
     assert result.omp_threads == 4
@@ -89,11 +89,11 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_one_report_for_all_ranks(tmp_path: Path) -> None:
     """Two nodes of two threads each; ranks 0 and 1 start with other facts than they end with."""
 
-    def body(comm: Communicator) -> tuple[Report | None, int]:
+    def body(comm: Communicator) -> tuple[DoctorReport | None, int]:
         local = facts(comm.rank, comm.size, mpi=None)
-        report = examine(local, comm, MPI_INFO, tmp_path)
-        shown: list[Report] = []
-        code = tell(comm, report, lambda report: shown.append(report) or report.exit_code)
+        report = diagnose_all_ranks(local, comm, MPI_INFO, tmp_path)
+        shown: list[DoctorReport] = []
+        code = print_on_rank0(comm, report, lambda report: shown.append(report) or report.exit_code)
         assert len(shown) == (comm.rank == 0)
         return report, code
 
@@ -112,10 +112,10 @@ def test_one_report_for_all_ranks(tmp_path: Path) -> None:
 def test_a_folder_that_other_nodes_do_not_see(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage_checks, "_appears", lambda path: False)
+    monkeypatch.setattr(storage_checks, "_wait_for_file", lambda path: False)
 
-    def body(comm: Communicator) -> storage_checks.Stored | None:
-        return storage_checks.try_folder(tmp_path, comm)
+    def body(comm: Communicator) -> storage_checks.StorageFacts | None:
+        return storage_checks.probe_storage(tmp_path, comm)
 
     result = run_threads(3, body, node_of=[0, 0, 1])[0]
     assert result is not None
@@ -124,28 +124,28 @@ def test_a_folder_that_other_nodes_do_not_see(
 
 def test_a_folder_that_cannot_be_written_is_a_fault(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    report = examine_alone(facts(0), Path("/proc/sys/nothing"))
+    report = diagnose_single_process(facts(0), Path("/proc/sys/nothing"))
     assert report.exit_code == 69
     assert report.findings[-1].text.startswith("/proc/sys: cannot be written")
-    assert storage_checks.try_folder(tmp_path / "a" / "b", None).folder == str(tmp_path)
+    assert storage_checks.probe_storage(tmp_path / "a" / "b", None).folder == str(tmp_path)
 
 
 def test_a_refused_launch_is_the_first_finding(tmp_path: Path) -> None:
     problem = BackendError("4 processes, 1 rank. What to do: use another launcher")
-    report = examine_alone(facts(0, mpi=None), tmp_path, problem)
+    report = diagnose_single_process(facts(0, mpi=None), tmp_path, problem)
     first = report.findings[0]
     assert (first.check, first.level, first.fix) == ("launcher", "fault", "use another launcher")
     assert report.exit_code == 69
 
 
 def test_clocks_and_bandwidth_are_measured_on_thread_ranks() -> None:
-    offsets = run_threads(3, clock_skew.measure, node_of=[0, 1, 2])
+    offsets = run_threads(3, clock_skew.measure_clock_offsets, node_of=[0, 1, 2])
     assert [clock.host for clock in offsets[0]] == ["node1", "node2"]
-    assert all(abs(clock.ahead_s) <= clock.within_s + 1e-3 for clock in offsets[0])
+    assert all(abs(clock.ahead_s) <= clock.uncertainty_s + 1e-3 for clock in offsets[0])
     assert offsets[1:] == [[], []]
-    alone = run_threads(1, network_bandwidth.measure)
+    alone = run_threads(1, network_bandwidth.measure_bandwidth)
     assert alone == [[]]
-    pairs = run_threads(2, network_bandwidth.measure, node_of=[0, 1])
+    pairs = run_threads(2, network_bandwidth.measure_bandwidth, node_of=[0, 1])
     assert {entry.scope for entry in pairs[0]} == {"cross"}
     assert pairs[0] == pairs[1]
 
@@ -158,7 +158,7 @@ def test_topology_is_gathered_on_thread_ranks() -> None:
             "SLURM_TOPOLOGY_ADDR": f"s{comm.rank // 2}.{host}",
             "SLURM_TOPOLOGY_ADDR_PATTERN": "switch.node",
         }
-        return survey(comm, environment, "switch").to_json()
+        return gather_topology(comm, environment, "switch").to_json()
 
     result = run_threads(4, body, node_of=[0, 1, 2, 3])
     assert len(set(result)) == 1

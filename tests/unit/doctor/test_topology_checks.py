@@ -9,38 +9,43 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from hpctrain.doctor.topology_checks import draw, remarks
-from hpctrain.doctor.topology_command import Survey
+from hpctrain.doctor.topology_checks import build_topology_tree, topology_notes
+from hpctrain.doctor.topology_command import TopologyReport
 from hpctrain.errors import UsageError
-from hpctrain.transport.hierarchy import Address, Levels, Switches, find_switches
+from hpctrain.transport.hierarchy import Hierarchy, SlurmTopologyAddress, SwitchPaths, find_switches
 from hpctrain.transport.topology import Topology
 
 TREE = "switch.switch.node"
-NONE = Switches(None, "not asked")
+NONE = SwitchPaths(None, "not asked")
 
 
-def at(host: str, address: str, pattern: str = TREE, node: str = "") -> Address:
+def at(host: str, address: str, pattern: str = TREE, node: str = "") -> SlurmTopologyAddress:
     variables = {
         "SLURM_TOPOLOGY_ADDR": address,
         "SLURM_TOPOLOGY_ADDR_PATTERN": pattern,
         "SLURMD_NODENAME": node or host,
     }
-    return Address.of(host, {name: value for name, value in variables.items() if value})
+    return SlurmTopologyAddress.from_env(
+        host, {name: value for name, value in variables.items() if value}
+    )
 
 
 def test_valid_addresses_give_the_switches_of_every_rank() -> None:
     topology = Topology.from_labels([0, 0, 1, 2])
     addresses = [at("n1", "s0.s1.n1")] * 2 + [at("n2", "s0.s1.n2"), at("n3.site", "s0.s2.n3")]
     result = find_switches(addresses, topology)
-    assert result == Switches((("s0", "s1"), ("s0", "s1"), ("s0", "s1"), ("s0", "s2")), "")
-    assert levels(topology, result).groups("switch") == (0, 0, 0, 1)
+    assert result == SwitchPaths((("s0", "s1"), ("s0", "s1"), ("s0", "s1"), ("s0", "s2")), "")
+    assert levels(topology, result).group_ranks("switch") == (0, 0, 0, 1)
 
 
 @pytest.mark.parametrize(
     ("addresses", "reason"),
     [
-        ([Address("n1"), Address("n2")], "not set"),
-        ([at("n1", "s0.s1.n1"), Address("n2")], "rank 1 on n2: SLURM_TOPOLOGY_ADDR is not set"),
+        ([SlurmTopologyAddress("n1"), SlurmTopologyAddress("n2")], "not set"),
+        (
+            [at("n1", "s0.s1.n1"), SlurmTopologyAddress("n2")],
+            "rank 1 on n2: SLURM_TOPOLOGY_ADDR is not set",
+        ),
         ([at("n1", "s0.s1.n1", pattern=""), at("n2", "s0.s1.n2")], "PATTERN is not set"),
         ([at("n1", "s0.n1"), at("n2", "s0.n2")], "does not fit"),
         ([at("n1", "n1.s0.s1", "node.switch.switch"), at("n2", "")], "does not fit"),
@@ -50,10 +55,10 @@ def test_valid_addresses_give_the_switches_of_every_rank() -> None:
     ],
 )
 def test_invalid_addresses_give_unknown_switches_with_a_reason(
-    addresses: list[Address], reason: str
+    addresses: list[SlurmTopologyAddress], reason: str
 ) -> None:
     result = find_switches(addresses, Topology.from_labels([0, 1]))
-    assert result.above is None
+    assert result.paths is None
     assert reason in result.reason
 
 
@@ -66,48 +71,48 @@ def test_a_flat_network_has_no_switches() -> None:
     result = find_switches(
         [at("n1", "n1", "node"), at("n2", "n2", "node")], Topology((0, 1), ("a",) * 2)
     )
-    assert result.above == ((), ())
+    assert result.paths == ((), ())
     assert "no topology plugin" in result.reason
 
 
 def test_node_names_may_contain_dots_and_differ_from_host_names() -> None:
     address = at("login7", "s0.s1.rack1.n4", node="rack1.n4")
-    assert address.parts() == (("s0", "s1"), "rack1.n4")
+    assert address.parse() == (("s0", "s1"), "rack1.n4")
 
 
 def levels(
-    topology: Topology, switches: Switches = NONE, domains: Sequence[int | None] | None = None
-) -> Levels:
-    return Levels(topology, switches, tuple(domains or [None] * topology.size))
+    topology: Topology, switches: SwitchPaths = NONE, domains: Sequence[int | None] | None = None
+) -> Hierarchy:
+    return Hierarchy(topology, switches, tuple(domains or [None] * topology.size))
 
 
 def test_groups() -> None:
     result = levels(Topology.from_labels([0, 1, 0, 1, 2]))
-    assert result.groups("node") == (0, 1, 0, 1, 2)
-    assert result.groups("world") == (0,) * 5
-    assert result.groups("size:2") == (0, 0, 1, 1, 2)
-    assert result.groups("nodes:2") == (0, 0, 0, 0, 1)
+    assert result.group_ranks("node") == (0, 1, 0, 1, 2)
+    assert result.group_ranks("world") == (0,) * 5
+    assert result.group_ranks("size:2") == (0, 0, 1, 1, 2)
+    assert result.group_ranks("nodes:2") == (0, 0, 0, 0, 1)
     for wrong in ("size:0", "size:", "rack", "size:-1", "nodes:0", "nodes:x"):
         with pytest.raises(UsageError, match="choose node, numa, switch, world, size:N"):
-            result.groups(wrong)
+            result.group_ranks(wrong)
     with pytest.raises(UsageError, match="not asked"):
-        result.groups("switch")
+        result.group_ranks("switch")
     with pytest.raises(UsageError, match="rank 0 on"):
-        result.groups("numa")
-    assert levels(result.topology, NONE, [0, 0, 1, 0, 0]).groups("numa") == (0, 1, 2, 1, 3)
+        result.group_ranks("numa")
+    assert levels(result.topology, NONE, [0, 0, 1, 0, 0]).group_ranks("numa") == (0, 1, 2, 1, 3)
 
 
-def drawn(hierarchy: Levels, rule: str = "node", **options: bool) -> list[str]:
+def drawn(hierarchy: Hierarchy, rule: str = "node", **options: bool) -> list[str]:
     stream = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     console = Console(file=stream, width=100, color_system=None)
-    console.print(draw(hierarchy, hierarchy.groups(rule), **options))
+    console.print(build_topology_tree(hierarchy, hierarchy.group_ranks(rule), **options))
     stream.seek(0)
     return [line.rstrip() for line in stream.read().splitlines()]
 
 
 def test_a_drawing_with_two_levels_of_switches() -> None:
     topology = Topology.from_labels([0, 0, 1, 1, 2, 2], ["n1", "n1", "n2", "n2", "n10", "n10"])
-    switches = Switches((("s0", "s1"),) * 4 + (("s0", "s2"),) * 2, "")
+    switches = SwitchPaths((("s0", "s1"),) * 4 + (("s0", "s2"),) * 2, "")
     assert drawn(levels(topology, switches), "switch") == [
         "6 ranks on 3 nodes (2+2+2), 2 groups",
         "`-- switch s0  3 nodes",
@@ -151,18 +156,18 @@ def test_topology_report_as_json() -> None:
     topology = Topology.from_labels([0, 1, 0], ["a", "b", "a"])
     addresses = [at("a", "s0.s1.a"), at("b", "s0.s2.b"), at("a", "s0.s1.a")]
     result = levels(topology, find_switches(addresses, topology), [0, None, 1])
-    content = json.loads(Survey(result, result.groups("node")).to_json())
+    content = json.loads(TopologyReport(result, result.group_ranks("node")).to_json())
     node = {"host": "a", "ranks": [0, 2], "switches": ["s0", "s1"], "numa": [0, 1]}
     assert content["nodes"][0] == node
     assert content["groups"] == [[0, 2], [1]]
     assert content["switches_unknown"] is None
-    result = levels(topology, find_switches([Address("a")] * 3, topology))
-    unknown = json.loads(Survey(result, result.groups("node")).to_json())
+    result = levels(topology, find_switches([SlurmTopologyAddress("a")] * 3, topology))
+    unknown = json.loads(TopologyReport(result, result.group_ranks("node")).to_json())
     assert "not set" in unknown["switches_unknown"]
     assert unknown["nodes"][0]["switches"] is None
 
 
 def test_notes_explain_what_the_tree_omits() -> None:
-    assert "mpirun" in remarks(Topology((0,), ("a",)), NONE)[0]
-    assert remarks(Topology((0, 1), ("a", "b")), NONE) == ["Switches unknown: not asked."]
-    assert remarks(Topology((0, 0), ("a", "a")), NONE) == []
+    assert "mpirun" in topology_notes(Topology((0,), ("a",)), NONE)[0]
+    assert topology_notes(Topology((0, 1), ("a", "b")), NONE) == ["Switches unknown: not asked."]
+    assert topology_notes(Topology((0, 0), ("a", "a")), NONE) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from contract.rig import Rig, Row, assert_close, gradient, summed
+from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, summed_gradient
 from torch import nn
 
 from hpctrain.custom_loop.attach import attach
@@ -17,25 +17,25 @@ from hpctrain.transport.threads import run_threads
 from tests.fake_gpu import one_gpu
 
 
-def row(delay: int) -> Row:
-    return Row("delayed", Delayed(delay=delay))
+def row(delay: int) -> ExchangeCase:
+    return ExchangeCase("delayed", Delayed(delay=delay))
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
 @pytest.mark.parametrize("delay", [1, 3])
-def test_a_sum_comes_out_so_many_steps_later(size, delay):
+def test_a_sum_is_applied_delay_steps_later(size, delay):
     def rank_program(comm):
-        rig = Rig(comm, row(delay))
+        rig = ExchangeRig(comm, row(delay))
         for step in range(6):
             assert rig.step([gradient(comm.rank, step, rig.n)])
             assert rig.arrived == (step >= delay)
             if rig.arrived:
-                assert_close(rig.flat.grads_P.numpy(), summed(comm, step - delay, rig.n))
+                assert_close(rig.flat.grads_P.numpy(), summed_gradient(comm, step - delay, rig.n))
 
     run_threads(size, rank_program)
 
 
-def test_sums_of_a_gpu_travel_from_memory_that_it_reaches_by_itself(monkeypatch):
+def test_gpu_gradients_are_reduced_in_pinned_memory(monkeypatch):
     def rank_program(comm):
         exchange = DelayedExchange(FlatModel(nn.Linear(3, 2).to("cuda")), comm, 2)
         for _ in range(6):
@@ -49,9 +49,9 @@ def test_sums_of_a_gpu_travel_from_memory_that_it_reaches_by_itself(monkeypatch)
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 3e38])
-def test_a_gradient_that_is_not_finite_never_gets_under_way(value):
+def test_a_non_finite_gradient_is_never_sent(value):
     def rank_program(comm):
-        rig = Rig(comm, row(2))
+        rig = ExchangeRig(comm, row(2))
         finite = []
         for step in range(6):
             grad_P = gradient(comm.rank, step, rig.n)
@@ -95,6 +95,8 @@ def test_a_scaler_is_refused():
 def test_the_sums_of_another_delay_are_refused():
     def rank_program(comm):
         with pytest.raises(ConfigError, match="exchange.delay = 2; this run has 1"):
-            Rig(comm, row(1)).exchange.load_state(Rig(comm, row(2)).exchange.state())
+            ExchangeRig(comm, row(1)).exchange.load_state(
+                ExchangeRig(comm, row(2)).exchange.state()
+            )
 
     run_threads(1, rank_program)

@@ -2,19 +2,19 @@
 
 import pytest
 
-from hpctrain.exchange.topk.dense_fallback import Switch
+from hpctrain.exchange.topk.dense_fallback import DenseFallback
 from hpctrain.transport.threads import run_threads
 
 
-def forms_of_steps(seconds, steps):
+def simulate_modes(seconds, steps):
     """Return True for each dense step; `seconds(step, dense)` is the slower rank's time."""
 
     def program(comm):
-        switch, modes = Switch(1.1, 0.01, 1, comm), []
+        switch, modes = DenseFallback(1.1, 0.01, 1, comm), []
         for step in range(steps):
-            modes.append(switch.whole[0])
+            modes.append(switch.is_dense[0])
             step_s = seconds(step, modes[-1]) * (1.0 if comm.rank else 0.5)
-            switch.learn(step_s, [step_s], [0.0])
+            switch.record_step_times(step_s, [step_s], [0.0])
         return modes
 
     first, other = run_threads(2, program)
@@ -28,13 +28,13 @@ def test_a_late_rank_in_a_step_of_a_trial_changes_no_choice(faster, late):
     def seconds(step, dense):
         return (1.0 if dense == faster else 3.0) + 100.0 * (step == late)
 
-    modes = forms_of_steps(seconds, 800)
+    modes = simulate_modes(seconds, 800)
     assert (not faster) in modes[405:411]  # the retry
     assert set(modes[8:405] + modes[411:]) == {faster}
 
 
-def test_a_link_that_has_changed_changes_the_form():
-    modes = forms_of_steps(lambda step, dense: 1.0 if dense == (step > 100) else 3.0, 800)
+def test_a_changed_link_speed_switches_the_mode():
+    modes = simulate_modes(lambda step, dense: 1.0 if dense == (step > 100) else 3.0, 800)
     assert set(modes[7:407]) == {False}
     assert modes[407:411] == [False, True, False, True]
     assert set(modes[411:]) == {True}

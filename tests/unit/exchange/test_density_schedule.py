@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import pytest
-from contract.rig import Rig, Row, gradient
+from contract.rig import ExchangeCase, ExchangeRig, gradient
 
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.config import Tuned
-from hpctrain.exchange.topk.dense_fallback import Switch
+from hpctrain.exchange.topk.dense_fallback import DenseFallback
 from hpctrain.transport.threads import run_threads
 
 
-def densities(config, steps, ranks=3, whole=()):
+def densities(config, steps, ranks=3, dense_steps=()):
     """Return each step's density, with one rank per node; `dense_steps` are forced dense."""
 
     def rank_program(comm):
-        rig = Rig(comm, Row("tuned", config), [(300, 100)])
+        rig = ExchangeRig(comm, ExchangeCase("tuned", config), [(300, 100)])
         history = []
         for step in range(steps):
-            if whole:
-                rig.exchange._choice._switch.whole = [step in whole]
+            if dense_steps:
+                rig.exchange._choice._fallback.whole = [step in dense_steps]
             assert rig.step([gradient(comm.rank, step, rig.n)], 0.1)
             history.append(rig.exchange.tally()["density"])
         rig.exchange.close()
@@ -38,15 +38,15 @@ def test_every_density_is_tuned(algorithm, density, highest):
     assert max(others) < 0.01
 
 
-def test_sums_of_all_entries_in_between_leave_the_tuned_density(monkeypatch):
-    monkeypatch.setattr(Switch, "learn", lambda *_: None)
+def test_dense_steps_keep_the_tuned_density(monkeypatch):
+    monkeypatch.setattr(DenseFallback, "record_step_times", lambda *_: None)
     tune = Tuned(cost="bits", highest=0.5)
-    history = densities(Auto(density=0.1, dense_below=0, tune=tune), 7, whole=(3, 4))
+    history = densities(Auto(density=0.1, dense_below=0, tune=tune), 7, dense_steps=(3, 4))
     assert (history[0], history[3:5]) == (0.1, [1.0, 1.0])
     assert max(history[1:3] + history[5:]) < 0.01
 
 
-def test_after_a_warm_up_that_sums_all_entries_comes_the_density():
+def test_the_configured_density_follows_a_dense_warm_up():
     config = Topk(
         density=0.1,
         dense_below=0,
@@ -61,7 +61,7 @@ def test_after_a_warm_up_that_sums_all_entries_comes_the_density():
     assert max(history[3:]) < 0.01
 
 
-def test_auto_compares_the_forms_when_the_warm_up_is_over():
+def test_auto_times_both_modes_after_the_warm_up():
     history = densities(Auto(density=0.01, dense_below=0, warmup_steps=6), 12)
     assert max(history[:11]) < 1.0
     assert history[11] == 1.0

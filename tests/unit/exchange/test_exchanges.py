@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from contract import exchanges, topk
-from contract.rig import Row
+from contract.rig import ExchangeCase
 
 from hpctrain.exchange import Dense
 from hpctrain.transport.communicator import Communicator
@@ -14,12 +14,12 @@ from hpctrain.transport.threads import run_threads
 
 LAYOUTS = [[0], [0, 1], [0, 0], [0, 1, 0], [0, 1, 2], [0, 1, 1, 0], [0, 1, 2, 3]]
 EIGHT = [0, 1, 2, 0, 1, 0, 0, 3]
-Check = Callable[[Communicator, Row], None]
+Check = Callable[[Communicator, ExchangeCase], None]
 
 
-def spread(
+def rotate_layouts(
     checks: list[Check],
-    rows: list[Row],
+    rows: list[ExchangeCase],
     times: int = 1,
     layouts: list[list[int]] = LAYOUTS,
 ) -> list[object]:
@@ -34,9 +34,9 @@ def spread(
     return cases
 
 
-def run(check: Check, row: Row, node_of: list[int]) -> None:
+def run(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run_threads(
-        len(node_of), lambda comm: check(exchanges.replica(comm, row), row), node_of=node_of
+        len(node_of), lambda comm: check(exchanges.replica_comm(comm, row), row), node_of=node_of
     )
 
 
@@ -44,44 +44,49 @@ FIRST, *OTHERS = exchanges.CHECKS
 ALL = exchanges.ROWS + exchanges.VARIANTS
 
 
-@pytest.mark.parametrize(("check", "row", "node_of"), spread([FIRST], ALL, 2, [*LAYOUTS, EIGHT]))
-def test_conservation(check: Check, row: Row, node_of: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("check", "row", "node_of"), rotate_layouts([FIRST], ALL, 2, [*LAYOUTS, EIGHT])
+)
+def test_conservation(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
-@pytest.mark.parametrize(("check", "row", "node_of"), spread(OTHERS, ALL))
-def test_contract(check: Check, row: Row, node_of: list[int]) -> None:
+@pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(OTHERS, ALL))
+def test_contract(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
-@pytest.mark.parametrize(("check", "row", "node_of"), spread(topk.CHECKS, topk.ROWS))
-def test_topk(check: Check, row: Row, node_of: list[int]) -> None:
+@pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(topk.CHECKS, topk.ROWS))
+def test_topk(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.parametrize("row", topk.ROWS[1::4], ids=str)
 @pytest.mark.parametrize("node_of", [[0], [0, 1, 0]], ids=lambda node_of: f"{len(node_of)}")
-def test_optimisers_of_torch(row: Row, node_of: list[int]) -> None:
-    run(exchanges.an_optimiser_of_torch_takes_the_gradient, row, node_of)
+def test_optimisers_of_torch(row: ExchangeCase, node_of: list[int]) -> None:
+    run(exchanges.works_with_torch_optimizers, row, node_of)
 
 
 @pytest.mark.parametrize("row", [row for row in topk.ROWS if row.config.xi_every], ids=str)
-def test_one_value_that_is_not_finite_while_xi_is_measured(row: Row) -> None:
-    run(exchanges.one_value_that_is_not_finite_changes_nothing, row, [0, 1, 2])
+def test_one_value_that_is_not_finite_while_xi_is_measured(row: ExchangeCase) -> None:
+    run(exchanges.non_finite_step_changes_nothing, row, [0, 1, 2])
 
 
-TELESCOPE: list[Check] = [topk.all_that_came_in_is_momentum_sgd]
+TELESCOPE: list[Check] = [topk.updates_plus_residual_follow_sgd]
 
 
-@pytest.mark.parametrize(("check", "row", "node_of"), spread(TELESCOPE, topk.TELESCOPES))
-def test_telescope(check: Check, row: Row, node_of: list[int]) -> None:
+@pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(TELESCOPE, topk.TELESCOPES))
+def test_updates_plus_residual_follow_sgd(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.parametrize(
-    ("check", "row", "node_of"), spread([topk.all_that_came_in_is_adamw], topk.ADAMW)
+    ("check", "row", "node_of"),
+    rotate_layouts([topk.updates_plus_residual_follow_adamw], topk.ADAMW),
 )
-def test_adamw(check: Check, row: Row, node_of: list[int]) -> None:
+def test_adamw(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
@@ -89,30 +94,30 @@ TEXTBOOK = [topk.gather_is_the_textbook_algorithm]
 
 
 @pytest.mark.parametrize(
-    ("check", "row", "node_of"), spread(TEXTBOOK, topk.TEXTBOOK, 4, [*LAYOUTS, EIGHT])
+    ("check", "row", "node_of"), rotate_layouts(TEXTBOOK, topk.TEXTBOOK, 4, [*LAYOUTS, EIGHT])
 )
-def test_textbook(check: Check, row: Row, node_of: list[int]) -> None:
+def test_textbook(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.parametrize(
-    ("check", "row", "node_of"), spread([topk.exactly_k_entries_go_out], topk.EXACT, 2)
+    ("check", "row", "node_of"), rotate_layouts([topk.exactly_k_elements_are_sent], topk.EXACT, 2)
 )
-def test_exactly_k(check: Check, row: Row, node_of: list[int]) -> None:
+def test_exactly_k(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.parametrize("row", topk.AUTO, ids=str)
-def test_a_dense_step_between_sparse_ones(row: Row) -> None:
-    run(topk.a_dense_step_sends_all_that_waits, row, [0, 1, 1, 2])
+def test_a_dense_step_between_sparse_ones(row: ExchangeCase) -> None:
+    run(topk.a_dense_step_sends_the_residual, row, [0, 1, 1, 2])
 
 
-def test_without_feedback_nothing_waits_on_three_nodes() -> None:
+def test_without_feedback_there_is_no_residual_on_three_nodes() -> None:
     row = topk.topk("auto", "uint32", "float32", "gradient", feedback=False)
     run(FIRST, row, [0, 1, 2])
 
 
 @pytest.mark.parametrize("mib", [0.0, -4.0])
-def test_dense_buckets_without_room_are_refused(mib: float) -> None:
+def test_a_non_positive_bucket_size_is_refused(mib: float) -> None:
     with pytest.raises(ValueError, match="is not positive; leave it out, or set"):
         Dense(bucket_mib=mib)

@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from contract.rig import Rig, Row, assert_close, gradient, summed, train
+from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, summed_gradient, train
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import PowerSgd
@@ -18,11 +18,13 @@ FACTORED = [(12, 30), (9, 12), (16, 10)]
 DENSE = 30 + 10
 
 
-def row(**keys) -> Row:
-    return Row("powersgd", PowerSgd(**{"start_step": 0, "min_compression_rate": 1.0} | keys))
+def row(**keys) -> ExchangeCase:
+    return ExchangeCase(
+        "powersgd", PowerSgd(**{"start_step": 0, "min_compression_rate": 1.0} | keys)
+    )
 
 
-def pieces(vector):
+def as_matrices(vector):
     """Split a flat vector into one matrix per parameter."""
     bounds = np.cumsum([0, *map(math.prod, SHAPES)])
     return [
@@ -41,7 +43,7 @@ def textbook(size, steps, q_start):
     history = []
     for step in range(steps):
         n = sum(map(math.prod, SHAPES))
-        grads = [pieces(gradient(rank, step, n).astype(np.float64)) for rank in range(size)]
+        grads = [as_matrices(gradient(rank, step, n).astype(np.float64)) for rank in range(size)]
         output = [sum(parts) for parts in zip(*grads, strict=True)]
         for number, position in enumerate((0, 2, 4)):
             accs = [grads[rank][position] + residuals[rank][number] for rank in range(size)]
@@ -61,7 +63,7 @@ def textbook(size, steps, q_start):
 @pytest.mark.parametrize("size", SIZES[1:])
 def test_equals_the_textbook(size):
     def start(comm):
-        placed = Rig(comm, row(), SHAPES).exchange.state().tensors
+        placed = ExchangeRig(comm, row(), SHAPES).exchange.state().tensors
         assert (placed["q"].placement, placed["q"].resize) == ("replicated", "keep")
         return placed["q"].tensor.numpy()
 
@@ -77,11 +79,11 @@ def test_equals_the_textbook(size):
 @pytest.mark.parametrize("size", [2, 3])
 def test_the_first_steps_are_plain_sums(size):
     def rank_program(comm):
-        rig = Rig(comm, row(start_step=3), SHAPES)
+        rig = ExchangeRig(comm, row(start_step=3), SHAPES)
         for step in range(4):
             before = rig.exchange.state().tensors["q"].tensor.clone()
             assert rig.step([gradient(comm.rank, step, rig.n)])
-            output, exact = rig.flat.grads_P.numpy(), summed(comm, step, rig.n)
+            output, exact = rig.flat.grads_P.numpy(), summed_gradient(comm, step, rig.n)
             assert np.allclose(output, exact, atol=1e-5 * size) == (step < 3)
             assert before.equal(rig.exchange.state().tensors["q"].tensor) == (step < 3)
 
@@ -90,21 +92,21 @@ def test_the_first_steps_are_plain_sums(size):
 
 def test_factors_of_full_rank_lose_nothing():
     def rank_program(comm):
-        rig = Rig(comm, row(matrix_rank=99, min_compression_rate=0.1), SHAPES)
+        rig = ExchangeRig(comm, row(matrix_rank=99, min_compression_rate=0.1), SHAPES)
         for step in range(3):
             assert rig.step([gradient(comm.rank, step, rig.n)])
-            assert_close(rig.flat.grads_P.numpy(), summed(comm, step, rig.n))
-            np.testing.assert_allclose(rig.waiting(), 0, atol=1e-4)
+            assert_close(rig.flat.grads_P.numpy(), summed_gradient(comm, step, rig.n))
+            np.testing.assert_allclose(rig.total_residual(), 0, atol=1e-4)
 
     run_threads(3, rank_program)
 
 
-def test_a_gradient_of_low_rank_is_sent_whole():
+def test_a_low_rank_gradient_is_sent_without_loss():
     def outer(rank):
         return np.outer(np.arange(1, 41), np.arange(30) - rank).astype(np.float32).reshape(-1)
 
     def rank_program(comm):
-        rig = Rig(comm, row(min_compression_rate=2.0), [(40, 30)])
+        rig = ExchangeRig(comm, row(min_compression_rate=2.0), [(40, 30)])
         assert rig.step([outer(comm.rank)])
         np.testing.assert_allclose(rig.flat.grads_P, outer(0) + outer(1), atol=2e-3)
         assert rig.exchange.state().tensors["residual"].tensor.abs().max() < 2e-3
@@ -114,7 +116,7 @@ def test_a_gradient_of_low_rank_is_sent_whole():
 
 def test_zero_gradients_leave_the_next_step_sound():
     def rank_program(comm):
-        rig = Rig(comm, row(), SHAPES)
+        rig = ExchangeRig(comm, row(), SHAPES)
         for _ in range(2):
             assert rig.step([np.zeros(rig.n, np.float32)])
             assert not rig.flat.grads_P.any()
@@ -132,7 +134,7 @@ def test_bytes_are_those_of_the_formula(size):
     second = 4 * sum(2 * columns for _, columns in FACTORED)
 
     def rank_program(comm):
-        rig = Rig(comm, row(), SHAPES)
+        rig = ExchangeRig(comm, row(), SHAPES)
         assert rig.step([gradient(comm.rank, 0, rig.n)])
         return comm.ledger.bytes_sent_intra
 
@@ -142,8 +144,8 @@ def test_bytes_are_those_of_the_formula(size):
 
 def test_the_state_of_another_rank_is_refused():
     def rank_program(comm):
-        state = Rig(comm, row(), SHAPES).exchange.state()
-        other = Rig(comm, row(matrix_rank=1), SHAPES).exchange
+        state = ExchangeRig(comm, row(), SHAPES).exchange.state()
+        other = ExchangeRig(comm, row(matrix_rank=1), SHAPES).exchange
         with pytest.raises(ConfigError, match="Resume with"):
             other.load_state(state)
 

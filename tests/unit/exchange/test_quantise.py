@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from contract.rig import Rig, Row, assert_close, gradient, train
+from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, train
 from pydantic import ValidationError
 
 from hpctrain.compress.quantiser import Quantiser
@@ -20,8 +20,8 @@ COARSE = np.concatenate([[np.prod(s) >= CHUNK and len(s) > 1] * np.prod(s) for s
 N_COARSE, N_DENSE = int(COARSE.sum()), int((~COARSE).sum())
 
 
-def row(coding, **keys) -> Row:
-    return Row("quantise", Quantise(scheme=coding[0], bits=coding[1], chunk=CHUNK, **keys))
+def row(coding, **keys) -> ExchangeCase:
+    return ExchangeCase("quantise", Quantise(scheme=coding[0], bits=coding[1], chunk=CHUNK, **keys))
 
 
 def quantised(x, coding, draws):
@@ -72,7 +72,7 @@ def test_residuals_stay_bounded(coding):
 @pytest.mark.parametrize("coding", CODINGS)
 def test_without_feedback_every_step_stands_alone(coding):
     def rank_program(comm):
-        rig = Rig(comm, row(coding, feedback=False), SHAPES)
+        rig = ExchangeRig(comm, row(coding, feedback=False), SHAPES)
         output = []
         for _ in range(2):
             assert rig.step([gradient(comm.rank, 0, rig.n)])
@@ -88,7 +88,7 @@ def test_without_feedback_every_step_stands_alone(coding):
 
 def test_without_feedback_the_scale_is_the_unbiased_one():
     def rank_program(comm):
-        rig = Rig(comm, row(("qsgd", 4), feedback=False), SHAPES)
+        rig = ExchangeRig(comm, row(("qsgd", 4), feedback=False), SHAPES)
         grad_P = gradient(0, 0, rig.n)
         assert rig.step([grad_P * (comm.rank == 0)])
         sent, fresh = rig.flat.grads_P.numpy()[COARSE], grad_P[COARSE]
@@ -100,17 +100,17 @@ def test_without_feedback_the_scale_is_the_unbiased_one():
 
 
 @pytest.mark.parametrize("coding", CODINGS)
-def test_gradients_made_of_levels_are_sent_whole(coding):
+def test_gradients_made_of_levels_are_sent_without_loss(coding):
     top = 2 ** (coding[1] - 1) - 1 or 1
 
     def levels(rank):
         return np.float32(top / 4) * np.sign(gradient(rank, 0, len(COARSE)))
 
     def rank_program(comm):
-        rig = Rig(comm, row(coding), SHAPES)
+        rig = ExchangeRig(comm, row(coding), SHAPES)
         assert rig.step([levels(comm.rank)])
         np.testing.assert_allclose(rig.flat.grads_P, levels(0) + levels(1), rtol=1e-6, atol=1e-6)
-        np.testing.assert_allclose(rig.waiting(), 0, atol=1e-6)
+        np.testing.assert_allclose(rig.total_residual(), 0, atol=1e-6)
 
     run_threads(2, rank_program)
 
@@ -123,7 +123,7 @@ def test_bytes_are_those_of_the_formula(size, coding):
     assert Quantiser(N_COARSE, *coding, CHUNK).message_bytes == message
 
     def rank_program(comm):
-        rig = Rig(comm, row(coding), SHAPES)
+        rig = ExchangeRig(comm, row(coding), SHAPES)
         assert rig.step([gradient(comm.rank, 0, rig.n)])
         return comm.ledger.bytes_sent_intra
 
@@ -131,14 +131,14 @@ def test_bytes_are_those_of_the_formula(size, coding):
     assert run_threads(size, rank_program) == [stated] * size
 
 
-def test_what_does_not_fit_is_refused():
+def test_incompatible_settings_are_refused():
     for keys in ({"bits": 4}, {"scheme": "qsgd"}, {"chunk": 33}, {"bits": 3}):
         with pytest.raises(ValidationError):
             Quantise(**keys)
 
     def rank_program(comm):
-        state = Rig(comm, row(("sign", 1), feedback=False), SHAPES).exchange.state()
+        state = ExchangeRig(comm, row(("sign", 1), feedback=False), SHAPES).exchange.state()
         with pytest.raises(ConfigError, match="Resume with"):
-            Rig(comm, row(("sign", 1)), SHAPES).exchange.load_state(state)
+            ExchangeRig(comm, row(("sign", 1)), SHAPES).exchange.load_state(state)
 
     run_threads(1, rank_program)

@@ -10,7 +10,7 @@ from hpctrain import attach
 from hpctrain.exchange import Dense, PowerSgd, Quantise, Topk
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.residual_clipping import ResidualClipping, _sampled_norm
-from hpctrain.state import Pieces, Placed, Span, State
+from hpctrain.state import PieceLayout, Placed, State, StridedRange
 from hpctrain.transport.threads import run_threads
 
 INT4 = Dense(wire_dtype="int4")
@@ -55,7 +55,7 @@ def loop(exchange, clip, sizes, limit=200.0, *, scale=None):
                 clip(model.weight, limit)
                 scaler.step(optimizer)
                 scaler.update()
-            residual = sync._model._owed().tensors["residual"].tensor / (scale or 1.0)
+            residual = sync._reducer._residual_state().tensors["residual"].tensor / (scale or 1.0)
         return norms, residual
 
     return run_threads(2, rank_program)[0]
@@ -77,7 +77,7 @@ def test_the_residual_of_an_outlier_is_scaled_as_its_gradient_was(name):
     ("clip", "scale"),
     [(by_norm, None), (by_assignment, None), (through_data, None), (by_norm, 1024.0)],
 )
-def test_the_gradients_after_clipped_outliers_are_their_own(clip, scale):
+def test_clipped_outliers_do_not_leak_into_later_gradients(clip, scale):
     sizes = [1, 1, 1e9, 1e9, 1, 1]
     exact, _ = loop(INT4, clip, [1] * 6)
     norms, _ = loop(INT4, clip, sizes, scale=scale)
@@ -102,7 +102,7 @@ class WithResidual(Exchange):
         self.residual = torch.ones(1)
 
     def state(self):
-        pieces = Pieces(0, 1, (Span.whole(0, 1),))
+        pieces = PieceLayout(0, 1, (StridedRange.contiguous(0, 1),))
         return State({"residual": Placed(self.residual, "pieces", "sum", pieces)})
 
     def load_state(self, state):

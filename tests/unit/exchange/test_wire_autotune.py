@@ -3,35 +3,35 @@
 import numpy as np
 import pytest
 import torch
-from contract.rig import Rig, Row
+from contract.rig import ExchangeCase, ExchangeRig
 from torch import nn
 
 import hpctrain
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import Auto
-from hpctrain.exchange.wire_autotune import WireChoice
+from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.optimiser import AdamW
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP
 
 AUTO = {"kind": "auto"}
 
 
-def bits_of_steps(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
+def simulate_bits(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
     """Return each step's bits on two ranks; `seconds` maps bits to the slower rank's time."""
 
     def program(comm):
         now, history = [0.0], []
-        choice = WireChoice((16, 4, 2), comm, lambda: now[0])
+        choice = WireDtypeTuner((16, 4, 2), comm, lambda: now[0])
         if begun_with:
-            choice.go_on_with(begun_with)
+            choice.resume_with_bits(begun_with)
         for step in range(steps):
-            history.append(choice.next())
+            history.append(choice.next_step_bits())
             now[0] += seconds[history[-1]] * (1.0 if comm.rank else 0.5) + extra_s(step)
-        return history, choice.chosen
+        return history, choice.chosen_bits
 
     first, other = run_threads(2, program)
     assert first == other
@@ -48,66 +48,68 @@ def bits_of_steps(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
         ({16: 9.0, 4: 3.0, 2: 1.0}, 2),
     ],
 )
-def test_most_bits_that_cost_no_time(seconds, chosen):
-    history, kept = bits_of_steps(seconds, 100)
+def test_the_most_bits_without_a_slowdown_are_chosen(seconds, chosen):
+    history, kept = simulate_bits(seconds, 100)
     assert kept == chosen
     assert set(history[65:]) == {chosen}
 
 
-def test_what_is_twice_as_slow_is_tried_twice_and_seldom_again():
-    history, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 1600)
+def test_a_format_twice_as_slow_is_tried_twice_and_rarely_again():
+    history, _ = simulate_bits({16: 9.0, 4: 1.0, 2: 1.0}, 1600)
     assert history.count(16) == 7  # five to settle
-    history, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 1700)
+    history, _ = simulate_bits({16: 9.0, 4: 1.0, 2: 1.0}, 1700)
     assert history.count(16) == 9
 
 
 @pytest.mark.parametrize("long", [*range(5, 12), *range(610, 618)])
 def test_an_evaluation_in_a_step_of_a_trial_changes_nothing(long):
     seconds = {16: 3.0, 4: 1.0, 2: 2.0}
-    plain, _ = bits_of_steps(seconds, 1300)
+    plain, _ = simulate_bits(seconds, 1300)
     assert 16 in plain[610:618]  # the second trial
-    assert bits_of_steps(seconds, 1300, extra_s=lambda step: 100.0 * (step == long)) == (plain, 4)
+    assert simulate_bits(seconds, 1300, extra_s=lambda step: 100.0 * (step == long)) == (plain, 4)
 
 
-def test_a_sixth_is_told_from_noise_of_as_much():
+def test_a_difference_of_a_sixth_is_detected_in_equal_noise():
     def chosen(seed):
         noise = np.random.default_rng(seed).exponential(0.17, 70)
-        return bits_of_steps({16: 1.17, 4: 1.0, 2: 9.0}, 70, extra_s=noise.__getitem__)[1]
+        return simulate_bits({16: 1.17, 4: 1.0, 2: 9.0}, 70, extra_s=noise.__getitem__)[1]
 
     assert {chosen(seed) for seed in range(40)} == {4}
 
 
-def test_a_resumed_run_goes_on_with_its_own():
-    history, _ = bits_of_steps({16: 1.0, 4: 1.0, 2: 1.0}, 150, begun_with=2)
+def test_a_resumed_run_keeps_its_choice():
+    history, _ = simulate_bits({16: 1.0, 4: 1.0, 2: 1.0}, 150, begun_with=2)
     assert set(history) == {2}
 
 
 @pytest.mark.parametrize(("exchange", "suggested"), [({"kind": "dense"}, True), (AUTO, False)])
-def test_a_run_that_waits_long_names_it(tmp_path, exchange, suggested):
+def test_a_network_bound_run_suggests_auto(tmp_path, exchange, suggested):
     tree = MLP | {"exchange": exchange, "optimiser": {"kind": "adamw"}, "train": {"steps": 105}}
 
     def program(comm):
-        run_on(World(comm), from_mapping(tree), Options(out=tmp_path / "run"))
+        run_training(
+            ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=tmp_path / "run")
+        )
 
     run_threads(2, program, node_of=[0, 1], only_waits=True)
     log = (tmp_path / "run/logs/rank-00000.log").read_text()
     assert ('exchange.wire_dtype = "auto" sends' in log) == suggested
 
 
-def test_auto_takes_it_with_adamw():
-    row = Row("auto", Auto(), optimiser=AdamW())
-    history = run_threads(2, lambda comm: Rig(comm, row).exchange.algorithm)
+def test_auto_tunes_the_wire_format_with_adamw():
+    row = ExchangeCase("auto", Auto(), optimiser=AdamW())
+    history = run_threads(2, lambda comm: ExchangeRig(comm, row).exchange.algorithm)
     assert "16 (torch) or 4 (numpy) an entry" in history[0]
 
 
-def test_keys_of_top_k_have_no_part_in_it():
+def test_auto_refuses_topk_keys_with_adamw():
     tree = MLP | {"exchange": AUTO | {"density": 0.1}, "optimiser": {"kind": "adamw"}}
     with pytest.raises(ConfigError, match="exchange.density has no effect"):
-        from_mapping(tree | {"train": {"steps": 1}})
+        load_config_from_dict(tree | {"train": {"steps": 1}})
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
-def test_in_a_loop_of_ones_own_auto_fits_its_optimizer(kind):
+def test_auto_adapts_to_the_optimizer_of_a_custom_loop(kind):
     def program(comm):
         model = nn.Linear(8, 4)
         optimizer, chosen = kind(model.parameters(), lr=0.1), torch.zeros(4, 8)
@@ -123,7 +125,7 @@ def test_in_a_loop_of_ones_own_auto_fits_its_optimizer(kind):
     assert 0.5 < history[0].min() <= history[0].max() < 5
 
 
-def test_in_a_loop_of_ones_own_keys_of_top_k_have_no_part_in_it():
+def test_auto_refuses_topk_keys_in_a_custom_adamw_loop():
     model = nn.Linear(8, 4)
     optimizer = torch.optim.AdamW(model.parameters())
     with pytest.raises(RankError, match="with AdamW .* exchange.density has no effect"):

@@ -17,36 +17,36 @@ from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch import container_image as images
 from hpctrain.launch import hybrid_container_mpi
 from hpctrain.launch.container import (
-    build_words,
-    cache_settings,
-    can_share,
-    exec_words,
-    find_program,
-    gpu_flag,
+    apptainer_build_argv,
+    apptainer_exec_argv,
+    detect_gpu_flag,
+    find_container_runtime,
+    runtime_cache_env,
+    supports_sharens,
 )
 from hpctrain.launch.container_definitions import find_image_source
-from hpctrain.launch.container_image import LABEL_MPI, check_family, labels
-from hpctrain.launch.hybrid_container_mpi import family_of, folders_of
+from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi, read_image_labels
+from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, find_bind_folders
 from tests.isolation import system_path
 
 ROOT = Path(__file__).resolve().parents[3]
 HYDRA = "HYDRA build details:\n    Version: 5.0.2"
 
 
-def program(folder: Path, name: str, text: str) -> Path:
+def write_program(folder: Path, name: str, text: str) -> Path:
     path = folder / name
     path.write_text(f"#!/bin/sh\n{text}\n")
     path.chmod(0o755)
     return path
 
 
-def says(folder: Path, name: str, text: str) -> Path:
-    return program(folder, name, f"cat <<'END'\n{text}\nEND")
+def write_echo_program(folder: Path, name: str, text: str) -> Path:
+    return write_program(folder, name, f"cat <<'END'\n{text}\nEND")
 
 
-def stand_in(folder: Path, actual: dict[str, str], name: str, version: str) -> Path:
+def write_fake_runtime(folder: Path, actual: dict[str, str], name: str, version: str) -> Path:
     answer = json.dumps({"data": {"attributes": {"labels": actual}}, "type": "container"})
-    return program(
+    return write_program(
         folder,
         name,
         f"case $1 in\n--version) echo '{version}';;\ninspect) cat <<'END'\n{answer}\nEND\n;;\nesac",
@@ -54,7 +54,7 @@ def stand_in(folder: Path, actual: dict[str, str], name: str, version: str) -> P
 
 
 def apptainer(folder: Path, actual: dict[str, str]) -> Path:
-    return stand_in(folder, actual, "apptainer", "apptainer version 1.4.5")
+    return write_fake_runtime(folder, actual, "apptainer", "apptainer version 1.4.5")
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def image(tmp_path):
     return path
 
 
-def printed(capsys) -> list[str]:
+def printed_argv(capsys) -> list[str]:
     """The words of the command that was printed."""
     return shlex.split(capsys.readouterr().err.strip().splitlines()[-1].strip("()"))
 
@@ -86,7 +86,9 @@ def printed(capsys) -> list[str]:
 
 
 def test_exec_command_line():
-    assert exec_words("x.sif", binds=["/a", "/b:/c:ro"], flags=["--no-home"], gpu="--nv") == [
+    assert apptainer_exec_argv(
+        "x.sif", binds=["/a", "/b:/c:ro"], flags=["--no-home"], gpu="--nv"
+    ) == [
         *["apptainer", "exec", "--sharens", "--nv", "--bind", "/a", "--bind", "/b:/c:ro"],
         *["--no-home", "x.sif"],
     ]
@@ -102,7 +104,7 @@ def test_exec_command_line():
     ],
 )
 def test_only_apptainer_shares_namespaces(program, sharens, expected):
-    assert ("--sharens" in exec_words("x", program=program, sharens=sharens)) is expected
+    assert ("--sharens" in apptainer_exec_argv("x", program=program, sharens=sharens)) is expected
 
 
 @pytest.mark.parametrize(
@@ -115,7 +117,7 @@ def test_only_apptainer_shares_namespaces(program, sharens, expected):
     ],
 )
 def test_sharens_support_is_detected_by_version(tools, version, expected):
-    assert can_share(str(says(tools, "program", version))) is expected
+    assert supports_sharens(str(write_echo_program(tools, "program", version))) is expected
 
 
 @pytest.mark.parametrize(
@@ -123,22 +125,22 @@ def test_sharens_support_is_detected_by_version(tools, version, expected):
 )
 def test_devices_choose_the_gpu_flag(tmp_path, device, expected):
     (tmp_path / device).touch()
-    assert gpu_flag(tmp_path) == expected
+    assert detect_gpu_flag(tmp_path) == expected
 
 
 def test_cache_stays_out_of_home_unless_chosen(tmp_path):
-    (value,) = cache_settings("/opt/bin/singularity", {"TMPDIR": str(tmp_path)}).values()
+    (value,) = runtime_cache_env("/opt/bin/singularity", {"TMPDIR": str(tmp_path)}).values()
     assert value == f"{tmp_path}/singularity-cache-{os.getuid()}"
     assert Path(value).stat().st_mode & 0o777 == 0o700
-    assert cache_settings("apptainer", {"APPTAINER_CACHEDIR": "/mine"}) == {}
+    assert runtime_cache_env("apptainer", {"APPTAINER_CACHEDIR": "/mine"}) == {}
 
 
 def test_missing_runtime_is_reported(tools, monkeypatch):
     monkeypatch.setenv("PATH", str(tools))
     with pytest.raises(BackendError, match="apptainer and singularity not found"):
-        find_program()
-    says(tools, "singularity", "")
-    assert find_program() == "singularity"
+        find_container_runtime()
+    write_echo_program(tools, "singularity", "")
+    assert find_container_runtime() == "singularity"
 
 
 # Labels
@@ -146,40 +148,40 @@ def test_missing_runtime_is_reported(tools, monkeypatch):
 
 def test_labels_are_read(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
-    assert labels(image) == {LABEL_MPI: "openmpi"}
-    assert check_family(image, "openmpi") is None
+    assert read_image_labels(image) == {LABEL_MPI: "openmpi"}
+    assert check_image_mpi(image, "openmpi") is None
 
 
 def test_the_other_family_is_refused(tools, image):
     apptainer(tools, {LABEL_MPI: "mpich"})
     with pytest.raises(BackendError, match="N jobs of one rank") as caught:
-        check_family(image, "openmpi")
+        check_image_mpi(image, "openmpi")
     assert "--mpi openmpi" in str(caught.value)
 
 
 def test_image_without_labels_gives_a_warning(tools, image):
     apptainer(tools, {})
-    assert "has no label" in (check_family(image, "mpich") or "")
+    assert "has no label" in (check_image_mpi(image, "mpich") or "")
 
 
 def test_unreadable_image_is_reported(tools, image):
     with pytest.raises(UsageError, match="no such image"):
-        labels(image.with_name("y.sif"))
+        read_image_labels(image.with_name("y.sif"))
     with pytest.raises(BackendError, match="cannot be started"):
-        labels(image, "apptainer-that-is-not-there")
-    program(tools, "apptainer", "echo broken >&2; exit 255")
+        read_image_labels(image, "apptainer-that-is-not-there")
+    write_program(tools, "apptainer", "echo broken >&2; exit 255")
     with pytest.raises(BackendError, match="ended with 255: broken"):
-        labels(image)
+        read_image_labels(image)
 
 
 def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, monkeypatch):
-    monkeypatch.setattr(images, "_ANSWERS_S", 0.2)
-    program(tools, "apptainer", "exec sleep 5")
+    monkeypatch.setattr(images, "_COMMAND_TIMEOUT_S", 0.2)
+    write_program(tools, "apptainer", "exec sleep 5")
     with pytest.raises(BackendError, match="has not answered .*: load the site's module"):
-        labels(image)
-    program(tools, "mpirun", "exec sleep 5")
+        read_image_labels(image)
+    write_program(tools, "mpirun", "exec sleep 5")
     with pytest.raises(BackendError, match="has not answered .*name another launcher"):
-        family_of(str(tools / "mpirun"))
+        detect_mpi_family(str(tools / "mpirun"))
 
 
 # The launcher
@@ -196,20 +198,20 @@ def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, m
     ],
 )
 def test_families_of_launchers(tools, output, expected):
-    assert family_of(str(says(tools, "mpirun", output))) == expected
+    assert detect_mpi_family(str(write_echo_program(tools, "mpirun", output))) == expected
 
 
 def test_srun_has_no_mpi_family_and_a_missing_launcher_is_reported():
-    assert family_of("srun") is None
+    assert detect_mpi_family("srun") is None
     with pytest.raises(BackendError, match="cannot be started"):
-        family_of("/nowhere/mpirun")
+        detect_mpi_family("/nowhere/mpirun")
 
 
 # Folders
 
 
 def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
+    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
     for name in ("home/me/project", "data/digits", "configs", "local", "scratch"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "runs").symlink_to("scratch")
@@ -218,22 +220,22 @@ def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
     home = tmp_path / "home/me"
     env = {"HOME": str(home), "TMPDIR": str(tmp_path / "local")}
     argv = ["train", str(config), "--out", str(tmp_path / "runs/new"), "--resume", "auto"]
-    actual = folders_of(argv, env, home / "project")
+    actual = find_bind_folders(argv, env, home / "project")
     names = ["configs", "data", "local", "runs", "scratch"]
     assert actual == [str(tmp_path / name) for name in names]
 
 
 def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
+    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
     for name in ("work", "common/sets", "models", "far"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "common/base.toml").write_text(f'[data]\nroot = "{tmp_path}/far"\n')
     config = '\ufeffbase = "../common/base.toml"\n[model]\nstart = "../models/m.safetensors"\n'
     (tmp_path / "work/my.toml").write_text(config)
-    actual = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual = find_bind_folders(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("common", "far", "models", "work")]
     (tmp_path / "work/my.toml").write_text('base = "my.toml"\n[batch]\nplan = "../far"\n')
-    actual = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual = find_bind_folders(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("far", "work")]
 
 
@@ -249,7 +251,7 @@ def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
     ],
 )
 def test_folders_outside_home(argv, expected, tmp_path):
-    assert folders_of(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
+    assert find_bind_folders(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
 
 
 # Commands
@@ -257,10 +259,10 @@ def test_folders_outside_home(argv, expected, tmp_path):
 
 def test_run_prints_the_exact_command(tools, image, capsys):
     apptainer(tools, {LABEL_MPI: "mpich"})
-    says(tools, "mpirun", HYDRA)
+    write_echo_program(tools, "mpirun", HYDRA)
     command = ["container", "run", str(image), "--ranks", "2", "--bind", "/usr/share", "--dry-run"]
     assert run_command_line([*command, "--", "train", "--set", "train.epochs=1"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert argv[0].startswith("APPTAINER_CACHEDIR=/")
     assert argv[1:6] == ["mpirun", "-n", "2", "apptainer", "exec"]
     assert "--sharens" in argv
@@ -273,7 +275,9 @@ def test_run_prints_the_exact_command(tools, image, capsys):
 def test_run_execs_the_launcher(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     echo_arguments = "printf '%s ' \"$@\"; exit 75"
-    program(tools, "mpirun", f'case $1 in --version) echo "Open MPI";; *) {echo_arguments};; esac')
+    write_program(
+        tools, "mpirun", f'case $1 in --version) echo "Open MPI";; *) {echo_arguments};; esac'
+    )
     command = [sys.executable, "-m", "hpctrain", "container", "run", str(image), "--ranks", "3"]
     done = subprocess.run(
         [*command, "--", "train", "my config.toml"],
@@ -290,13 +294,13 @@ def test_run_execs_the_launcher(tools, image):
 
 def test_run_refuses_the_wrong_family(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
-    says(tools, "mpiexec", HYDRA)
+    write_echo_program(tools, "mpiexec", HYDRA)
     with pytest.raises(BackendError, match="instead of one job of N ranks"):
         app(["run", str(image), "--launcher", "mpiexec -n 2"], standalone_mode=False)
 
 
 def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys):
-    stand_in(tools, {LABEL_MPI: "mpich"}, "singularity", "singularity-ce version 4.2.1")
+    write_fake_runtime(tools, {LABEL_MPI: "mpich"}, "singularity", "singularity-ce version 4.2.1")
     Path("cluster.toml").write_text(
         'scheduler = "slurm"\nlauncher = "srun"\nmpi = "mpich"\nsrun_mpi = "pmi2"\n'
         'container = "singularity"\nbinds = ["/opt/cray"]\ncontainer_flags = ["--no-home"]\n'
@@ -304,7 +308,7 @@ def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys)
     )
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
     assert run_command_line([*command, "--dry-run"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert "FI_PROVIDER=cxi" in argv
     assert argv[argv.index("srun") :] == [
         *["srun", "--mpi=pmi2", "-n", "4", "singularity", "exec"],
@@ -324,13 +328,13 @@ def test_without_mpirun_the_site_s_srun_starts_the_ranks(
     holds, plugins, way, tools, image, capsys, monkeypatch
 ):
     monkeypatch.setenv("PATH", str(tools))
-    program(tools, "cat", 'exec /bin/cat "$@"')
+    write_program(tools, "cat", 'exec /bin/cat "$@"')
     apptainer(tools, {LABEL_MPI: holds})
-    says(tools, "srun", plugins)
+    write_echo_program(tools, "srun", plugins)
     assert run_command_line(["container", "run", str(image), "--ranks", "4", "--dry-run"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert argv[argv.index("srun") :][: 4 + len(way)] == ["srun", *way, "-n", "4", "apptainer"]
-    says(tools, "srun", "none")
+    write_echo_program(tools, "srun", "none")
     with pytest.raises(BackendError, match="this srun starts no"):
         app(["run", str(image), "--ranks", "4"], standalone_mode=False)
 
@@ -340,14 +344,14 @@ def test_mpirun_passes_the_site_s_variables_on(tools, image, capsys):
     Path("cluster.toml").write_text('scheduler = "pbs"\nenvironment = {UCX_TLS = "all"}\n')
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
     assert run_command_line([*command, "--dry-run"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert argv[argv.index("mpirun") :][:5] == ["mpirun", "-n", "4", "-x", "UCX_TLS"]
 
 
 def test_run_without_ranks_needs_no_launcher(tools, image, capsys):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     assert run_command_line(["container", "run", str(image), "--dry-run", "--", "check"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert argv[1:3] == ["apptainer", "exec"]
     assert argv[-2:] == ["hpctrain", "check"]
     assert "--sharens" not in argv
@@ -378,7 +382,7 @@ def test_build_prints_the_exact_command(tools, capsys):
     apptainer(tools, {})
     command = ["container", "build", "out.sif", "--mpi", "mpich", "--cuda", "--dry-run"]
     assert run_command_line([*command, "--build-arg", "wheels=/mnt", "--bind", "/w:/mnt"]) == 0
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert argv[:2] == ["cd", str(ROOT)]
     assert argv[-2:] == [str(Path("out.sif").absolute()), "containers/hpctrain-mpich.def"]
     assert "containers/cuda.args" in argv
@@ -408,7 +412,7 @@ def test_image_source_defaults_to_this_checkout():
 def test_a_dry_run_of_build_needs_no_apptainer(tools, capsys, monkeypatch):
     monkeypatch.setenv("PATH", str(tools))
     assert run_command_line(["container", "build", "out.sif", "--dry-run"]) == 0
-    assert "apptainer" in printed(capsys)
+    assert "apptainer" in printed_argv(capsys)
     assert run_command_line(["container", "build", "out.sif"]) == 69
 
 
@@ -422,7 +426,7 @@ def build_with(requirements: bytes, *options: str) -> None:
 def test_requirements_are_installed_with_the_torch_that_they_pin(tools, capsys, encoding):
     text = "torch == 2.12.0  # mine\r\ntorchvision\r\nx @ git+https://example.org/x\r\n/mnt/y.whl"
     build_with(text.encode(encoding), "--bind", "wheels:/mnt")
-    argv = printed(capsys)
+    argv = printed_argv(capsys)
     assert f"requirements={Path('mine.txt').absolute()}" in argv
     assert "torch=torch==2.12.0" in argv
     assert f"{Path('wheels').absolute()}:/mnt" in argv
@@ -449,5 +453,5 @@ def test_requirements_that_cannot_work_are_refused_before_the_build(tools, line,
 
 
 def test_build_command_line():
-    argv = build_words("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
+    argv = apptainer_build_argv("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
     assert argv == ["apptainer", "build", "--build-arg", "a=b c", "--fakeroot", "x.sif", "x.def"]

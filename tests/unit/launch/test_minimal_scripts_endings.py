@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
 
@@ -24,7 +24,7 @@ JOBS = Path(__file__).resolve().parents[3] / "jobs"
     ],
 )
 def test_only_an_early_stop_is_continued(scheduler, ending, start, code, continued, tmp_path):
-    fakes = Fakes(tmp_path / "fakes")
+    fakes = FakePrograms(tmp_path / "fakes")
     for command in ("scontrol", "qsub", "qstat"):
         fakes.add(command)
     fakes.plan(ending)
@@ -41,6 +41,6 @@ def test_only_an_early_stop_is_continued(scheduler, ending, start, code, continu
         "slurm": ["requeue", "7"],
         "pbs": ["-W", "depend=afterany:7.s", "-v", f"attempt={start + 1}", copy],
     }
-    assert fakes.words("scontrol") + fakes.words("qsub") == (
+    assert fakes.recorded_argv("scontrol") + fakes.recorded_argv("qsub") == (
         request[scheduler] if continued else []
     )

@@ -9,17 +9,17 @@ from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 from typer.main import get_command
 from typer.testing import CliRunner
 
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.launch.job_request import job_for
+from hpctrain.launch.job_request import resolve_job
 from hpctrain.launch.job_spec import Job
 from hpctrain.launch.site_profile import Site
-from hpctrain.launch.submit_options import JobOptions, request, rows
+from hpctrain.launch.submit_options import JobOptions, iter_option_specs, make_submit_request
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 
 RUN = {
@@ -36,8 +36,8 @@ STATUS = {
 
 
 @pytest.fixture
-def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
-    stubs = Fakes(tmp_path / "fakes")
+def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePrograms:
+    stubs = FakePrograms(tmp_path / "fakes")
     for name, response in {
         "sbatch": "41\n",
         "squeue": "",
@@ -46,20 +46,20 @@ def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
     }.items():
         stubs.add(name)
         (stubs.folder / f"{name}-says").write_text(response)
-    for name, value in stubs.variables(HOME=tmp_path / "home").items():
+    for name, value in stubs.batch_environment(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     return stubs
 
 
-def says(run: Path, state: str, **extra: object) -> None:
+def write_status(run: Path, state: str, **extra: object) -> None:
     run.mkdir(parents=True, exist_ok=True)
     (run / "status.json").write_text(json.dumps(STATUS | {"state": state} | extra))
 
 
 def test_dict_config_is_stored_with_the_script_and_the_handle_tracks_the_run(fakes):
-    says(Path("runs/mine"), "stopped")  # by an earlier job
+    write_status(Path("runs/mine"), "stopped")  # by an earlier job
     job = hpctrain.submit(RUN, scheduler="slurm", nodes=2, time="4h", set=["lr.base=0.2"])
     assert (job.id, job.folder) == ("41", Path("runs/mine"))
     text = job.script.read_text()
@@ -76,9 +76,9 @@ def test_dict_config_is_stored_with_the_script_and_the_handle_tracks_the_run(fak
     assert job.results == {}
     (fakes.folder / "squeue-says").write_text("")
     assert job.state == "failed", "what an earlier job wrote is not its result"
-    says(job.folder, "stopped", step=7)
+    write_status(job.folder, "stopped", step=7)
     assert job.wait(every_s=0) == "stopped"
-    says(job.folder, "complete")
+    write_status(job.folder, "complete")
     line = {"kind": "eval", "step": 9, "loss": 0.5, "accuracy": 0.9, "format": 1}
     (job.folder / "metrics.jsonl").write_text(json.dumps(line) + "\n")
     (job.script.parent / "slurm-41.log").write_text("said\n")
@@ -106,10 +106,10 @@ def test_profile_supplies_defaults_for_gpus_and_arrays(fakes):
     text = hpctrain.submit(RUN, **options | {"gpus_per_node": "v100:2"}).script.read_text()
     assert "#SBATCH --gpus-per-node=v100:2\n" in text
     assert "gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
-    _, job = job_for(request({"site": "mine.toml", "seeds": "1-3"}))
-    assert job.tasks == "0-2%2"
-    _, job = job_for(request({"site": "mine.toml", "seeds": "1-3", "at_once": 0}))
-    assert job.tasks == "0-2"
+    _, job = resolve_job(make_submit_request({"site": "mine.toml", "seeds": "1-3"}))
+    assert job.array_range == "0-2%2"
+    _, job = resolve_job(make_submit_request({"site": "mine.toml", "seeds": "1-3", "at_once": 0}))
+    assert job.array_range == "0-2"
 
 
 def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
@@ -119,7 +119,7 @@ def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
     assert "#SBATCH --partition=gpu\n#SBATCH --account=p2\n" in text
     assert "#SBATCH --nodes=3\n" in text
     command = get_command(app).commands["submit"]
-    for name in (row.name for row in rows(JobOptions)):
+    for name in (row.name for row in iter_option_specs(JobOptions)):
         assert name in {member.name for member in command.params}
         assert name in Site.model_fields
         assert name in {member.name for member in fields(Job)}
@@ -160,7 +160,7 @@ def test_wait_survives_a_scheduler_error(fakes):
     with pytest.raises(BackendError, match="squeue ended with 1"):
         _ = job.state
     fakes.add("squeue", '#!/bin/bash\n[ -e "$FAKE/asked" ] || { touch "$FAKE/asked"; exit 1; }\n')
-    says(job.folder, "complete")
+    write_status(job.folder, "complete")
     assert job.wait(every_s=0) == "complete"
 
 

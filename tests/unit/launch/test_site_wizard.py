@@ -7,14 +7,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError
 from hpctrain.launch.site_profile import load_site
-from hpctrain.launch.site_wizard import draft
+from hpctrain.launch.site_wizard import draft_site_profile
 
-SAYS = {
+COMMAND_OUTPUTS = {
     "sinfo": "cpu*|1-00:00:00|40|128|515000|(null)\ngpu|infinite|8|64+|1030000+|gpu:a100:4\n",
     "srun": "MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\nspecific: pmix_v4\n",
     "scontrol": "DefMemPerCPU            = 2000\nDefMemPerNode           = UNLIMITED\n",
@@ -24,12 +24,12 @@ SAYS = {
 
 
 @pytest.fixture
-def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
+def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePrograms:
     """Only what is put there is on PATH."""
-    fakes = Fakes(tmp_path / "fakes")
+    fakes = FakePrograms(tmp_path / "fakes")
     for tool in fakes.bin.iterdir():
         tool.unlink()
-    for name, value in fakes.variables(HOME=tmp_path / "home").items():
+    for name, value in fakes.batch_environment(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PATH", f"{fakes.bin}:/bin")
     monkeypatch.setattr(
@@ -38,16 +38,16 @@ def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
     return fakes
 
 
-def answer(login: Fakes, responses: dict[str, str]) -> None:
+def fake_commands(login: FakePrograms, responses: dict[str, str]) -> None:
     for name, text in responses.items():
         login.add(name)
         (login.folder / f"{name}-says").write_text(text)
 
 
 def test_slurm_with_open_mpi(login, capsys, monkeypatch):
-    answer(login, SAYS)
+    fake_commands(login, COMMAND_OUTPUTS)
     monkeypatch.setenv("LOADEDMODULES", "gcc/12:openmpi/4.1")
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(["site", "new", "mine"]) == 0
     text = capsys.readouterr().out
     site = load_site("mine")
@@ -81,8 +81,8 @@ def test_slurm_with_open_mpi(login, capsys, monkeypatch):
     ],
 )
 def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
-    answer(login, SAYS | {"mpirun": mpirun, "srun": plugins})
-    text = draft("mine", {})
+    fake_commands(login, COMMAND_OUTPUTS | {"mpirun": mpirun, "srun": plugins})
+    text = draft_site_profile("mine", {})
     result = {
         key: value.strip('"') for key, _, value in (r.partition(" = ") for r in text.split("\n"))
     }
@@ -97,17 +97,19 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
     "environment", [{"CRAY_MPICH_VERSION": "8.1"}, {"LOADEDMODULES": "gcc/12:cray-mpich/8.1"}]
 )
 def test_cray_has_no_launcher_but_srun(environment, login):
-    answer(login, SAYS | {"srun": "cray_shasta none pmi2 pmix"})
+    fake_commands(login, COMMAND_OUTPUTS | {"srun": "cray_shasta none pmi2 pmix"})
     (login.bin / "mpirun").unlink()
-    text = draft("mine", environment)
+    text = draft_site_profile("mine", environment)
     assert 'launcher = "srun"\nmpi = "mpich"\nsrun_mpi = ""\n' in text
     assert "load the MPI module" not in text
 
 
 def test_unparsed_scheduler_output_is_passed_on(login):
     rows = "cpu|1:00|4|128|N/A|(null)\ncpu|1:00|4|128|5\n\x1b[31mred\n"
-    answer(login, SAYS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"})
-    text = draft("mine", {})
+    fake_commands(
+        login, COMMAND_OUTPUTS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"}
+    )
+    text = draft_site_profile("mine", {})
     assert "#   cpu: 1:00, 4 nodes of 128 cores, memory N/A\n#   cpu|1:00|4|128|5\n" in text
     assert "\x1b" not in text
     assert "# Accounts (--account): proj1\n" in text
@@ -117,9 +119,9 @@ def test_unparsed_scheduler_output_is_passed_on(login):
 
 def test_pbs_and_neither(login):
     with pytest.raises(BackendError, match="login node"):
-        draft("mine", {})
-    answer(login, {"qstat": "Queue  Memory\nworkq  --\n", "mpiexec": "PALS version 1.2\n"})
-    text = draft("mine", {})
+        draft_site_profile("mine", {})
+    fake_commands(login, {"qstat": "Queue  Memory\nworkq  --\n", "mpiexec": "PALS version 1.2\n"})
+    text = draft_site_profile("mine", {})
     assert 'scheduler = "pbs"\nlauncher = "mpiexec"\nmpi = "mpich"\n' in text
     assert "#   workq  --\n" in text
 
@@ -156,7 +158,7 @@ SITES = {
 @pytest.mark.parametrize("where", SITES)
 def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypatch, capsys):
     environment, mpirun, plugins, way = SITES[where]
-    answer(login, SAYS | {"srun": plugins, "squeue": "", "mpirun": mpirun or ""})
+    fake_commands(login, COMMAND_OUTPUTS | {"srun": plugins, "squeue": "", "mpirun": mpirun or ""})
     if mpirun is None:
         (login.bin / "mpirun").unlink()
     for name, text in {"srun": SRUN, "sbatch": SBATCH}.items():
@@ -168,7 +170,7 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("NEEDS", environment.get("SLURM_CLUSTERS", ""))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     code = run_command_line(["site", "new", "mine", "--try"])
     out, err = capsys.readouterr()
     assert (code, err) == (0, "")
@@ -184,12 +186,12 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
 def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
     login, tmp_path, monkeypatch, capsys
 ):
-    answer(login, SAYS | {"squeue": ""})
+    fake_commands(login, COMMAND_OUTPUTS | {"squeue": ""})
     login.add("sbatch", SBATCH)
     login.add("srun", SRUN.replace('echo "ranks', 'exit 69\necho "ranks'))
     (login.folder / "way").write_text("pmix")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     for _ in range(2):
         assert run_command_line(["site", "new", "mine", "--try", "--gpus-per-node", "4"]) == 69
         out, err = capsys.readouterr()
@@ -200,22 +202,22 @@ def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
 
 
 def test_profile_sets_the_gpu_type_if_the_cluster_has_only_one(login):
-    answer(login, SAYS | {"scontrol": "MaxArraySize            = 101\n"})
-    text = draft("mine", {})
+    fake_commands(login, COMMAND_OUTPUTS | {"scontrol": "MaxArraySize            = 101\n"})
+    text = draft_site_profile("mine", {})
     assert 'gpu_kind = "a100"\n' in text
     assert "# An array has less than 101 runs (--seeds, --grid).\n" in text
-    rows = SAYS["sinfo"] + "old|1:00|4|64|5000|gpu:v100:2(S:0-1),nvme:1\n"
-    answer(login, {"sinfo": rows})
-    text = draft("mine", {})
+    rows = COMMAND_OUTPUTS["sinfo"] + "old|1:00|4|64|5000|gpu:v100:2(S:0-1),nvme:1\n"
+    fake_commands(login, {"sinfo": rows})
+    text = draft_site_profile("mine", {})
     assert "gpu_kind" not in text
     assert "# GPUs by their kinds: --gpus-per-node a100:4 or v100:2\n" in text
 
 
 def test_of_several_clusters_without_a_first_one_must_be_chosen(login):
-    answer(login, SAYS | {"sacctmgr": "cm4\ninter\n"})
+    fake_commands(login, COMMAND_OUTPUTS | {"sacctmgr": "cm4\ninter\n"})
     (login.folder / "sinfo-code").write_text("1")
     with pytest.raises(BackendError, match="SLURM_CLUSTERS=cm4 hpctrain site new cm4"):
-        draft("mine", {})
+        draft_site_profile("mine", {})
 
 
 def test_array_is_throttled_to_the_limit_of_a_pbs_routing_queue(login):
@@ -225,5 +227,5 @@ def test_array_is_throttled_to_the_limit_of_a_pbs_routing_queue(login):
         "large": {"max_queued": "[u:PBS_GENERIC=20],[o:PBS_ALL=5]"},
         "debug": {"max_queued": "[u:PBS_GENERIC=1]"},
     }
-    answer(login, {"qstat": json.dumps({"Queue": queues})})
-    assert "\nat_once = 10\n" in draft("mine", {})
+    fake_commands(login, {"qstat": json.dumps({"Queue": queues})})
+    assert "\nat_once = 10\n" in draft_site_profile("mine", {})

@@ -11,14 +11,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import load
-from hpctrain.data.dataset_registry import PUBLISHED
+from hpctrain.config.loader import load_config
+from hpctrain.data.dataset_registry import DATASETS
 from hpctrain.errors import ConfigError
 from hpctrain.launch import hybrid_container_mpi
-from hpctrain.launch.site_profile import Site, known_sites, load_site
+from hpctrain.launch.site_profile import Site, find_site_profiles, load_site
 
 ROOT = Path(__file__).resolve().parents[3]
 CONFIG = str(ROOT / "configs" / "digits.toml")
@@ -26,12 +26,12 @@ SLURM = ("--scheduler", "slurm")
 
 
 @pytest.fixture
-def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
+def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePrograms:
     """Stand-ins on PATH, and an empty working folder."""
-    stubs = Fakes(tmp_path / "fakes")
+    stubs = FakePrograms(tmp_path / "fakes")
     stubs.add("sbatch")
     (stubs.folder / "sbatch-says").write_text("41;wide\n")
-    for name, value in stubs.variables(HOME=tmp_path / "home").items():
+    for name, value in stubs.batch_environment(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -44,7 +44,7 @@ def submit(fakes, monkeypatch, capsys):
 
     def run(*argv: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["hpctrain", "submit", *argv])
-        monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
         code = run_command_line(["submit", *argv])
         return code, *capsys.readouterr()
 
@@ -148,7 +148,7 @@ def test_a_job_trains_what_was_submitted(submit, fakes):
     for number, lr in ((1, 0.1), (2, 0.003)):
         stored = f"runs/my.job/config-00{number}.toml"
         assert f"\ntrain+=({stored})\n" in Path(f"runs/my.job/job-00{number}.sh").read_text()
-        run = load(stored).run
+        run = load_config(stored).run
         assert (run.name, run.train.steps, run.lr.base) == ("my", 3, lr)
 
 
@@ -227,7 +227,7 @@ def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
 def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
     submit, fakes, monkeypatch, behaviour
 ):
-    monkeypatch.setattr("hpctrain.runs.schedulers.slurm._TEST_LIMIT_S", 1.0)
+    monkeypatch.setattr("hpctrain.runs.schedulers.slurm._TEST_TIMEOUT_S", 1.0)
     fakes.add("sbatch", f"#!/bin/bash\n{behaviour}\n")
     code, out, err = submit(CONFIG, *SLURM, "--dry-run")
     assert code == 0
@@ -242,7 +242,7 @@ def test_mismatches_are_reported_before_queueing(submit, monkeypatch, dry_run):
     code, _, err = submit(*full, "--nodes=4", "--ranks-per-node=2", "--seeds=1-3")
     assert (code, err.count("warning"), err.count("hpctrain data fashion-mnist")) == (0, 1, 1)
     Path("elsewhere/fashion-mnist").mkdir(parents=True)
-    for file in PUBLISHED["fashion-mnist"].files:
+    for file in DATASETS["fashion-mnist"].files:
         Path("elsewhere", file.path).touch()
     full += ("--env=HPCTRAIN_DATA=elsewhere",)
     assert "warning" not in submit(*full, "--nodes=4", "--ranks-per-node=2")[2]
@@ -262,7 +262,7 @@ def test_sbatch_errors_are_passed_on(submit, fakes):
 
 
 def test_a_slow_sbatch_may_have_submitted_all_the_same(submit, fakes, monkeypatch):
-    limit_s = "hpctrain.runs.schedulers.commands._SUBMIT_LIMIT_S"
+    limit_s = "hpctrain.runs.schedulers.commands._SUBMIT_TIMEOUT_S"
     assert pkgutil.resolve_name(limit_s) > 120, "sbatch itself tries again for so long"
     monkeypatch.setattr(limit_s, 0.2)
     fakes.add("sbatch", "#!/bin/bash\nexec sleep 60\n")
@@ -331,7 +331,7 @@ def test_an_image_of_another_mpi_is_refused(submit, fakes):
 
 
 def test_container_binds_the_paths_of_profile_and_grid(submit, tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
+    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
     a, b, c = folders = [tmp_path / name for name in "abc"]
     for folder in folders:
         folder.mkdir()
@@ -370,13 +370,15 @@ def test_profiles_are_looked_for_in_three_places(tmp_path):
     assert load_site("both", {"HOME": str(home)}).title == "sites"
     assert load_site("generic-pbs", environment).title == "mine"
     assert load_site(str(sites_dir / "both.toml"), {}).title == "own"
-    assert {"generic-slurm", "generic-pbs", "slingshot-slurm", "pals-pbs"} <= set(known_sites({}))
+    assert {"generic-slurm", "generic-pbs", "slingshot-slurm", "pals-pbs"} <= set(
+        find_site_profiles({})
+    )
 
 
-@pytest.mark.parametrize("name", sorted(known_sites({})))
+@pytest.mark.parametrize("name", sorted(find_site_profiles({})))
 def test_the_shipped_profiles_are_good(name):
     assert isinstance(load_site(name, {}), Site)
-    notes = re.findall(r"^# (.+)", known_sites({})[name].read_text(), re.MULTILINE)
+    notes = re.findall(r"^# (.+)", find_site_profiles({})[name].read_text(), re.MULTILINE)
     (source,) = re.findall(r"Source: .+?20\d\d-\d\d-\d\d", " ".join(notes))
     assert len(source) < 250
     assert len([note for note in notes if note.startswith("Not tried: ")]) == 1

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Literal
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 
 from hpctrain.launch.job_spec import Job
 from hpctrain.launch.site_profile import Site
-from hpctrain.launch.submit import render
-from hpctrain.runs.lock.lease import Pace, take
+from hpctrain.launch.submit import render_job_script
+from hpctrain.runs.lock.lease import LeaseTiming, acquire_lease
 from hpctrain.runs.run_folder import RunFolder
 
 SLURM = Site(scheduler="slurm", launcher="srun")
@@ -29,38 +29,38 @@ JOB = Job(
 )
 
 
-class Runs(Fakes):
+class ScriptSandbox(FakePrograms):
     """A folder in which job scripts run against fake programs and prepared status files."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(folder / "fakes")
         (folder / "runs" / "run.job").mkdir(parents=True)
-        self.here = folder
+        self.work_dir = folder
         self._monkeypatch = monkeypatch
         for name in ("scontrol", "sbatch"):
             self.add(name)
 
-    def writes(
+    def prepare_status(
         self, name: str, state: Literal["stopped", "complete", "failed"], code: int, job: str = "7"
     ) -> None:
         """Store a status.json for the fake hpctrain to write at the plan step `says:NAME:...`."""
         folder = self.folder / f"{name}-run"
         folder.mkdir(exist_ok=True)
         self._monkeypatch.setenv("SLURM_JOB_ID", job)
-        RunFolder(folder).end(state, 10, 320, 1.0, code)
+        RunFolder(folder).write_final_status(state, 10, 320, 1.0, code)
         (folder / "status.json").rename(self.folder / name)
 
     def run_script(self, job: Job = JOB, **variables: object) -> tuple[int, str]:
         """Run a job's script without its retry delays; return its exit code and output."""
-        return self.run(quick(render(job, SLURM)), self.here, **variables)
+        return self.run(without_sleeps(render_job_script(job, SLURM)), self.work_dir, **variables)
 
 
 @pytest.fixture
-def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Runs:
-    return Runs(tmp_path, monkeypatch)
+def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptSandbox:
+    return ScriptSandbox(tmp_path, monkeypatch)
 
 
-def quick(script: str) -> str:
+def without_sleeps(script: str) -> str:
     assert script.count("sleep 10\n") == script.count("sleep 12\n") == 1
     return script.replace("sleep 10\n", "sleep 0.1\n").replace("sleep 12\n", "sleep 0.5\n")
 
@@ -68,10 +68,10 @@ def quick(script: str) -> str:
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
 def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     """PALS and srun with pmi2 hide it, Open MPI's mpirun may crash after the ranks have left."""
-    runs.writes("stopped", "stopped", 75)
+    runs.prepare_status("stopped", "stopped", 75)
     runs.plan(*[f"says:stopped:{launcher}"] * 4)
     for start in range(4):
-        runs.writes("stopped", "stopped", 75)
+        runs.prepare_status("stopped", "stopped", 75)
         code, output = runs.run_script(SLURM_RESTART_COUNT=start)
         assert code == 75, "a good end never counts as a failure"
         assert f"the launcher ended with {launcher}, the run with 75" in output
@@ -81,11 +81,11 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
 def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits):
     """Nor does the time limit cut the job off before it has asked for the next one."""
-    runs.writes("stopped", "stopped", 75)
+    runs.prepare_status("stopped", "stopped", 75)
     runs.add("sleep", '#!/bin/bash\necho "$*" >>"$FAKE/slept"\nexec /bin/sleep 0.05\n')
     write_status = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
     runs.add("srun", f"#!/bin/bash\n{write_status}\nexec /bin/sleep 60\n")
-    script = render(JOB, SLURM).replace("SECONDS=0 ", f"SECONDS={after_s} ")
+    script = render_job_script(JOB, SLURM).replace("SECONDS=0 ", f"SECONDS={after_s} ")
     assert runs.run(script, runs.here)[0] == 75
     assert runs.words("scontrol") == ["requeue", "7"]
     slept = (runs.folder / "slept").read_text().split()
@@ -102,10 +102,10 @@ def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits
     ],
 )
 def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
-    runs.writes("ended", state, code)
+    runs.prepare_status("ended", state, code)
     runs.plan(f"says:ended:{launcher}")
-    script = render(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
-    assert runs.run(quick(script), runs.here)[0] == code
+    script = render_job_script(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
+    assert runs.run(without_sleeps(script), runs.here)[0] == code
     assert runs.words("scontrol") == []
 
 
@@ -121,16 +121,16 @@ def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
 )
 def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs):
     """Also where a surviving rank took the death of another one for an error of its own."""
-    runs.writes("ended", "failed", code)
+    runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
-    script = render(JOB, Site(scheduler="slurm", **site))
-    assert runs.run(quick(script), runs.here)[0] == (71 if code == 71 else launcher)
+    script = render_job_script(JOB, Site(scheduler="slurm", **site))
+    assert runs.run(without_sleeps(script), runs.here)[0] == (71 if code == 71 else launcher)
     assert runs.words("scontrol") == ["requeue", "7"]
 
 
 def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
-    runs.writes("mine", "stopped", 75)
-    runs.writes("other", "complete", 0, job="8")
+    runs.prepare_status("mine", "stopped", 75)
+    runs.prepare_status("other", "complete", 0, job="8")
     runs.plan("says:mine:75", "kill", "says:other:139")
     assert runs.run_script()[0] == 75
     assert runs.run_script(SLURM_RESTART_COUNT=1)[0] == 137
@@ -140,7 +140,7 @@ def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
 def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     """It says "running", and the launcher 0."""
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    RunFolder(runs.folder).running(10, 320, 1.0)
+    RunFolder(runs.folder).update_status(10, 320, 1.0)
     runs.plan("says:status.json:0")
     assert runs.run_script()[0] == 1
     assert runs.words("scontrol") == ["requeue", "7"]
@@ -152,8 +152,10 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
 def test_duplicate_job_is_not_requeued(lives, job, again, runs):
     """Its start failed, or the launcher hid that it was refused: it would train when the first job
     has ended, also where a person ended that."""
-    pace = Pace(beat_s=0.1 if lives else 1000.0)
-    claim = take(runs.here / "runs" / "run", print, pace=pace, environment={"SLURM_JOB_ID": job})
+    pace = LeaseTiming(heartbeat_s=0.1 if lives else 1000.0)
+    claim = acquire_lease(
+        runs.here / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
+    )
     runs.plan("kill")
     code, output = runs.run_script()
     claim.release()
@@ -165,7 +167,9 @@ def test_duplicate_job_is_not_requeued(lives, job, again, runs):
 def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
     """The new job waits for the run, and removes the STOP file as soon as the old one has left."""
     run = runs.here / "runs" / "run"
-    claim = take(run, print, pace=Pace(beat_s=0.1), environment={"SLURM_JOB_ID": "8"})
+    claim = acquire_lease(
+        run, print, timing=LeaseTiming(heartbeat_s=0.1), environment={"SLURM_JOB_ID": "8"}
+    )
     runs.plan(75)
     code, output = runs.run_script()
     claim.release()
@@ -238,7 +242,7 @@ def test_a_scheduler_that_never_answers_is_reported(runs):
 def test_sigterm_ends_the_requeue_retries(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)
-    process = runs.start(quick(render(JOB, SLURM)), runs.here)
+    process = runs.start(without_sleeps(render_job_script(JOB, SLURM)), runs.here)
     end = time.monotonic() + 20
     while not runs.words("scontrol"):
         assert time.monotonic() < end, "the scheduler was not asked"

@@ -10,13 +10,13 @@ import time
 from pathlib import Path
 
 import pytest
-from job_fakes import LAUNCHER, Fakes
+from job_fakes import LAUNCHER, FakePrograms
 from pbs_fake import Pbs
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.launch.job_spec import Program
+from hpctrain.launch.job_spec import HpctrainExecutable
 from hpctrain.runs.run_folder import RunFolder
-from hpctrain.runs.schedulers.base import InQueue
+from hpctrain.runs.schedulers.base import QueuedJob
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from tests.isolation import system_path
 
@@ -24,12 +24,12 @@ CONFIG = str(Path(__file__).resolve().parents[3] / "configs" / "digits.toml")
 
 
 @pytest.fixture
-def fakes(tmp_path: Path) -> Fakes:
-    return Fakes(tmp_path / "fakes")
+def fakes(tmp_path: Path) -> FakePrograms:
+    return FakePrograms(tmp_path / "fakes")
 
 
 @pytest.fixture
-def pbs(tmp_path: Path, fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> Pbs:
+def pbs(tmp_path: Path, fakes: FakePrograms, monkeypatch: pytest.MonkeyPatch) -> Pbs:
     """A server with two nodes, its commands on PATH, and an empty working folder."""
     server = Pbs.create(
         tmp_path / "pbs",
@@ -39,8 +39,10 @@ def pbs(tmp_path: Path, fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> Pbs:
         kill_delay_s=0.5,
     )
     monkeypatch.setenv("PATH", f"{server.root / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_AFTER_S", 0.0)
-    monkeypatch.setattr("hpctrain.launch.job_request.this_program", lambda: Program())
+    monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
+    monkeypatch.setattr(
+        "hpctrain.launch.job_request.find_hpctrain_executable", lambda: HpctrainExecutable()
+    )
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     return server
@@ -53,7 +55,7 @@ def submit(pbs, monkeypatch, capsys):
     def run(*argv: str) -> tuple[int, str]:
         argv = ("submit", CONFIG, "--scheduler", "pbs", *argv)
         monkeypatch.setattr(sys, "argv", ["hpctrain", *argv])
-        monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
         code = run_command_line(list(argv))
         return code, capsys.readouterr().err
 
@@ -100,7 +102,7 @@ def test_a_launcher_that_crashes_at_the_end_does_not_break_the_chain(
     for number in range(4):
         (tmp_path / "run").mkdir(exist_ok=True)
         monkeypatch.setenv("PBS_JOBID", f"{number}.pbslab")
-        RunFolder(tmp_path / "run").end("stopped", 10, 320, 1.0, 75)
+        RunFolder(tmp_path / "run").write_final_status("stopped", 10, 320, 1.0, 75)
         (tmp_path / "run" / "status.json").rename(fakes.folder / f"stopped-{number}")
     fakes.plan(*(f"says:stopped-{number}:139" for number in range(4)), 0)
     submit()
@@ -171,9 +173,9 @@ def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queue
         while server.is_alive() and not Path(pbs.settings["home"], "second").exists():
             time.sleep(0.02)
         scheduler = SCHEDULERS["pbs"]
-        assert scheduler.state("seeds", "") == "running"
-        assert scheduler.mine() == [InQueue("0[1].pbslab", "seeds", "running")]
-        assert scheduler.queued("0[0].pbslab") == ""
+        assert scheduler.get_job_state("seeds", "") == "running"
+        assert scheduler.list_user_jobs() == [QueuedJob("0[1].pbslab", "seeds", "running")]
+        assert scheduler.describe_job("0[0].pbslab") == ""
     finally:
         pbs.delete("0[1]")
         server.join()
@@ -215,11 +217,11 @@ def test_qsub_errors_are_passed_on(pbs, submit):
 def test_a_comment_that_cannot_be_read_is_no_error(fakes, monkeypatch):
     monkeypatch.setenv("PATH", f"{fakes.bin}:{system_path()}")
     monkeypatch.setenv("FAKE", str(fakes.folder))
-    monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_AFTER_S", 0.0)
+    monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
     fakes.add("qstat")
     for text in ('{"Jobs": {"1.s": {"job_state": "Q"}}}', "", "{}", "qstat: no"):
         (fakes.folder / "qstat-says").write_text(text)
-        assert SCHEDULERS["pbs"].doubt("1.s", "") is None
+        assert SCHEDULERS["pbs"].diagnose_stuck_job("1.s", "") is None
 
 
 # What the server itself does, as it was measured on a real one.

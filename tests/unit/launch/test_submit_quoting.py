@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from job_fakes import Fakes
+from job_fakes import FakePrograms
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.job_spec import Job, quoted
+from hpctrain.launch.job_spec import Job, shell_quote
 from hpctrain.launch.site_profile import Site
-from hpctrain.launch.submit import render
+from hpctrain.launch.submit import render_job_script
 from tests.unit.launch.test_submit_scripts import JOB
 
 NASTY = [
@@ -36,16 +36,16 @@ SITES = {
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory) -> tuple[Fakes, Path]:
+def place(tmp_path_factory) -> tuple[FakePrograms, Path]:
     folder = tmp_path_factory.mktemp("quoting")
     (folder / "work/runs/run.job").mkdir(parents=True)
     (folder / "nodes").write_text("n1\nn2\n")
-    return Fakes(folder / "fakes"), folder
+    return FakePrograms(folder / "fakes"), folder
 
 
 @given(text=TEXTS)
 def test_a_quoted_text_is_one_line_and_one_word(text):
-    word = quoted(text)
+    word = shell_quote(text)
     assert word.isprintable()
     done = subprocess.run(
         ["bash", "-c", f"printf '%s\\0' {word} end"], capture_output=True, check=True
@@ -69,7 +69,7 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
         | {"settings": (f"x={setting}", setting), "environment": {"GIVEN": value}}
         | {"seeds": (4, 5) if array else (), "command": ("hpctrain", setting, path)}
     )
-    script = render(job, SITES[site])
+    script = render_job_script(job, SITES[site])
     fakes.plan("fresh:0")
     code, output = fakes.run(
         script, folder / "work", SLURM_ARRAY_JOB_ID=1, SLURM_ARRAY_TASK_ID=1, PBS_ARRAY_INDEX=1,
@@ -89,7 +89,7 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
         argv = fakes.words("launcher")
         assert argv[argv.index("hpctrain", argv.index("exec")) - 1] == dot + image
     assert [path.name for path in (folder / "work").rglob("*")] == ["runs", "run.job"]
-    assert directives(script) == directives(render(plain(job), SITES[site]))
+    assert directives(script) == directives(render_job_script(plain(job), SITES[site]))
 
 
 def plain(job: Job) -> Job:
@@ -99,9 +99,9 @@ def plain(job: Job) -> Job:
         out="o",
         config="c",
         container="i" if job.container else "",
-        settings=(),
+        overrides=(),
         environment={},
-        command=("hpctrain",),
+        submit_argv=("hpctrain",),
     )
 
 

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 from golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
-from job_fakes import COMMAND, LAUNCHER, Fakes
+from job_fakes import COMMAND, LAUNCHER, FakePrograms
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.job_spec import Job, Program, parse_gpus, parse_memory
+from hpctrain.launch.job_spec import HpctrainExecutable, Job, parse_gpus, parse_memory
 from hpctrain.launch.site_profile import Site
-from hpctrain.launch.submit import render
+from hpctrain.launch.submit import render_job_script
 
 SLURM = Site(scheduler="slurm", launcher="srun")
 JOB = Job(
@@ -38,9 +38,9 @@ CHAIN = replace(JOB, after_stop="chain")
 
 
 @pytest.fixture
-def fakes(tmp_path: Path) -> Fakes:
+def fakes(tmp_path: Path) -> FakePrograms:
     (tmp_path / "runs" / "run.job").mkdir(parents=True)
-    stubs = Fakes(tmp_path / "fakes")
+    stubs = FakePrograms(tmp_path / "fakes")
     stubs.add("scontrol")
     stubs.add("sbatch")
     return stubs
@@ -70,7 +70,7 @@ def test_the_examples_are_good_bash(name):
 
 def test_a_complete_run_ends_the_chain(fakes, tmp_path):
     fakes.plan(0)
-    code, output = fakes.run(render(JOB, SLURM), tmp_path)
+    code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert code == 0, output
     assert fakes.words("scontrol") == fakes.words("sbatch") == []
     assert fakes.arguments() == [
@@ -88,7 +88,7 @@ def test_a_complete_run_ends_the_chain(fakes, tmp_path):
     assert "SRUN_CPUS_PER_TASK" not in actual
 
 
-def limit(fakes: Fakes) -> str:
+def limit(fakes: FakePrograms) -> str:
     """The deadline given to hpctrain: the time limit, less the seconds since the script began."""
     value = fakes.arguments()[-1].removeprefix("--walltime=")
     assert 3590 <= int(value) <= 3600
@@ -97,7 +97,7 @@ def limit(fakes: Fakes) -> str:
 
 def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
     fakes.plan(0)
-    fakes.run(render(JOB, SLURM), tmp_path, SECONDS=3000)
+    fakes.run(render_job_script(JOB, SLURM), tmp_path, SECONDS=3000)
     assert limit(fakes)
 
 
@@ -107,20 +107,20 @@ def test_extended_job_restarts_after_its_original_time_limit(fakes, tmp_path):
         fakes.add(name)
     (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
     fakes.plan(0)
-    script = render(replace(JOB, spare=1), SLURM)
+    script = render_job_script(replace(JOB, spare=1), SLURM)
     fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", HPCTRAIN_SPENT_S=3700)
     assert fakes.arguments()[-1] == "--resume=auto"
 
 
 def test_no_walltime_is_passed_if_slurm_sets_the_end_time(fakes, tmp_path):
     fakes.plan(0)
-    fakes.run(render(JOB, SLURM), tmp_path, SLURM_JOB_END_TIME="1999999999")
+    fakes.run(render_job_script(JOB, SLURM), tmp_path, SLURM_JOB_END_TIME="1999999999")
     assert fakes.arguments()[-1] == "--resume=auto"
 
 
 def test_after_75_the_job_is_requeued(fakes, tmp_path):
     fakes.plan(75)
-    code, output = fakes.run(render(JOB, SLURM), tmp_path)
+    code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert code == 75
     assert fakes.words("scontrol") == ["requeue", "7"]
     assert "attempt 1 ended with 75" in output
@@ -129,13 +129,13 @@ def test_after_75_the_job_is_requeued(fakes, tmp_path):
 def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
     fakes.plan(75, 75)
     code, output = fakes.run(
-        render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2
+        render_job_script(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2
     )
     assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"])
     assert "attempt 4" in output
     assert "HPCTRAIN_ATTEMPT" not in fakes.environment(), "nor in what the job submits itself"
     code, output = fakes.run(
-        render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3
+        render_job_script(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3
     )
     assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"]), "not a second time"
     assert "all 5 attempts used" in output
@@ -143,7 +143,7 @@ def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
 
 def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
     fakes.plan(75)
-    code, _ = fakes.run(render(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
+    code, _ = fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
     assert code == 75
     following = "--export=ALL,HPCTRAIN_ATTEMPT=3,HPCTRAIN_SUCCEEDS=7"
     assert fakes.words("sbatch") == [following, JOB.script]
@@ -154,12 +154,12 @@ def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
 @pytest.mark.parametrize("code", [2, 65, 69, 70, 73, 78, 126, 127])
 def test_what_would_fail_again_is_not_tried_again(code, fakes, tmp_path):
     fakes.plan(code)
-    assert fakes.run(render(JOB, SLURM), tmp_path)[0] == code
+    assert fakes.run(render_job_script(JOB, SLURM), tmp_path)[0] == code
     assert fakes.words("scontrol") == []
 
 
 def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
-    script = render(JOB, SLURM)
+    script = render_job_script(JOB, SLURM)
     fakes.plan("kill", "kill", "kill")
     codes = [fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)[0] for n in range(3)]
     assert codes == [137] * 3
@@ -174,7 +174,7 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     for name in ("squeue", "scancel"):
         fakes.add(name)
     (fakes.folder / "scontrol-says").write_text("n1\nn2\nn10\n")
-    script = render(replace(JOB, nodes=2, spare=1), SLURM)
+    script = render_job_script(replace(JOB, nodes=2, spare=1), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
     code, output = fakes.run(
@@ -206,7 +206,7 @@ def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
     (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
     fakes.plan("kill", "wait")
     ids = {"SLURM_JOB_ID": 5, "SLURM_ARRAY_JOB_ID": 5, "SLURM_ARRAY_TASK_ID": 2}
-    script = render(replace(JOB, seeds=(1, 2, 3), spare=1), SLURM)
+    script = render_job_script(replace(JOB, seeds=(1, 2, 3), spare=1), SLURM)
     process = fakes.start(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", **ids)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
@@ -226,7 +226,9 @@ def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes
     (fakes.folder / "squeue-says").write_text("n[1-2]\n")
     fakes.plan(0)
     assert (
-        fakes.run(render(replace(JOB, spare=1), SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]")[0]
+        fakes.run(
+            render_job_script(replace(JOB, spare=1), SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]"
+        )[0]
         == 0
     )
     (fakes.folder / "squeue-says").write_text("n2\n")
@@ -245,7 +247,7 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
     (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
     dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 true") exit 1 ;; esac\n'
     fakes.add("srun", LAUNCHER.replace("#!/bin/bash\n", dead))
-    script = render(replace(JOB, nodes=3, min_nodes=2), SLURM)
+    script = render_job_script(replace(JOB, nodes=3, min_nodes=2), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
     code, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
@@ -269,7 +271,7 @@ def test_what_only_slurm_has_is_refused_elsewhere():
         (Site(scheduler="pbs"), {"memory": "0"}),
     ):
         with pytest.raises(UsageError, match="--"):
-            render(replace(CHAIN, **change), site)
+            render_job_script(replace(CHAIN, **change), site)
 
 
 def test_memory_is_written_as_each_scheduler_reads_it():
@@ -280,19 +282,19 @@ def test_memory_is_written_as_each_scheduler_reads_it():
         (" 1 TiB", "1T", "1tb"),
     ):
         job = replace(CHAIN, memory=parse_memory(value), exclusive=True)
-        assert f"#SBATCH --mem={slurm}\n#SBATCH --exclusive\n" in render(job, SLURM)
-        script = render(job, Site(scheduler="pbs"))
+        assert f"#SBATCH --mem={slurm}\n#SBATCH --exclusive\n" in render_job_script(job, SLURM)
+        script = render_job_script(job, Site(scheduler="pbs"))
         assert f":mem={pbs}\n#PBS -l place=scatter:excl\n" in script
 
 
 def test_gpu_type_can_be_requested():
     kind, count = parse_gpus("a100:4")
     job = replace(CHAIN, gpu_kind=kind, gpus_per_node=count)
-    assert "#SBATCH --gpus-per-node=a100:4\n" in render(job, SLURM)
+    assert "#SBATCH --gpus-per-node=a100:4\n" in render_job_script(job, SLURM)
     older = SLURM.model_copy(update={"gpu_request": "gres"})
-    assert "#SBATCH --gres=gpu:a100:4\n" in render(job, older)
+    assert "#SBATCH --gres=gpu:a100:4\n" in render_job_script(job, older)
     with pytest.raises(UsageError, match="--gpus-per-node a100:4: PBS has no such request"):
-        render(job, Site(scheduler="pbs"))
+        render_job_script(job, Site(scheduler="pbs"))
     for wrong in ("-1", "a100", "4:a100", "a100:", ""):
         with pytest.raises(UsageError, match="4, a100:4"):
             parse_gpus(wrong)
@@ -301,31 +303,31 @@ def test_gpu_type_can_be_requested():
 def test_an_array_can_be_kept_from_filling_the_queue():
     """Polaris never starts one of more than 10 that wait in `prod` at a time."""
     job = replace(CHAIN, seeds=tuple(range(20)), at_once=10)
-    assert "#SBATCH --array=0-19%10\n" in render(job, SLURM)
-    assert "#PBS -J 0-19%10\n" in render(job, Site(scheduler="pbs"))
-    assert "#PBS -J 0-19\n" in render(replace(job, at_once=20), Site(scheduler="pbs"))
+    assert "#SBATCH --array=0-19%10\n" in render_job_script(job, SLURM)
+    assert "#PBS -J 0-19%10\n" in render_job_script(job, Site(scheduler="pbs"))
+    assert "#PBS -J 0-19\n" in render_job_script(replace(job, at_once=20), Site(scheduler="pbs"))
 
 
 def test_max_failures_0_and_a_launch_that_never_trained_end_the_job(fakes, tmp_path):
     fakes.plan("kill", "fresh:1")
-    assert fakes.run(render(replace(JOB, max_failures=0), SLURM), tmp_path)[0] == 137
+    assert fakes.run(render_job_script(replace(JOB, max_failures=0), SLURM), tmp_path)[0] == 137
     shutil.rmtree(tmp_path / "runs" / "run")
-    assert fakes.run(render(JOB, SLURM), tmp_path)[0] == 1
+    assert fakes.run(render_job_script(JOB, SLURM), tmp_path)[0] == 1
     assert fakes.words("scontrol") == []
 
 
 def test_manual_stop_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75", 75)
-    code, output = fakes.run(render(JOB, SLURM), tmp_path)
+    code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert (code, fakes.words("scontrol")) == (75, [])
     assert "ended by hpctrain stop" in output
-    fakes.run(render(JOB, SLURM), tmp_path)
+    fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert fakes.words("scontrol") == ["requeue", "7"], "the next start removes the old request"
 
 
 def test_after_stop_exit_does_nothing(fakes, tmp_path):
     fakes.plan(75)
-    script = render(replace(JOB, after_stop="exit"), SLURM)
+    script = render_job_script(replace(JOB, after_stop="exit"), SLURM)
     assert fakes.run(script, tmp_path)[0] == 75
     assert fakes.words("scontrol") == fakes.words("sbatch") == []
     assert "#SBATCH --no-requeue" in script
@@ -334,7 +336,7 @@ def test_after_stop_exit_does_nothing(fakes, tmp_path):
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     site = Site(scheduler="slurm", launcher=launcher)
-    script = render(JOB, site)
+    script = render_job_script(JOB, site)
     directive = "--signal=USR1@300" if launcher == "srun" else "--signal=B:USR1@300"
     assert f"#SBATCH {directive}\n" in script
     fakes.plan("wait")
@@ -357,7 +359,7 @@ def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
 ):
     """Apptainer's processes before the ranks, and Intel MPI's mpirun, do not survive the signal."""
     site = Site(scheduler="slurm", launcher=launcher, mpi=mpi)
-    script = render(replace(JOB, container=container), site)
+    script = render_job_script(replace(JOB, container=container), site)
     assert "#SBATCH --signal=B:USR1@300\n" in script
     fakes.plan("file")
     process = fakes.start(script, tmp_path)
@@ -370,14 +372,14 @@ def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
 
 def test_manual_stop_of_a_container_job_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75")
-    code, output = fakes.run(render(replace(JOB, container="x.sif"), SLURM), tmp_path)
+    code, output = fakes.run(render_job_script(replace(JOB, container="x.sif"), SLURM), tmp_path)
     assert (code, fakes.words("scontrol")) == (75, [])
     assert "ended by hpctrain stop" in output
 
 
 def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
     fakes.plan("wait")
-    process = fakes.start(render(JOB, SLURM), tmp_path)
+    process = fakes.start(render_job_script(JOB, SLURM), tmp_path)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=30)
@@ -395,7 +397,7 @@ def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_p
     job = replace(JOB, after_stop={"slurm": "requeue", "pbs": "chain"}[scheduler])
     site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
     pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
-    script = render(job, site).replace(f"limit_s={JOB.limit_s} ", "limit_s=1 ")
+    script = render_job_script(job, site).replace(f"limit_s={JOB.limit_s} ", "limit_s=1 ")
     process = fakes.start(script, tmp_path, **pbs)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
@@ -421,27 +423,31 @@ def until(reached: Callable[[], bool], description: str) -> None:
 def test_cpu_binding_of_a_parent_job_is_not_inherited(fakes, tmp_path):
     fakes.plan(0)
     old = {"SLURM_CPU_BIND": "quiet,mask_cpu:0x1", "SLURM_CPU_BIND_LIST": "0x1"}
-    fakes.run(render(JOB, SLURM), tmp_path, **old)
+    fakes.run(render_job_script(JOB, SLURM), tmp_path, **old)
     assert not set(old) & set(fakes.environment())
 
 
 def test_each_task_of_an_array_has_its_seed_folder_and_id(fakes, tmp_path):
     job = replace(JOB, seeds=(3, 11, 12))
     fakes.plan(75)
-    code, _ = fakes.run(render(job, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=1)
+    code, _ = fakes.run(
+        render_job_script(job, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=1
+    )
     assert code == 75
     assert fakes.words("scontrol") == ["requeue", "5_1"]
     assert fakes.arguments()[2:4] == ["--set=seed=11", "--out=runs/run-seed-11"]
     chained = replace(job, after_stop="chain")
     fakes.plan(75)
-    fakes.run(render(chained, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=2)
+    fakes.run(
+        render_job_script(chained, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=2
+    )
     assert fakes.words("sbatch")[1:] == ["--array=2", JOB.script]
-    assert "#SBATCH --array=0-2\n" in render(job, SLURM)
+    assert "#SBATCH --array=0-2\n" in render_job_script(job, SLURM)
 
 
 def test_one_seed_needs_no_array(fakes, tmp_path):
     fakes.plan(0)
-    script = render(replace(JOB, seeds=(3,)), SLURM)
+    script = render_job_script(replace(JOB, seeds=(3,)), SLURM)
     assert "--array" not in script
     fakes.run(script, tmp_path)
     assert fakes.arguments()[2:4] == ["--set=seed=3", "--out=runs/run-seed-3"]
@@ -450,10 +456,10 @@ def test_one_seed_needs_no_array(fakes, tmp_path):
 def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"setup": ['export SEEN="set-up$NOT_SET_ANYWHERE"']})
-    assert fakes.run(render(JOB, site), tmp_path)[0] == 0
+    assert fakes.run(render_job_script(JOB, site), tmp_path)[0] == 0
     assert fakes.environment()["SEEN"] == "set-up"
-    job = replace(JOB, program=Program(("no-such-program",)))
-    code, output = fakes.run(render(job, site), tmp_path)
+    job = replace(JOB, executable=HpctrainExecutable(("no-such-program",)))
+    code, output = fakes.run(render_job_script(job, site), tmp_path)
     assert (code, output) == (69, "job 7: no no-such-program on PATH after the setup\n")
 
 
@@ -461,7 +467,7 @@ def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
     fakes.plan(0)
     setup = ['export UCX_TLS="rc,$((1 + 1))"']
     site = Site(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
-    script = render(JOB, site)
+    script = render_job_script(JOB, site)
     assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
     fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
     argv = fakes.words("launcher")
@@ -483,14 +489,14 @@ exit 3
 """
 
 
-def left(fakes: Fakes, work: Path) -> list[Path]:
+def left(fakes: FakePrograms, work: Path) -> list[Path]:
     return [*fakes.folder.glob("mpi-own.*"), *work.glob("runs/run.job/daemon.*")]
 
 
 def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path):
     fakes.add("prted", PRTED)
     fakes.plan("wait")
-    process = fakes.start(render(JOB, Site(scheduler="slurm")), tmp_path)
+    process = fakes.start(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)
     wait_until(fakes.folder / "training")
     actual = fakes.environment()
     first = Path(actual["PRTE_MCA_prte_tmpdir_base"])
@@ -515,7 +521,7 @@ def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path)
 
 def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
     fakes.plan("kill")
-    assert fakes.run(render(JOB, Site(scheduler="slurm")), tmp_path)[0] == 137
+    assert fakes.run(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)[0] == 137
     assert left(fakes, tmp_path) == []
 
 
@@ -527,7 +533,7 @@ def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, t
     (tmp_path / ".prte/mca-params.conf").write_text(text)
     flags = ["--tmpdir", "/local"] if by == "flag" else []
     chosen = {"OMPI_MCA_orte_local_tmpdir_base": "/local"} if by == "variable" else {}
-    script = render(JOB, Site(scheduler="slurm", launcher_flags=flags))
+    script = render_job_script(JOB, Site(scheduler="slurm", launcher_flags=flags))
     assert fakes.run(script, tmp_path, HOME=tmp_path, **chosen)[0] == 0
     ours = {name: text for name, text in fakes.environment().items() if name.startswith("PRTE_MCA")}
     assert ours == {"PRTE_MCA_prte_launch_agent": "env --block-signal=TERM prted"}
@@ -537,7 +543,7 @@ def test_user_variables_override_the_defaults(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"environment": {"PYTHONUNBUFFERED": "x"}})
     chosen = {"OMP_NUM_THREADS": "1", "TRITON_CACHE_DIR": "/scratch/triton"}
-    fakes.run(render(replace(JOB, environment=chosen), site), tmp_path)
+    fakes.run(render_job_script(replace(JOB, environment=chosen), site), tmp_path)
     actual = fakes.environment()
     assert {name: actual[name] for name in chosen} == chosen
     assert actual["PYTHONUNBUFFERED"] == "x"
@@ -551,11 +557,11 @@ def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
         placement=["--map-by", "ppr:{ranks_per_node}:node:PE={cpus_per_rank}"],
         launcher_flags=["--tag output"],
     )
-    fakes.run(render(JOB, site), tmp_path)
+    fakes.run(render_job_script(JOB, site), tmp_path)
     assert fakes.words("launcher")[2:5] == ["--map-by", "ppr:2:node:PE=3", "--tag output"]
     hydra = Site(scheduler="slurm", launcher="mpirun", mpi="mpich")
     fakes.plan(0)
-    fakes.run(render(JOB, hydra), tmp_path)
+    fakes.run(render_job_script(JOB, hydra), tmp_path)
     assert fakes.words("launcher")[:4] == ["-n", "4", "-ppn", "2"]
 
 
@@ -567,8 +573,8 @@ def test_ddp_option_is_passed_to_hpctrain_run(scheduler, container, fakes, tmp_p
     pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
     site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
     argv = ("train.py", "--lr", "0.1")
-    job = replace(JOB, words=argv, ddp=True, container=container, after_stop="chain")
-    code, output = fakes.run(render(job, site), tmp_path, **pbs)
+    job = replace(JOB, user_argv=argv, ddp=True, container=container, after_stop="chain")
+    code, output = fakes.run(render_job_script(job, site), tmp_path, **pbs)
     assert code == 0, output
     actual = fakes.arguments()
     assert actual[:3] == ["run", "--ddp", "--out=runs/run"]
@@ -579,7 +585,7 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"binds": ["/data:/data:ro"], "container_flags": ["--no-home"]})
     job = replace(JOB, container="my image.sif", gpus_per_node=2, binds=("/scratch",))
-    script = render(job, site)
+    script = render_job_script(job, site)
     assert fakes.run(script, tmp_path)[0] == 0
     argv = fakes.words("launcher")
     start = argv.index("apptainer")
@@ -589,11 +595,11 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
         "--no-home", "my image.sif",
     ]  # fmt: skip
     assert "/dev/nvidiactl" in script
-    assert "/dev/nvidiactl" not in render(replace(job, gpus_per_node=0), site)
+    assert "/dev/nvidiactl" not in render_job_script(replace(job, gpus_per_node=0), site)
     assert "#SBATCH --gpus-per-node=2\n" in script
     older = SLURM.model_copy(update={"gpu_request": "gres", "sharens": False})
-    assert "#SBATCH --gres=gpu:2\n" in render(job, older)
-    assert "--sharens" not in render(job, older)
+    assert "#SBATCH --gres=gpu:2\n" in render_job_script(job, older)
+    assert "--sharens" not in render_job_script(job, older)
     # Before 1.3 Apptainer does not know the flag; set up with setuid and hidepid it refuses it.
     (fakes.folder / "apptainer-code").write_text("255")
     fakes.plan(0)
@@ -641,7 +647,7 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     left_by_a_killed_job.mkdir()
     os.utime(left_by_a_killed_job, (0, 0))
     site = SLURM.model_copy(update={"preemptible": setting})
-    code, log = fakes.run(render(replace(JOB, container="my image.sif"), site), tmp_path)
+    code, log = fakes.run(render_job_script(replace(JOB, container="my image.sif"), site), tmp_path)
     assert (code, fakes.starts) == (0, 1), log
     used = Path((fakes.folder / "image").read_text().strip())
     assert used.name == ("image" if unpacked else "my image.sif")
@@ -656,8 +662,8 @@ def test_the_time_to_unpack_an_image_counts_towards_the_walltime(fakes, tmp_path
     fakes.add("apptainer", APPTAINER.replace("then\n", "then\n    sleep 2\n"))
     fakes.add("srun", SRUN)
     (tmp_path / "x.sif").touch()
-    job = replace(JOB, container="x.sif", words=("train.py", "--walltime=100"))
-    fakes.run(render(job, SLURM.model_copy(update={"preemptible": True})), tmp_path)
+    job = replace(JOB, container="x.sif", user_argv=("train.py", "--walltime=100"))
+    fakes.run(render_job_script(job, SLURM.model_copy(update={"preemptible": True})), tmp_path)
     ours, scripts = (int(word[11:]) for word in fakes.arguments() if word[:11] == "--walltime=")
     assert job.limit_s - 30 < ours <= job.limit_s - 2
     assert scripts == 100
@@ -668,7 +674,7 @@ def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
     fakes.add("mpirun", f"#!{sys.executable}\nimport signal\nprint(signal.pthread_sigmask(0, []))")
     if old_env:
         fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
-    _, log = fakes.run(render(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
+    _, log = fakes.run(render_job_script(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
     assert "{<Signals.SIGTERM: 15>}" in log
     assert ("over ssh, no checkpoint on preemption" in log) == old_env
 
@@ -680,7 +686,7 @@ def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
     fakes.plan("fresh:143")
     fakes.add("scontrol")
     fakes.add("squeue", f"#!/bin/bash\n[[ $* != *PreemptTime* ]] || echo {time}")
-    fakes.run(render(replace(JOB, after_stop="requeue"), SLURM), tmp_path)
+    fakes.run(render_job_script(replace(JOB, after_stop="requeue"), SLURM), tmp_path)
     assert fakes.words("scontrol") == (["requeue", "7"] if requeued else [])
 
 
@@ -688,11 +694,11 @@ def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
     ("limit_s", "lead"), [(60, 10), (120, 20), (600, 100), (1800, 300), (86400, 300)]
 )
 def test_the_signal_comes_early_enough_and_never_takes_most_of_the_time(limit_s, lead):
-    assert replace(JOB, limit_s=limit_s).lead == lead
-    assert replace(JOB, limit_s=limit_s, lead_s=7).lead == 7
+    assert replace(JOB, limit_s=limit_s).effective_signal_lead_s == lead
+    assert replace(JOB, limit_s=limit_s, signal_lead_s=7).effective_signal_lead_s == 7
 
 
 def test_a_day_and_more_are_written_as_each_scheduler_reads_them():
     job = replace(CHAIN, limit_s=90061)
-    assert "#SBATCH --time=1-01:01:01\n" in render(job, SLURM)
-    assert "#PBS -l walltime=25:01:01\n" in render(job, Site(scheduler="pbs"))
+    assert "#SBATCH --time=1-01:01:01\n" in render_job_script(job, SLURM)
+    assert "#PBS -l walltime=25:01:01\n" in render_job_script(job, Site(scheduler="pbs"))

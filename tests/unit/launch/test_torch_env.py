@@ -15,8 +15,8 @@ import pytest
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError, WriteError
 from hpctrain.launch import torch_env
-from hpctrain.launch.torch_env import Rank, places
-from hpctrain.transport.launcher_env import RUN_ID, Launch, torch_launcher
+from hpctrain.launch.torch_env import RankInfo, assign_rank_env
+from hpctrain.transport.launcher_env import RUN_ID, LaunchInfo, detect_torch_launcher
 
 ROOT = Path(__file__).resolve().parents[3]
 NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
@@ -26,13 +26,15 @@ NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     """Starts some of the ranks, each as a thread; what it gets."""
-    monkeypatch.setattr(torch_env, "gpu_flag", lambda: None)
+    monkeypatch.setattr(torch_env, "detect_gpu_flag", lambda: None)
 
     with ThreadPoolExecutor(4) as pool:
 
         def rank(number: int, size: int = 3, job: str = "job.1") -> Future[dict[str, str]]:
-            launch = Launch("openmpi", number, size, None, False, start=job)
-            return pool.submit(torch_env.variables, launch, tmp_path / "runs", host=NODES[number])
+            launch = LaunchInfo("openmpi", number, size, None, False, launch_id=job)
+            return pool.submit(
+                torch_env.rendezvous_torchrun_env, launch, tmp_path / "runs", host=NODES[number]
+            )
 
         yield rank
 
@@ -57,7 +59,7 @@ def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_
     assert all(shared.items() <= env.items() for env in result)
     assert {env["MASTER_ADDR"] for env in result} == {NODES[0]}
     assert len({(env["MASTER_PORT"], env[RUN_ID]) for env in result}) == 1
-    assert torch_launcher(result[0]) == "hpctrain run --ddp"
+    assert detect_torch_launcher(result[0]) == "hpctrain run --ddp"
     assert not list((tmp_path / "runs").iterdir())
 
 
@@ -70,7 +72,7 @@ def test_two_starts_at_a_time_do_not_mix(start):
 
 def test_stale_rendezvous_file_does_not_block(start, tmp_path):
     (tmp_path / "runs").mkdir()
-    left = tmp_path / "runs" / torch_env._name_of("job.1")
+    left = tmp_path / "runs" / torch_env._rendezvous_file_name("job.1")
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         place = {
@@ -87,8 +89,8 @@ def test_stale_rendezvous_file_does_not_block(start, tmp_path):
 
 
 def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
-    monkeypatch.setattr(torch_env, "SAYS_AFTER_S", 0.0)
-    monkeypatch.setattr(torch_env, "_START_S", 1.5)
+    monkeypatch.setattr(torch_env, "WARN_AFTER_S", 0.0)
+    monkeypatch.setattr(torch_env, "_STARTUP_TIMEOUT_S", 1.5)
     first, last = start(0), start(2)
     with pytest.raises(BackendError, match="1 of 3 ranks to start, among them rank 1"):
         first.result(timeout=30)
@@ -105,7 +107,7 @@ def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, ca
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         place = {"host": NODES[0], "hosts": [NODES[0]], "port": deaf.getsockname()[1], "token": ""}
-        (tmp_path / "runs" / torch_env._name_of("job.1")).write_text(json.dumps(place))
+        (tmp_path / "runs" / torch_env._rendezvous_file_name("job.1")).write_text(json.dumps(place))
         with pytest.raises(BackendError, match=r"127.0.0.2:\d+ does not answer .*refused"):
             start(2).result(timeout=30)
     assert "[rank 2 127.0.0.3] still looking for rank 0" in caplog.text
@@ -118,7 +120,7 @@ def test_unresolvable_node_is_reached_by_its_address():
             "hosts": ["127.0.0.4", "127.0.0.1"],
             "port": server.getsockname()[1],
         }
-        result = torch_env._reach(place, Rank(1, "node"))
+        result = torch_env._connect_to_rank_0(place, RankInfo(1, "node"))
         assert isinstance(result, socket.socket)
         result.close()
 
@@ -131,7 +133,9 @@ def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
 
 def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
     with pytest.raises(BackendError, match="does not say how many ranks"):
-        torch_env.variables(Launch("pmix", 0, None, None, False, "a PMIx launcher"), Path())
+        torch_env.rendezvous_torchrun_env(
+            LaunchInfo("pmix", 0, None, None, False, "a PMIx launcher"), Path()
+        )
 
 
 @pytest.mark.parametrize(
@@ -145,9 +149,9 @@ def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
     ],
 )
 def test_local_rank_is_the_index_of_the_gpu(visible_gpus, expected):
-    ranks = [Rank(number, "node", list(gpus)) for number, gpus in enumerate(visible_gpus)]
-    assert "".join(place["LOCAL_RANK"] for place in places(ranks)) == expected
-    assert {place["LOCAL_WORLD_SIZE"] for place in places(ranks)} == {"4"}
+    ranks = [RankInfo(number, "node", list(gpus)) for number, gpus in enumerate(visible_gpus)]
+    assert "".join(place["LOCAL_RANK"] for place in assign_rank_env(ranks)) == expected
+    assert {place["LOCAL_WORLD_SIZE"] for place in assign_rank_env(ranks)} == {"4"}
 
 
 SCRIPT = """
@@ -180,8 +184,8 @@ def test_plain_ddp_script_starts_under_mpirun(tmp_path):
 
 
 def test_under_torchrun_the_option_is_refused(monkeypatch, capsys):
-    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     monkeypatch.setenv(RUN_ID, "none")
-    assert torch_launcher() == "torchrun"
+    assert detect_torch_launcher() == "torchrun"
     assert run_command_line(["run", "--ddp", "train.py"]) == 2
     assert "leave out --ddp, or start with mpirun or srun" in capsys.readouterr().err

@@ -14,16 +14,16 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from hpctrain.analysis.publish import new_points
-from hpctrain.analysis.report.run_comparison import compare
+from hpctrain.analysis.publish import iter_new_metrics
+from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.cli import main, output
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import DataError, HpctrainError, UsageError
 from hpctrain.launch import job_monitor
 from hpctrain.runs.metrics.metrics_file import FIELDS
-from hpctrain.runs.schedulers.slurm import Slurm
-from hpctrain.runs.status import Status
+from hpctrain.runs.schedulers.slurm import SlurmScheduler
+from hpctrain.runs.status import RunStatus
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def run(tmp_path, monkeypatch):
     def make(**keys):
         fields = {"state": "running", "step": 40, "samples": 400, "epoch": 1.0, "attempt": 1}
         fields |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
-        status = Status(**fields | {"job_id": None, "updated_s": time.time()} | keys)
+        status = RunStatus(**fields | {"job_id": None, "updated_s": time.time()} | keys)
         (tmp_path / "status.json").write_text(status.to_json())
         lines = [{"kind": "step", "step": n, "loss": 4.0 / n} for n in range(1, 41)]
         lines.append({"kind": "note", "step": 40, "text": "batch: now 64"})
@@ -52,7 +52,7 @@ def scheduler(folder, name, response):
 
 
 def test_running_run_is_active(run):
-    text, goes_on = job_monitor.frame(run(), width=8)
+    text, goes_on = job_monitor.render_watch_screen(run(), width=8)
     assert goes_on
     assert "loss  █▃▂▁▁▁▁▁  4 to 0.1" in text
     assert "last warning: batch: now 64" in text
@@ -60,9 +60,9 @@ def test_running_run_is_active(run):
 
 def test_stopped_run_with_a_pending_job_is_active(run):
     folder = run(state="stopped", exit_code=75, job_id="77")
-    assert job_monitor.frame(folder)[1] is False
+    assert job_monitor.render_watch_screen(folder)[1] is False
     scheduler(folder, "squeue", 'echo "77 77 PENDING, start 2026-12-21T08:00:00, Priority"')
-    text, goes_on = job_monitor.frame(folder)
+    text, goes_on = job_monitor.render_watch_screen(folder)
     assert goes_on
     assert "queue: 77 PENDING, start 2026-12-21T08:00:00, Priority" in text
     assert "exit code   75: stopped early, and saved; --resume auto goes on" in text
@@ -73,15 +73,18 @@ def test_stopped_run_with_a_pending_job_is_active(run):
 def test_resume_hint_for_a_user_script_is_its_command(run):
     folder = run(state="stopped", exit_code=75)
     (folder / "env.json").write_text("{}")
-    assert "stopped early, and saved; the same command goes on" in job_monitor.frame(folder)[0]
+    assert (
+        "stopped early, and saved; the same command goes on"
+        in job_monitor.render_watch_screen(folder)[0]
+    )
 
 
 def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
     folder = run(state="complete", exit_code=0, job_id="5")
     scheduler(folder, "squeue", "echo '6 5_0 RUNNING, start N/A, None'")
-    assert job_monitor.frame(folder)[1] is False
+    assert job_monitor.render_watch_screen(folder)[1] is False
     scheduler(folder, "squeue", "echo '5 5_2 RUNNING, start N/A, None'; echo '6 5_0 RUNNING'")
-    assert "queue: 5_2 RUNNING, start" in job_monitor.frame(folder)[0]
+    assert "queue: 5_2 RUNNING, start" in job_monitor.render_watch_screen(folder)[0]
 
 
 @pytest.mark.parametrize(
@@ -95,14 +98,14 @@ def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
 def test_a_run_that_was_killed_elsewhere_ends_with_its_job(response, goes_on, run):
     folder = run(job_id="77")
     scheduler(folder, "squeue", response)
-    text, result = job_monitor.frame(folder)
+    text, result = job_monitor.render_watch_screen(folder)
     assert (result, "its job is gone" in text) == (goes_on, not goes_on)
 
 
 def test_scheduler_error_does_not_end_the_watch(run):
     folder = run(state="complete", exit_code=0, job_id="77")
     scheduler(folder, "qstat", "echo 'qstat: 77 Job has finished' >&2; exit 35")
-    text, goes_on = job_monitor.frame(folder)
+    text, goes_on = job_monitor.render_watch_screen(folder)
     assert not goes_on
     assert "queue" not in text
 
@@ -112,23 +115,25 @@ def test_a_job_that_has_not_begun_is_known_by_its_name(run, monkeypatch):
     monkeypatch.chdir(folder)
     (folder / "runs/fit.job").mkdir(parents=True)
     with pytest.raises(UsageError, match="does not exist"):
-        job_monitor.frame(Path("runs/fit"))
+        job_monitor.render_watch_screen(Path("runs/fit"))
     response = (
         'case "$*" in *--jobs=*) ;; *--name=fit*) echo "78 78 PENDING, start N/A, Priority" ;; esac'
     )
     scheduler(folder, "squeue", response)
     for name in ("runs/fit", "runs/fit-seed-2"):
-        text, goes_on = job_monitor.frame(Path(name))
+        text, goes_on = job_monitor.render_watch_screen(Path(name))
         assert goes_on
         assert "its job has not begun yet\nqueue: 78 PENDING" in text
     folder.joinpath("status.json").rename("runs/status.json")
     Path("runs/fit").mkdir()
     Path("runs/status.json").rename("runs/fit/status.json")
-    assert "queue: 78 PENDING" in job_monitor.frame(Path("runs/fit"))[0], "a job that continues it"
+    assert "queue: 78 PENDING" in job_monitor.render_watch_screen(Path("runs/fit"))[0], (
+        "a job that continues it"
+    )
     (folder / "bin/squeue").unlink()
     scheduler(folder, "qselect", "echo 81.head")
     scheduler(folder, "qstat", '[ "$1" = 81.head ] && echo "81.head fit me 0 Q workq"')
-    assert "queue: 81.head fit me 0 Q workq" in job_monitor.frame(Path("runs/fit"))[0]
+    assert "queue: 81.head fit me 0 Q workq" in job_monitor.render_watch_screen(Path("runs/fit"))[0]
 
 
 def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
@@ -146,9 +151,11 @@ def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
         assert done.exit_code == 0
         assert "its job has not begun yet\nqueue: 78 PENDING" in done.output
     with pytest.raises(UsageError, match="not begun yet; `scancel --clusters=wide 78` takes it"):
-        job_monitor.stop(Path("runs/fit"))
+        job_monitor.stop_run(Path("runs/fit"))
     with pytest.raises(UsageError, match="no run folder"):
-        job_monitor.unless_waiting(Path("runs"), lambda: job_monitor.report.status(Path("runs")))
+        job_monitor.describe_run_or_pending_job(
+            Path("runs"), lambda: job_monitor.report.status(Path("runs"))
+        )
 
 
 SQUEUE = """
@@ -170,7 +177,7 @@ def test_stop_takes_the_job_that_waits_for_the_run_out_of_the_queue(state, run, 
         Path("status.json").rename("runs/fit/status.json")
     scheduler(folder, "squeue", SQUEUE)
     scheduler(folder, "scancel", 'echo "$*" >cancelled')
-    output = job_monitor.stop(Path("runs/fit"))
+    output = job_monitor.stop_run(Path("runs/fit"))
     assert output == "runs/fit: its job 78 waited in the queue and is cancelled"
     assert Path("cancelled").read_text() == "--clusters=wide 78\n"
     assert "--clusters=wide,cm4" in Path("asked").read_text()
@@ -185,7 +192,7 @@ def test_stop_leaves_a_job_alone_that_may_train_another_run(run, monkeypatch):
     for out in ("other/fit", 'runs/fit-seed-"$seed"', "'"):
         Path("runs/fit.job/job-001.sh").write_text(f"out={out}  # the run folder\n")
         with pytest.raises(UsageError, match="does not exist"):
-            job_monitor.stop(Path("runs/fit"))
+            job_monitor.stop_run(Path("runs/fit"))
     assert not Path("cancelled").exists()
 
 
@@ -196,7 +203,7 @@ def test_a_pbs_job_is_found_where_slurm_is_installed_too(run, monkeypatch):
     scheduler(Path(), "squeue", "exit 1")
     scheduler(Path(), "qselect", "echo 5.s")
     scheduler(Path(), "qstat", "echo 5.s fit me 0 Q workq")
-    assert "queue: 5.s fit me 0 Q workq" in job_monitor.frame(Path("runs/fit"))[0]
+    assert "queue: 5.s fit me 0 Q workq" in job_monitor.render_watch_screen(Path("runs/fit"))[0]
 
 
 def test_stop_cancels_under_pbs_too(run, monkeypatch):
@@ -208,7 +215,9 @@ def test_stop_cancels_under_pbs_too(run, monkeypatch):
     scheduler(Path(), "qselect", "echo 5.s")
     scheduler(Path(), "qstat", f"echo '{json.dumps({'Jobs': {'5.s': job}})}'")
     scheduler(Path(), "qdel", 'echo "$*" >cancelled')
-    assert "its job 5.s waited in the queue and is cancelled" in job_monitor.stop(Path("runs/fit"))
+    assert "its job 5.s waited in the queue and is cancelled" in job_monitor.stop_run(
+        Path("runs/fit")
+    )
     assert Path("cancelled").read_text() == "5.s\n"
 
 
@@ -222,11 +231,11 @@ def test_stop_cancels_under_pbs_too(run, monkeypatch):
     ],
 )
 def test_the_cluster_that_directives_name(directives, cluster):
-    assert Slurm().cluster(directives) == cluster
+    assert SlurmScheduler().parse_cluster(directives) == cluster
 
 
 def test_a_code_that_is_no_signal(run):
-    text, _ = job_monitor.frame(run(state="failed", exit_code=1))
+    text, _ = job_monitor.render_watch_screen(run(state="failed", exit_code=1))
     assert "exit code   1: the program's own; see the log" in text
 
 
@@ -239,15 +248,15 @@ def test_job_that_can_never_start_is_reported(run):
     expected = (
         "queue: 7 PENDING, start N/A, waits for ever: it asks for 9 nodes, and the partition has 2"
     )
-    assert expected in job_monitor.frame(folder)[0]
+    assert expected in job_monitor.render_watch_screen(folder)[0]
     scheduler(folder, "sinfo", "echo 12")
-    assert "start N/A, PartitionConfig" in job_monitor.frame(folder)[0]
+    assert "start N/A, PartitionConfig" in job_monitor.render_watch_screen(folder)[0]
 
 
 def test_sparkline():
-    assert job_monitor.sparkline([1.0], 5) == ""
-    assert job_monitor.sparkline([2.0, 2.0], 5) == "▁▁"
-    assert job_monitor.sparkline([0.0, 7.0, 3.0], 5) == "▁█▄"
+    assert job_monitor.format_sparkline([1.0], 5) == ""
+    assert job_monitor.format_sparkline([2.0, 2.0], 5) == "▁▁"
+    assert job_monitor.format_sparkline([0.0, 7.0, 3.0], 5) == "▁█▄"
 
 
 def test_the_command_ends_with_the_run(run):
@@ -266,18 +275,18 @@ def test_fields_of_other_types_are_named_or_left_out(run):
     for name, value in itertools.product(fields, odd):
         status.write_text(json.dumps(fields | {name: value}))
         with contextlib.suppress(HpctrainError):
-            job_monitor.frame(folder)
+            job_monitor.render_watch_screen(folder)
     status.write_text(json.dumps(fields | {"step": "x"}))
     with pytest.raises(DataError, match=r"is damaged \(step: Input should be a valid integer"):
-        job_monitor.frame(folder)
+        job_monitor.render_watch_screen(folder)
     status.write_text(json.dumps(fields))
     for kind in FIELDS:
         line = dict.fromkeys(FIELDS[kind], 1) | {"kind": kind, "step": 41}
         for name, value in itertools.product(line.keys() - {"format"}, odd):
             record.write_text(f"{good}{json.dumps(line | {name: value})}\n")
-            assert "state" in job_monitor.frame(folder)[0]
-            assert compare([load_history(folder)])
-            assert list(new_points(record, 39))
+            assert "state" in job_monitor.render_watch_screen(folder)[0]
+            assert build_comparison_table([load_history(folder)])
+            assert list(iter_new_metrics(record, 39))
 
 
 CLEARS = "\x1b[2J\x1b]0;owned\x07\x9b2J\u202etxt.exe\x7f\r"
@@ -296,7 +305,7 @@ def test_run_files_cannot_inject_terminal_escape_sequences(run, capsys, monkeypa
     (folder / "config.toml").write_text(f'name = "{CLEARS}')
     named = folder.rename(folder.with_name(f"run{CLEARS}"))
     for argv in (["status"], ["watch", "--once"], ["logs"], ["report", "--no-page"], ["stop"]):
-        monkeypatch.setattr(main, "_voices", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(main, "_original_streams", (sys.stdout, sys.stderr))
         code = run_command_line([*argv, str(named)])
         shown = "".join(capsys.readouterr())
         assert code == (2 if argv == ["stop"] else 0), shown

@@ -7,18 +7,18 @@ import torch
 from recorded import lines
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.models.ema import AveragedWeights
+from hpctrain.models.ema import EmaWeights
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 
 def test_the_average_follows_its_formula():
     flat = FlatModel(torch.nn.Linear(3, 4).double())
-    reference = AveragedWeights(flat, 0.25)
+    reference = EmaWeights(flat, 0.25)
     expected = flat.params_P.clone()
     for step in range(1, 6):
         flat.params_P.add_(torch.randn(flat.n_params, dtype=torch.float64))
@@ -26,7 +26,7 @@ def test_the_average_follows_its_formula():
         decay = min(0.25, (1 + step) / (10 + step))
         expected = decay * expected + (1 - decay) * flat.params_P
     weights = flat.params_P.clone()
-    with reference.in_place():
+    with reference.swapped_in():
         assert torch.allclose(flat.params_P, expected)
     assert torch.equal(flat.params_P, weights)
 
@@ -38,10 +38,12 @@ def train(folder, ranks, steps, resume="never", **options):
         "train": {"steps": steps, "dtype": "float64", "average": 0.9},
         "evaluate": {"every_epochs": 0}, "record": {"progress": "none"},
     } | options  # fmt: skip
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     return run_threads(
         ranks,
-        lambda comm: run_on(World(comm), loaded, Options(out=folder, resume=resume)),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+        ),
         only_waits=True,
     )[0]
 
@@ -64,7 +66,7 @@ def test_the_average_is_resumed_and_exported(tmp_path):
 
 def test_replicas_have_no_average():
     with pytest.raises(ConfigError, match=r"train\.average is of one model"):
-        from_mapping(
+        load_config_from_dict(
             {
                 "data": {"kind": "digits"}, "model": {"kind": "mlp"}, "lr": {"base": 0.1},
                 "train": {"steps": 1, "average": 0.9}, "exchange": {"kind": "none"},

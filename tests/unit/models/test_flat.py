@@ -204,7 +204,7 @@ def test_code_compiled_for_one_layer_is_correct_for_all(monkeypatch):
     plain, x = nn.Sequential(*(Scaled() for _ in range(3))), torch.randn(5, 8)
     module, aligned = copy.deepcopy(plain), []
     expected = FlatModel(plain)
-    monkeypatch.setattr(flat_model, "_may_be_misread", lambda *_: True)
+    monkeypatch.setattr(flat_model, "_has_unaligned_gpu_params", lambda *_: True)
     flat = FlatModel(module)
 
     def inspect_graph(graph, inputs):

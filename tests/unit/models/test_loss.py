@@ -11,10 +11,16 @@ from torch._dynamo.backends.common import aot_autograd
 from torch._inductor.decomposition import select_decomp_table
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hpctrain.data.nested_batch import Nested
+from hpctrain.data.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.loss import TokenLoss, counted_loss, held_out_loss, per_sample_loss, token_loss
+from hpctrain.models.loss import (
+    LeanCrossEntropy,
+    masked_loss_sum,
+    per_sample_loss,
+    token_loss,
+    validation_loss,
+)
 from tests.fake_gpu import one_gpu
 
 
@@ -146,9 +152,9 @@ class Clock(nn.Linear):
 
 def test_time_stamps_in_a_dictionary_keep_their_digits():
     seconds = 1.7e9 + torch.arange(3, dtype=torch.float64)
-    batch = Nested({"x": torch.zeros(3, 1, dtype=torch.float16), "time": seconds}, 3)
+    batch = NestedBatch({"x": torch.zeros(3, 1, dtype=torch.float16), "time": seconds}, 3)
     model, spec = Clock(1, 1, bias=False), Spec("own", (), "float32", 0)
-    assert per_sample_loss(model, spec, batch, Nested(None, 3))[0].tolist() == [0, 1, 2]
+    assert per_sample_loss(model, spec, batch, NestedBatch(None, 3))[0].tolist() == [0, 1, 2]
 
 
 class Slope(nn.Linear):
@@ -162,10 +168,10 @@ class Slope(nn.Linear):
 
 def test_a_loss_that_differentiates_can_be_evaluated():
     model, spec = Slope(1, 1), Spec("regression", (1,), "float32", 1)
-    loss_B, _ = held_out_loss(model, spec, torch.ones(3, 1), torch.zeros(3, 1))
+    loss_B, _ = validation_loss(model, spec, torch.ones(3, 1), torch.zeros(3, 1))
     torch.testing.assert_close(loss_B, model.weight.detach()[0].square().expand(3))
     assert not loss_B.requires_grad
-    loss_B, _ = held_out_loss(nn.Linear(1, 1), spec, torch.ones(3, 1), torch.zeros(3, 1))
+    loss_B, _ = validation_loss(nn.Linear(1, 1), spec, torch.ones(3, 1), torch.zeros(3, 1))
     assert not loss_B.requires_grad
 
 
@@ -205,7 +211,7 @@ def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
 
 def test_on_a_gpu_the_loss_of_tokens_writes_less():
     logits, written = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True), []
-    for loss in (token_loss, TokenLoss.apply):
+    for loss in (token_loss, LeanCrossEntropy.apply):
         with Written(logits.numel()) as counts:
             loss(logits, torch.randint(50, (4, 6)), torch.float32)[0].sum().backward()
         written.append(counts.count)
@@ -233,7 +239,7 @@ def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):
     targets = torch.randint(50, (4, 6))
     loss, source = token_loss, (logits, targets, torch.float32)
     if counts:
-        loss, source = counted_loss, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
+        loss, source = masked_loss_sum, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
     with Written(logits.numel()) as plain:
         expected = loss(*source)
         expected[0].sum().backward()

@@ -13,17 +13,17 @@ from data_files import load as load_data
 from tiny_pretrained import WORDS, overrides_for, save_tiny_model
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.example_configs import example_text
-from hpctrain.config.from_python import as_toml
-from hpctrain.config.loader import load
+from hpctrain.config.example_configs import render_example
+from hpctrain.config.from_python import to_toml_types
+from hpctrain.config.loader import load_config
 from hpctrain.config_base import load_function
 from hpctrain.data import Text
 from hpctrain.data.sources import tokenizer
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models import CustomModel
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 transformers = pytest.importorskip("transformers")
@@ -44,15 +44,17 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    Path("gpt2.toml").write_text(example_text("shakespeare-distilgpt2"))
+    Path("gpt2.toml").write_text(render_example("shakespeare-distilgpt2"))
     Path("text").mkdir()
     Path("text/tinyshakespeare.txt").write_text(LINE * 40)
 
 
 def train(tiny, *overrides, out="run", resume="never"):
-    loaded = load("gpt2.toml", [*overrides_for(tiny), *SHORT, *overrides])
-    options = Options(out=Path(out), resume=resume)
-    return run_threads(2, lambda comm: run_on(World(comm), loaded, options))[0].results
+    loaded = load_config("gpt2.toml", [*overrides_for(tiny), *SHORT, *overrides])
+    options = StartOptions(out=Path(out), resume=resume)
+    return run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
+        0
+    ].results
 
 
 def held_out_loss(folder):
@@ -158,7 +160,7 @@ def test_a_folder_without_a_tokenizer_is_refused(tiny):
 
 @pytest.mark.parametrize("separator", ["\n", " "])
 def test_pieces_of_a_text_cut_neither_words_nor_characters(tiny, monkeypatch, separator):
-    monkeypatch.setattr(tokenizer, "_PIECE_BYTES", 16)
+    monkeypatch.setattr(tokenizer, "_CHUNK_BYTES", 16)
     Path("a.txt").write_text(f"the queen éé{separator}" * 20, encoding="utf-8-sig")
     sets = load_data(Text(train="a.txt", test="a.txt", tokenizer=str(tiny), context=4))
     assert sets.train.tokens.tolist() == [1, 4, 0] * 20
@@ -181,7 +183,7 @@ def test_a_pretrained_model_without_its_tokenizer_is_refused_by_check():
     text = Path("gpt2.toml").read_text()
     Path("gpt2.toml").write_text(text.replace("\ntokenizer =", "\n# tokenizer ="))
     with pytest.raises(ConfigError, match='write tokenizer = "distilbert/distilgpt2"'):
-        load("gpt2.toml")
+        load_config("gpt2.toml")
 
 
 def test_a_class_that_is_taken_for_a_module_gets_the_right_spelling():
@@ -191,4 +193,4 @@ def test_a_class_that_is_taken_for_a_module_gets_the_right_spelling():
 
 def test_the_method_itself_can_stand_in_a_dictionary():
     method = transformers.AutoModelForCausalLM.from_pretrained
-    assert load_function("model", as_toml({"kind": method})["kind"], "name") == method
+    assert load_function("model", to_toml_types({"kind": method})["kind"], "name") == method

@@ -14,11 +14,16 @@ from hpctrain.data.loader import Batch, MicroBatches
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.estimate import GroupSums
-from hpctrain.noise.estimator_choice import choose_form
-from hpctrain.noise.gradient_sketches import SIZE, Sketch
-from hpctrain.noise.measurement import INSIDE_EVERY, PIECES_EVERY, Measurement, Throttle
+from hpctrain.noise.estimator_choice import choose_noise_estimator
+from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientSketch
+from hpctrain.noise.measurement import (
+    SKEW_INTERVAL,
+    SPLIT_INTERVAL,
+    MeasurementThrottle,
+    NoiseMonitor,
+)
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Sums
+from hpctrain.transport.control_message import SumStats
 from hpctrain.transport.threads import run_threads
 
 INPUTS_ND = torch.randn(30, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
@@ -49,47 +54,49 @@ def expected(groups: list[slice]) -> GroupSums:
 
 
 @dataclass
-class Step:
+class RankResult:
     """One rank's measurements of a step."""
 
     found: GroupSums | None
     looks: list[tuple[float, float]]
 
 
-def take_step(comm: Communicator, cuts: list[int], step: int, form: Any, micro: int) -> Step:
+def measure_step(
+    comm: Communicator, cuts: list[int], step: int, form: Any, micro: int
+) -> RankResult:
     """Measure one step of a rank whose samples stand between two cuts."""
     flat, start, stop = model(), cuts[comm.rank], cuts[comm.rank + 1]
-    measurement = Measurement(form, comm, flat, 11)
+    measurement = NoiseMonitor(form, comm, flat, 11)
     local, total = stop - start, cuts[-1] - cuts[0]
     parts: MicroBatches | tuple[()] = ()
     if local:
         parts = MicroBatches(INPUTS_ND[start:stop], TARGETS_N[start:stop], min(micro, local))
     batch = Batch(0, total, total, local, parts, False)
     flat.zero_grad()
-    for inputs, targets in measurement.begin(step, batch):
-        measurement.piece(len(targets))
+    for inputs, targets in measurement.begin_step(step, batch):
+        measurement.begin_micro_batch(len(targets))
         (((flat.module(inputs) - targets) ** 2).sum() / total).backward()
-    measurement.end(batch, torch.zeros(2, dtype=torch.float64))
-    _, squares = measurement.read()
+    measurement.end_backward(batch, torch.zeros(2, dtype=torch.float64))
+    _, squares = measurement.read_results()
     sums = np.array(
         [squares.groups, squares.weighted_sq, squares.pieces, squares.piece_weighted_sq]
     )
     comm.allreduce(sums)
     comm.allreduce(flat.grads_P.numpy())
-    measurement.after_exchange()
+    measurement.measure_mean_gradient()
     names = ("groups", "weighted_sq", "pieces", "piece_weighted_sq")
-    reduced = Sums(**dict(zip(names, sums.tolist(), strict=True)))
-    result = measurement.sums_after_exchange(reduced, total)
+    reduced = SumStats(**dict(zip(names, sums.tolist(), strict=True)))
+    result = measurement.record_step_sums(reduced, total)
     if form == "sketch":
         measurement.finish_pending()
-        result = measurement._arrived
-    return Step(result, list(measurement._looks))
+        result = measurement._pending_sums
+    return RankResult(result, list(measurement._skew_history))
 
 
 @pytest.mark.parametrize("cuts", [[0, 10, 20], [0, 3, 30], [0, 8, 9, 30], [0, 10, 10, 14, 30]])
 def test_ranks_are_groups(cuts):
     """Unequal shares, one of them empty."""
-    steps = run_threads(len(cuts) - 1, lambda comm: take_step(comm, cuts, 1, "groups", 99))
+    steps = run_threads(len(cuts) - 1, lambda comm: measure_step(comm, cuts, 1, "groups", 99))
     pairs = zip(cuts, cuts[1:], strict=False)
     reference = expected([slice(a, b) for a, b in pairs if b > a])
     for step in steps:
@@ -99,12 +106,16 @@ def test_ranks_are_groups(cuts):
 @pytest.mark.parametrize(("micro", "cuts"), [(10, [0, 10, 20, 30]), (99, [0, 15, 30])])
 def test_micro_batches_of_one_rank_are_groups(micro, cuts):
     """Several micro-batches, or a single one in two halves; on every 8th step alone."""
-    (step,) = run_threads(1, lambda comm: take_step(comm, [0, 30], PIECES_EVERY, "pieces", micro))
+    (step,) = run_threads(
+        1, lambda comm: measure_step(comm, [0, 30], SPLIT_INTERVAL, "pieces", micro)
+    )
     reference = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
     assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
-    (other,) = run_threads(1, lambda comm: take_step(comm, [0, 30], 1, "pieces", micro))
+    (other,) = run_threads(1, lambda comm: measure_step(comm, [0, 30], 1, "pieces", micro))
     assert other.found is None
-    (few,) = run_threads(1, lambda comm: take_step(comm, [0, 3], PIECES_EVERY, "pieces", micro))
+    (few,) = run_threads(
+        1, lambda comm: measure_step(comm, [0, 3], SPLIT_INTERVAL, "pieces", micro)
+    )
     assert few.found is None, "a half would be a single sample"
 
 
@@ -114,7 +125,7 @@ def test_noise_inside_ranks_is_compared_with_noise_between_them():
     pieces = expected([slice(a, a + 6) for a in range(0, 30, 6)])
     between, _ = ranks.moments()
     inside = (pieces.weighted_sq - ranks.weighted_sq) / (5 - 2)
-    steps = run_threads(2, lambda comm: take_step(comm, cuts, INSIDE_EVERY, "groups", 6))
+    steps = run_threads(2, lambda comm: measure_step(comm, cuts, SKEW_INTERVAL, "groups", 6))
     for step in steps:
         ((found_between, found_inside),) = step.looks
         assert (found_between, found_inside) == pytest.approx((between, inside), rel=1e-9)
@@ -124,34 +135,36 @@ def test_sketches_are_unbiased_and_linear():
     flat = model()
     cuts = [0, 8, 9, 30]
     reference = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
-    steps = run_threads(3, lambda comm: take_step(comm, cuts, 0, "sketch", 99))
+    steps = run_threads(3, lambda comm: measure_step(comm, cuts, 0, "sketch", 99))
     for step in steps:  # fewer parameters than a sketch has numbers: no two share one
-        assert flat.n_params < SIZE
+        assert flat.n_params < SKETCH_SIZE
         assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
 
 
 @pytest.mark.parametrize(
     "vector",
     [
-        torch.randn(5 * SIZE + 17, generator=torch.Generator().manual_seed(5)),
-        torch.randn(64 * SIZE, generator=torch.Generator().manual_seed(6)).repeat(3)[: 150 * SIZE],
+        torch.randn(5 * SKETCH_SIZE + 17, generator=torch.Generator().manual_seed(5)),
+        torch.randn(64 * SKETCH_SIZE, generator=torch.Generator().manual_seed(6)).repeat(3)[
+            : 150 * SKETCH_SIZE
+        ],
     ],
     ids=["short", "repeating"],
 )
 def test_a_sketch_preserves_squared_norms_in_expectation(vector):
     lengths = []
     for seed in range(200):
-        full, cut = Sketch(seed), Sketch(seed)
-        full.add(0, vector)
+        full, cut = GradientSketch(seed), GradientSketch(seed)
+        full.add_slice(0, vector)
         middle = len(vector) - 1100
-        cut.add(middle, vector[middle:])
-        cut.add(0, vector[:700])
-        cut.add(700, vector[700:middle])
-        np.testing.assert_allclose(cut.numpy(), full.numpy(), rtol=0, atol=1e-4)
-        lengths.append(float(full.numpy() @ full.numpy()))
+        cut.add_slice(middle, vector[middle:])
+        cut.add_slice(0, vector[:700])
+        cut.add_slice(700, vector[700:middle])
+        np.testing.assert_allclose(cut.to_numpy(), full.to_numpy(), rtol=0, atol=1e-4)
+        lengths.append(float(full.to_numpy() @ full.to_numpy()))
     error = np.std(lengths) / len(lengths) ** 0.5
     assert abs(np.mean(lengths) - float(vector @ vector)) < 4 * error
-    assert np.std(lengths) < 2.0 * (2.0 / SIZE) ** 0.5 * float(vector @ vector)
+    assert np.std(lengths) < 2.0 * (2.0 / SKETCH_SIZE) ** 0.5 * float(vector @ vector)
 
 
 @pytest.mark.parametrize(
@@ -176,25 +189,27 @@ def test_the_estimator_is_chosen_by_exchange_and_replicas(change, form):
         "replicas": 1,
         "own_pace": False,
     }
-    assert choose_form(**usual | change) == form
+    assert choose_noise_estimator(**usual | change) == form
 
 
 def test_asynchronous_rules_are_refused():
     with pytest.raises(ConfigError, match="ranks take different steps"):
-        choose_form("on", needed=True, exact=False, ranks=4, replicas=4, own_pace=True)
+        choose_noise_estimator(
+            "on", needed=True, exact=False, ranks=4, replicas=4, asynchronous=True
+        )
 
 
 def test_throttle_halves_the_rate_until_the_cost_is_small():
-    throttle, sums = Throttle(), Sums()
+    throttle, sums = MeasurementThrottle(), SumStats()
     every = []
     for _ in range(1000):
-        sums = Sums(
+        sums = SumStats(
             steps_timed=sums.steps_timed + 2,
             step_s=sums.step_s + 2.0,
-            measure_s=sums.measure_s + 0.2 / throttle.every,
+            measure_s=sums.measure_s + 0.2 / throttle.interval,
         )
-        throttle.take_reduced(sums, ranks=2)
-        every.append(throttle.every)
+        throttle.update_interval(sums, ranks=2)
+        every.append(throttle.interval)
     assert every[0] == 1
     assert every[-1] == 16  # 10 % at every step
-    assert throttle.share < 0.01
+    assert throttle.cost_fraction < 0.01

@@ -10,11 +10,22 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from hpctrain.noise.confidence_interval import BLOCKS, cut, ratio_of
-from hpctrain.noise.data_skew import data_skew, within_ranks
+from hpctrain.noise.confidence_interval import N_BLOCKS, split_into_blocks, windowed_ratio_intervals
+from hpctrain.noise.data_skew import estimate_data_skew, within_rank_variance
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.formatting import efficiency_in_words, noise_in_words, sample_efficiency, short
-from hpctrain.noise.running_average import FEWEST, REMEMBERED, NoiseAverage, mean_squares, windows
+from hpctrain.noise.formatting import (
+    format_compact,
+    format_noise_estimate,
+    format_sample_efficiency,
+    sample_efficiency,
+)
+from hpctrain.noise.running_average import (
+    MAX_WINDOW,
+    MIN_MEASURED_STEPS,
+    NoiseAverage,
+    trailing_mean_squares,
+    window_starts,
+)
 
 
 def sums_of(samples_BP: np.ndarray, sizes: tuple[int, ...]) -> GroupSums:
@@ -185,25 +196,25 @@ def test_the_diversity_of_a_sub_sample_is_too_small_by_a_known_factor(gradients)
 
 def test_the_ends_are_where_fieller_puts_them():
     rng = np.random.default_rng(3)
-    top, bottom = 5 + rng.standard_normal(BLOCKS), 2 + rng.standard_normal(BLOCKS)
-    result = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
+    top, bottom = 5 + rng.standard_normal(N_BLOCKS), 2 + rng.standard_normal(N_BLOCKS)
+    result = windowed_ratio_intervals(np.ones(N_BLOCKS), top, bottom, np.array([0]))
     assert result.resolved[0]
     for end in (result.low[0], result.high[0]):
         off = top - end * bottom
-        assert abs(off.mean()) == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(BLOCKS))
+        assert abs(off.mean()) == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(N_BLOCKS))
     assert result.low[0] < top.mean() / bottom.mean() < result.high[0]
 
 
 def test_a_denominator_within_its_noise_has_a_lower_end_only():
     rng = np.random.default_rng(4)
-    top, noise = 5 + rng.standard_normal(BLOCKS), rng.standard_normal(BLOCKS)
+    top, noise = 5 + rng.standard_normal(N_BLOCKS), rng.standard_normal(N_BLOCKS)
     for mean in (0.2, 0.0, -3.0):
         bottom = noise - noise.mean() + mean
-        result = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
+        result = windowed_ratio_intervals(np.ones(N_BLOCKS), top, bottom, np.array([0]))
         assert not result.resolved[0]
         assert result.high[0] == math.inf
         off = top - result.low[0] * (bottom if mean > 0 else bottom - mean)
-        assert off.mean() == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(BLOCKS))
+        assert off.mean() == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(N_BLOCKS))
 
 
 @example([1.0, 0.0, 0.0], 2)
@@ -214,32 +225,32 @@ def test_a_denominator_within_its_noise_has_a_lower_end_only():
 def test_blocks_are_whole_steps_of_about_equal_weight(weights, start):
     weight_n = np.array(weights)
     start = min(start, len(weights) - 1)
-    (edges,) = cut(weight_n, np.array([start]))
+    (edges,) = split_into_blocks(weight_n, np.array([start]))
     assert edges[0] == start
     assert edges[-1] == len(weights)
     assert np.all(np.diff(edges) >= 0)
     window = weight_n[start:]
     for a, b in itertools.pairwise(edges):
         slack = window.max() * (1 + 1e-9) + 1e-9
-        assert abs(weight_n[a:b].sum() - window.sum() / BLOCKS) <= slack
+        assert abs(weight_n[a:b].sum() - window.sum() / N_BLOCKS) <= slack
 
 
 def test_windows_double_and_end_with_all():
-    assert windows(10).tolist() == [0]
-    assert (100 - windows(100)).tolist() == [16, 32, 64, 100]
-    assert (128 - windows(128)).tolist() == [16, 32, 64, 128]
+    assert window_starts(10).tolist() == [0]
+    assert (100 - window_starts(100)).tolist() == [16, 32, 64, 100]
+    assert (128 - window_starts(128)).tolist() == [16, 32, 64, 128]
 
 
 def test_a_step_is_scaled_by_other_steps_only():
     square_n = np.arange(1.0, 41.0)
-    scale_n, latest = mean_squares(square_n)
+    scale_n, latest = trailing_mean_squares(square_n)
     assert scale_n[20] == pytest.approx(square_n[4:20].mean())
     assert scale_n[3] == pytest.approx(np.delete(square_n[:16], 3).mean())
     assert latest == pytest.approx(square_n[24:].mean())
     for changed in (0, 3, 20, 39):
         other_n = square_n.copy()
         other_n[changed] = 1e3
-        assert mean_squares(other_n)[0][changed] == pytest.approx(scale_n[changed])
+        assert trailing_mean_squares(other_n)[0][changed] == pytest.approx(scale_n[changed])
 
 
 # --- averages -------------------------------------------------------------------------------------
@@ -247,7 +258,12 @@ def test_a_step_is_scaled_by_other_steps_only():
 
 def test_no_estimate_too_early_or_from_zero_gradients():
     rng = np.random.default_rng(5)
-    sums = drawn(rng, np.ones(FEWEST), np.full(FEWEST, 10.0), np.full(FEWEST, 64.0))
+    sums = drawn(
+        rng,
+        np.ones(MIN_MEASURED_STEPS),
+        np.full(MIN_MEASURED_STEPS, 10.0),
+        np.full(MIN_MEASURED_STEPS, 64.0),
+    )
     assert averaged(sums[:-1]).estimate() is None
     assert averaged(sums).estimate() is not None
     assert averaged([GroupSums(4, 64, 0.0, 0.0)] * 50).estimate() is None
@@ -276,7 +292,7 @@ def test_gradients_in_other_units_change_moments_only():
     assert 1 + b.s2 / b.mu2 == pytest.approx(b.b_s)
 
 
-@pytest.mark.parametrize("steps", [5, 300, 2 * REMEMBERED + 700])
+@pytest.mark.parametrize("steps", [5, 300, 2 * MAX_WINDOW + 700])
 def test_a_restored_average_is_bitwise_identical(steps):
     rng = np.random.default_rng(7)
     sums = drawn(rng, np.ones(steps + 9), np.full(steps + 9, 90.0), np.full(steps + 9, 64.0))
@@ -286,7 +302,7 @@ def test_a_restored_average_is_bitwise_identical(steps):
     resumed.load_state(first.state())
     for entry in sums[steps:]:
         resumed.add(entry)
-    assert len(uninterrupted.state().tensors["steps"].tensor) <= REMEMBERED
+    assert len(uninterrupted.state().tensors["steps"].tensor) <= MAX_WINDOW
     assert (
         uninterrupted.state().tensors["steps"].tensor.equal(resumed.state().tensors["steps"].tensor)
     )
@@ -369,11 +385,11 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
             given_ = samples + apart * np.array([1.0, -1.0])[:, None, None, None]
             ranks = sums_of(given_.reshape(24, 5), (12, 12))
             micro = sums_of(given_.reshape(24, 5), (4,) * 6)
-            inside = within_ranks(micro.weighted_sq, ranks.weighted_sq, 6, 2)
+            inside = within_rank_variance(micro.weighted_sq, ranks.weighted_sq, 6, 2)
             result.append((ranks.moments()[0], inside))
     assert np.mean([w for _, w in like]) == pytest.approx(5.0, rel=0.1)
     assert [w for _, w in like] == pytest.approx([w for _, w in unlike])
-    alike, skewed = (data_skew(*np.array(result).T) for result in (like, unlike))
+    alike, skewed = (estimate_data_skew(*np.array(result).T) for result in (like, unlike))
     assert not alike.skewed
     assert alike.ratio == pytest.approx(1.0, abs=0.3)
     assert skewed.skewed
@@ -382,9 +398,11 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
 
 def test_too_little_is_known_of_the_noise_inside_ranks():
     with pytest.raises(ValueError, match="two micro-batches"):
-        within_ranks(1.0, 1.0, 4, 4)
-    assert data_skew(np.ones(FEWEST - 1), np.ones(FEWEST - 1)) is None
-    assert data_skew(np.ones(20), np.zeros(20)) is None
+        within_rank_variance(1.0, 1.0, 4, 4)
+    assert (
+        estimate_data_skew(np.ones(MIN_MEASURED_STEPS - 1), np.ones(MIN_MEASURED_STEPS - 1)) is None
+    )
+    assert estimate_data_skew(np.ones(20), np.zeros(20)) is None
 
 
 # --- formatting -----------------------------------------------------------------------------------
@@ -392,10 +410,10 @@ def test_too_little_is_known_of_the_noise_inside_ranks():
 
 def test_estimates_are_formatted_compactly():
     estimate = NoiseEstimate(3100.0, 2200.0, 4600.0, True, 1.0, 1.0, 10)
-    assert noise_in_words(estimate) == "B_S 3.1k [2.2k-4.6k]"
-    assert efficiency_in_words(estimate, 512) == "sample efficiency 86 %"
+    assert format_noise_estimate(estimate) == "B_S 3.1k [2.2k-4.6k]"
+    assert format_sample_efficiency(estimate, 512) == "sample efficiency 86 %"
     bound = NoiseEstimate(-5.0, 4200.0, math.inf, False, 1.0, -1.0, 10)
-    assert noise_in_words(bound) == "B_S at least 4.2k"
-    assert efficiency_in_words(bound, 512) == "sample efficiency at least 89 %"
-    texts = [short(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
+    assert format_noise_estimate(bound) == "B_S at least 4.2k"
+    assert format_sample_efficiency(bound, 512) == "sample efficiency at least 89 %"
+    texts = [format_compact(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
     assert texts == ["1.0", "10", "870", "1.0k", "33k", "1.2M", "2.5G", "7T"]

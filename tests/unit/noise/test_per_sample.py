@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hpctrain.data.nested_batch import Nested
+from hpctrain.data.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Cnn, Gpt, Logistic, Mlp, Resnet20
@@ -145,7 +145,7 @@ def test_a_model_that_vmap_cannot_map_is_reported():
         PerSample(frozen, partial(loss_for(VECTORS)))
 
 
-class OwnLoss(nn.Module):
+class CustomLoss(nn.Module):
     """A custom model that takes dictionaries and computes its own loss."""
 
     def __init__(self):
@@ -159,9 +159,9 @@ class OwnLoss(nn.Module):
 
 def test_data_of_any_nesting():
     torch.manual_seed(0)
-    module = OwnLoss().double()
+    module = CustomLoss().double()
     tree = {"x": torch.randn(5, 4), "weights": torch.rand(5), "more": [torch.randn(5, 3), "name"]}
-    inputs, targets = Nested(tree, 5), Nested(None, 5)
+    inputs, targets = NestedBatch(tree, 5), NestedBatch(None, 5)
     loss = loss_for(Spec("own", (), "float32", 0))
     expected = one_by_one(module, loss, inputs, targets)
     result = PerSample(module, loss).squared_norms(inputs, targets, chunk=2)

@@ -80,7 +80,7 @@ def test_equals_plain_torch(config, plain, dtype):
 
 
 @pytest.mark.parametrize(("config", "plain"), [pair for pair in PAIRS if isinstance(pair[0], Sgd)])
-def test_what_a_loss_reaches_late_stays_until_then_as_in_plain_torch(config, plain):
+def test_unused_parameters_stay_unchanged_as_in_plain_torch(config, plain):
     """The last layer is left out of the first steps; torch sees no gradient there."""
     late, steps = [6, 7], (2, 2, 8, 8)
 
@@ -179,7 +179,7 @@ def test_at_the_batch_of_the_half_life_nothing_changes(config, plain):
 @pytest.mark.parametrize(
     "config", [Sgd(momentum=0.9, half_life_batch=64), AdamW(half_life_batch=64, weight_decay=0.1)]
 )
-def test_a_half_life_goes_on_bitwise(config):
+def test_a_half_life_resumes_bitwise(config):
     def run(flat, optimiser, steps):
         for step in steps:
             flat.zero_grad()
@@ -199,7 +199,7 @@ def test_a_half_life_goes_on_bitwise(config):
     assert torch.equal(fresh_flat.params_P, whole_flat.params_P)
 
 
-def test_adamw_goes_on_from_release_0_1_and_with_a_half_life_that_is_new():
+def test_adamw_resumes_from_release_0_1_and_with_a_new_half_life():
     """Until now every update had the batch at which beta2 was meant."""
     stored = train(AdamW(), RATES)[1].state()
     released = State(stored.tensors | {}, {"steps": len(RATES)})
@@ -211,7 +211,7 @@ def test_adamw_goes_on_from_release_0_1_and_with_a_half_life_that_is_new():
         assert counts.tolist() == [len(RATES), 64 * len(RATES)]
 
 
-def test_a_zero_rate_changes_nothing_but_the_memory():
+def test_a_zero_learning_rate_changes_only_the_state():
     flat = FlatModel(make())
     before = flat.params_P.clone()
     _, optimiser = train(AdamW(), [0.0], flat=flat)
@@ -357,7 +357,7 @@ def small_steps(flat):
     return TABLES.validate_python(table).build(flat)
 
 
-def test_an_optimiser_of_torchs_with_groups_and_what_it_remembers():
+def test_a_torch_optimizer_with_groups_and_its_state():
     module = make()
     small = [p for n, p in module.named_parameters() if n.endswith("bias") or n.startswith("1.")]
     large = [p for p in module.parameters() if all(p is not s for s in small)]

@@ -9,13 +9,13 @@ import torch
 from pydantic import TypeAdapter
 from torch import nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import MuonOptimiser, _by_steps, add_orthogonal
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.optimiser.muon import MuonOptimiser, _newton_schulz, add_orthogonalized
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -55,11 +55,13 @@ def train(folder, steps, ranks=2, apart=True, **table):
         "exchange": {"kind": "none" if apart else "dense"},
         "sync": [{"kind": "average", "every": 4}] * apart,
     }  # fmt: skip
-    loaded, options = from_mapping(tree), Options(out=folder, resume="auto")
-    return run_threads(ranks, lambda comm: run_on(World(comm), loaded, options))[0].results
+    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume="auto")
+    return run_threads(ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
+        0
+    ].results
 
 
-def test_what_it_counts_goes_on_after_a_resume(tmp_path):
+def test_its_counters_continue_after_a_resume(tmp_path):
     uninterrupted = train(tmp_path / "whole", 12)
     train(tmp_path / "parts", 6)
     assert train(tmp_path / "parts", 12) == uninterrupted
@@ -116,7 +118,7 @@ def test_after_a_reset_it_counts_from_the_start():
     [({"kind": "torch.optim:AdamW", "args": {"weight_decay": 0.0}}, 0.0),
      ({"kind": "adamw", "weight_decay": 0.0}, 1e-5)],
 )  # fmt: skip
-def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, atol, torchs_muon):
+def test_muon_and_adamw_groups_match_torch(table, atol, torchs_muon):
     def model():
         torch.manual_seed(0)
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 3))
@@ -144,7 +146,7 @@ def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, atol
 
 def orthogonal(matrix):
     result = torch.zeros_like(matrix)
-    add_orthogonal(result, matrix, beta=1.0, alpha=1.0)
+    add_orthogonalized(result, matrix, beta=1.0, alpha=1.0)
     return result
 
 
@@ -169,7 +171,7 @@ def test_an_orthogonal_update_keeps_singular_vectors_and_has_values_near_1(m, n,
 
 
 @pytest.mark.parametrize("smallest", [1.0, 0.1, 0.003])
-def test_steps_in_bfloat16_find_the_same(smallest):
+def test_the_bfloat16_iteration_gives_the_same_result(smallest):
     """The GPU path matches the CPU path, also for a matrix with one large singular value."""
     random = torch.Generator().manual_seed(0)
     left, _ = torch.linalg.qr(torch.randn(64, 64, generator=random))
@@ -177,14 +179,14 @@ def test_steps_in_bfloat16_find_the_same(smallest):
     values = torch.full((64,), smallest)
     values[0] = 1.0
     matrix = left @ torch.diag(values) @ right.T
-    result = torch.linalg.svdvals(_by_steps(matrix.bfloat16()).float())
+    result = torch.linalg.svdvals(_newton_schulz(matrix.bfloat16()).float())
     expected = torch.linalg.svdvals(orthogonal(matrix))
     assert result.max() < 1.8
     assert result.median() == pytest.approx(expected.median().item(), rel=0.1)
 
 
 @pytest.mark.parametrize("nesterov", [True, False])
-def test_muon_is_torchs_but_for_the_steps(nesterov, torchs_muon):
+def test_muon_matches_torch_except_for_its_iteration(nesterov, torchs_muon):
     torch.manual_seed(0)
     flat, reference = FlatModel(nn.Linear(8, 4, bias=False)), nn.Linear(8, 4, bias=False)
     reference.weight.data.copy_(flat.params_P.view(4, 8))
@@ -199,18 +201,18 @@ def test_muon_is_torchs_but_for_the_steps(nesterov, torchs_muon):
     torch.testing.assert_close(flat.params_P.view(4, 8), reference.weight.data, rtol=0, atol=1e-6)
 
 
-def test_ranks_that_share_muons_matrices_find_what_each_finds_alone(tmp_path, monkeypatch):
+def test_distributed_muon_matches_a_single_rank(tmp_path, monkeypatch):
     both = {"kind": "adamw", "apart": False}
     both["group"] = [{"kind": "muon", "match": ["hidden*.weight"]}]
     shared = train(tmp_path / "shared", 6, ranks=3, **both)
-    monkeypatch.setattr(MuonOptimiser, "divide", lambda self, comm: None)
+    monkeypatch.setattr(MuonOptimiser, "distribute_work", lambda self, comm: None)
     assert train(tmp_path / "alone", 6, ranks=3, **both) == shared
 
 
 @pytest.mark.parametrize(
     ("kind", "muon"), [("adamw", "muon"), ("adamw", MUON["kind"]), ("torch.optim:AdamW", "muon")]
 )
-def test_muon_and_adamw_go_on_after_a_resume(tmp_path, kind, muon):
+def test_muon_and_adamw_resume(tmp_path, kind, muon):
     group = {"kind": muon, "match": ["hidden*.weight"]}
     both = {"kind": kind, "apart": False, "group": [group]}
     uninterrupted = train(tmp_path / "whole", 12, **both)

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from hpctrain.runs.status import Status
+from hpctrain.runs.status import RunStatus
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "hpctrain"
@@ -255,7 +255,7 @@ print(*(m.__file__ for n, m in sys.modules.items() if n.partition(".")[0] == "hp
 @pytest.fixture
 def run_folder(tmp_path: Path) -> Path:
     """A finished run, as far as `status`, `stop` and `logs` look."""
-    status = Status(
+    status = RunStatus(
         state="complete",
         step=10,
         samples=960,

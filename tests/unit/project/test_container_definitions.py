@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.launch.container_definitions import ARGUMENTS_CUDA, DEFINITIONS
+from hpctrain.launch.container_definitions import CUDA_ARGS_FILE, DEFINITION_FILES
 from hpctrain.launch.container_image import LABEL_MPI
 
 ROOT = Path(__file__).resolve().parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "hpctrain-cuda.def"
-FILES = [ROOT / name for name in DEFINITIONS.values()]
+FILES = [ROOT / name for name in DEFINITION_FILES.values()]
 SHELL = ("post", "environment", "runscript", "test")
 PLACE = re.compile(r"{{\s*(\w+)\s*}}")
 
@@ -107,7 +107,7 @@ def test_the_two_stages_agree_on_their_common_arguments(file):
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
-@pytest.mark.parametrize("given", [None, ARGUMENTS_CUDA], ids=["cpu", "cuda"])
+@pytest.mark.parametrize("given", [None, CUDA_ARGS_FILE], ids=["cpu", "cuda"])
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
 def test_shell_sections_parse(file, given, shell):
     values = argument_file(ROOT / given) if given else {}
@@ -124,7 +124,7 @@ def test_shell_sections_parse(file, given, shell):
                 assert done.returncode == 0, f"%{name}: {done.stderr}"
 
 
-@pytest.mark.parametrize(("family", "name"), DEFINITIONS.items())
+@pytest.mark.parametrize(("family", "name"), DEFINITION_FILES.items())
 def test_the_label_names_the_family(family, name):
     lines = stages((ROOT / name).read_text())[-1].sections["labels"].split("\n")
     assert f"    {LABEL_MPI} {family}" in lines
@@ -171,7 +171,7 @@ def test_the_two_files_differ_only_where_the_mpi_does():
 
 
 def test_cuda_variant():
-    given = argument_file(ROOT / ARGUMENTS_CUDA)
+    given = argument_file(ROOT / CUDA_ARGS_FILE)
     for file in FILES:
         known = {name for stage in stages(file.read_text()) for name in stage.arguments}
         assert set(given) <= known

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpctrain.config.loader import load
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 PAGE = Path(__file__).parents[3] / "docs/first-steps.md"
@@ -27,9 +27,11 @@ def folder(tmp_path, monkeypatch):
 
 
 def train(file, *settings):
-    run = load(file, ["record.progress=none", *settings])
-    options = Options(out=file.with_suffix(".run"))
-    return run_threads(2, lambda comm: run_on(World(comm), run, options))[0].results
+    run = load_config(file, ["record.progress=none", *settings])
+    options = StartOptions(out=file.with_suffix(".run"))
+    return run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), run, options))[
+        0
+    ].results
 
 
 def test_own_data_and_an_own_model_train(folder):

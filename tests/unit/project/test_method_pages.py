@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.batch import Seen
-from hpctrain.config.loader import load
+from hpctrain.config.loader import load_config
 from hpctrain.noise.estimate import NoiseEstimate
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -40,7 +40,7 @@ TABLES = [
 @pytest.mark.parametrize("tables", TABLES)
 def test_a_configuration_on_a_page_is_taken(tables, tmp_path):
     (tmp_path / "my.toml").write_text(REST + tables)
-    load(tmp_path / "my.toml")
+    load_config(tmp_path / "my.toml")
 
 
 def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypatch):
@@ -49,7 +49,7 @@ def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypat
     (tmp_path / "my_policies.py").write_text(code)
     (tmp_path / "my.toml").write_text(REST + table)
     monkeypatch.syspath_prepend(tmp_path)
-    policy = load(tmp_path / "my.toml").run.batch.build()
+    policy = load_config(tmp_path / "my.toml").run.batch.build()
     monkeypatch.delitem(sys.modules, "my_policies")
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
     assert policy.decide(Seen(0, 0, 0.0, 1000, 2)).batch_global == 32

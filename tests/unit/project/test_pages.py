@@ -9,7 +9,7 @@ import pytest
 from keys_page import PAGE, make_page
 
 from hpctrain.batch.config import BatchTable
-from hpctrain.config.loader import file_schema
+from hpctrain.config.loader import config_json_schema
 from hpctrain.config.run_config import Run
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.config import ExchangeSettings
@@ -51,7 +51,7 @@ def test_what_a_page_names_exists(page):
 
 
 def test_all_keys_are_those_of_the_code():
-    assert PAGE.read_text() == make_page(file_schema()), "run: python tools/keys_page.py"
+    assert PAGE.read_text() == make_page(config_json_schema()), "run: python tools/keys_page.py"
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.loader import file_schema, load
+from hpctrain.config.loader import config_json_schema, load_config
 
 RELEASED = Path(__file__).parents[2] / "released"
 CONFIGS = RELEASED / "configs"
@@ -95,7 +95,7 @@ def highest(node: Schema) -> tuple[float, int]:
 
 
 def test_every_key_kind_and_value_is_still_allowed():
-    new = file_schema()
+    new = config_json_schema()
     assert lost(OLD, new, new) == []
 
 
@@ -119,4 +119,4 @@ def test_a_key_or_value_that_is_gone_would_be_found():
 
 @pytest.mark.parametrize("name", sorted(path.name for path in CONFIGS.glob("*.toml")))
 def test_an_example_of_then_is_valid(name):
-    load(CONFIGS / name)
+    load_config(CONFIGS / name)

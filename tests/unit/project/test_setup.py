@@ -47,30 +47,30 @@ def program(folder: Path, name: str, text: str = "exit 0") -> Path:
 def test_complete_mpi_on_path_is_the_site_s(tmp_path):
     mpirun = program(tmp_path / "bin", "mpirun")
     mpicxx = program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site == mpi_detection.SiteMpi(mpirun, mpicxx)
     assert note == ""
-    before = site.identity()
+    before = site.fingerprint()
     program(tmp_path / "bin", "mpicxx", "echo upgraded in place")
-    assert site.identity() != before
+    assert site.fingerprint() != before
 
 
 def test_mpi_of_the_own_environment_is_not_the_site_s(tmp_path):
     for name in ("mpirun", "mpicxx"):
         program(tmp_path / "bin", name)
-    assert mpi_detection.find(tmp_path, str(tmp_path / "bin")) == (None, "")
+    assert mpi_detection.find_site_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
 
 
 def test_launcher_without_compiler_is_said(tmp_path):
     program(tmp_path / "bin", "mpirun")
-    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "no mpicxx beside it" in note
 
 
 def test_compiler_without_launcher_is_said(tmp_path):
     program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "neither mpirun nor mpiexec beside it" in note
 
@@ -78,7 +78,7 @@ def test_compiler_without_launcher_is_said(tmp_path):
 def test_broken_mpi_compiler_is_refused(tmp_path):
     broken = program(tmp_path / "bin", "mpicxx", "echo no licence >&2; exit 3")
     with pytest.raises(SetupError, match="no licence"):
-        mpi_detection.version_of_compiler(broken, os.environ)
+        mpi_detection.query_mpicxx_library(broken, os.environ)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_broken_mpi_compiler_is_refused(tmp_path):
     ],
 )
 def test_library_version(text, version):
-    assert mpi_detection.library_version(text) == version
+    assert mpi_detection.parse_library_version(text) == version
 
 
 # Horovod
@@ -104,7 +104,7 @@ def nvcc(folder: Path, text: str) -> dict[str, str]:
 
 def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
     env = nvcc(tmp_path / "bin", f"echo '#$ TOP={tmp_path}/cuda/bin/..' >&2")
-    name, settings = cuda_detection.choose("13.0", env)
+    name, settings = cuda_detection.choose_gpu_build("13.0", env)
     assert name == "nccl"
     assert settings["HOROVOD_GPU_OPERATIONS"] == "NCCL"
     assert settings["HOROVOD_CUDA_HOME"] == settings["CUDA_HOME"] == str(tmp_path / "cuda")
@@ -113,13 +113,13 @@ def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
 def test_horovod_is_for_host_memory_where_half_a_toolkit_is_found(tmp_path, capsys):
     fault = "probe.cu:2:10: fatal error: nccl.h: No such file or directory"
     env = nvcc(tmp_path, f"echo '{fault}' >&2; exit 1")
-    assert cuda_detection.choose("13.0", env) == ("host", None)
+    assert cuda_detection.choose_gpu_build("13.0", env) == ("host", None)
     assert fault in capsys.readouterr().out
 
 
 def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
     env = nvcc(tmp_path, f'cat probe.cu > "{tmp_path}/seen"; echo "$@" >> "{tmp_path}/seen"')
-    cuda_detection.find("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
+    cuda_detection.find_cuda_toolkit("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
     seen = (tmp_path / "seen").read_text()
     assert "CUDART_VERSION / 1000 != 12\n" in seen
     assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in seen
@@ -127,8 +127,8 @@ def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
 
 def test_torch_without_cuda_and_a_site_s_choice_ask_no_nvcc(tmp_path):
     env = nvcc(tmp_path, f'touch "{tmp_path}/asked"')
-    assert cuda_detection.choose(None, env) == ("", None)
-    assert cuda_detection.choose("13.0", env | {"HOROVOD_GPU": "ROCM"}) == ("", {})
+    assert cuda_detection.choose_gpu_build(None, env) == ("", None)
+    assert cuda_detection.choose_gpu_build("13.0", env | {"HOROVOD_GPU": "ROCM"}) == ("", {})
     assert not (tmp_path / "asked").exists()
 
 
@@ -147,7 +147,7 @@ def source_tree(folder: Path, standard: str) -> Path:
 @pytest.mark.parametrize("own_mpi", [True, False])
 def test_patch(tmp_path, own_mpi, gpus):
     source = source_tree(tmp_path, "14")
-    horovod_build.patch(source, own_mpi, gpus)
+    horovod_build.patch_horovod_source(source, own_mpi, gpus)
     for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
         assert "set(CMAKE_CXX_STANDARD 17)" in (source / name).read_text()
     text = (source / "CMakeLists.txt").read_text()
@@ -161,7 +161,7 @@ def test_patch(tmp_path, own_mpi, gpus):
 
 def test_patch_that_does_not_fit_is_refused(tmp_path):
     with pytest.raises(SetupError, match="0 times instead of once"):
-        horovod_build.patch(source_tree(tmp_path, "20"), own_mpi=True, gpus=False)
+        horovod_build.patch_horovod_source(source_tree(tmp_path, "20"), venv_mpi=True, gpus=False)
 
 
 def test_unknown_source_archive_is_refused(tmp_path):
@@ -169,13 +169,13 @@ def test_unknown_source_archive_is_refused(tmp_path):
     with tarfile.open(archive, "w:gz") as tar:
         tar.add(source_tree(tmp_path / "horovod-0.28.1", "14"), "horovod-0.28.1")
     with pytest.raises(SetupError, match="sha256"):
-        horovod_build.unpack(archive, tmp_path / "out")
+        horovod_build.extract_source_archive(archive, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 
 def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
     def key(memory="", mpi="Open MPI v5.0.11", own=True, at="/opt/a/mpicxx", env=None, torch="2"):
-        return horovod_build.wheel_key(torch, memory, mpi, own, Path(at), env or {})
+        return horovod_build.wheel_cache_key(torch, memory, mpi, own, Path(at), env or {})
 
     keys = [
         key(),
@@ -197,7 +197,7 @@ def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
 
 
 def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
-    commands = steps.Commands(tmp_path / "log", os.environ)
+    commands = steps.CommandRunner(tmp_path / "log", os.environ)
     with pytest.raises(SetupError) as caught:
         commands.run("installing x", ["sh", "-c", "echo No space left on device; exit 4"])
     text = str(caught.value)
@@ -205,8 +205,8 @@ def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
     assert "| No space left on device" in text
     assert "The disk or the quota is full" in text
     assert str(tmp_path / "log") in text
-    assert caught.value.line.startswith("installing x failed with code 4: The disk or the quota")
-    assert "\n" not in caught.value.line
+    assert caught.value.summary.startswith("installing x failed with code 4: The disk or the quota")
+    assert "\n" not in caught.value.summary
 
 
 @pytest.mark.parametrize(
@@ -222,14 +222,14 @@ def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
     ],
 )
 def test_the_line_that_says_most(output, line):
-    assert steps.telling_line(output) == line
+    assert steps.find_error_line(output) == line
 
 
 def test_a_command_that_reports_itself_is_quoted_when_it_fails(tmp_path):
-    commands = steps.Commands(tmp_path / "log", os.environ)
-    assert commands.talk(["sh", "-c", "echo a warning >&2"]) == ""
-    assert commands.talk(["sh", "-c", "echo no cmake >&2; exit 1"]) == "no cmake"
-    assert commands.talk(["sh", "-c", "kill -9 $$"]) == "sh ended with code -9"
+    commands = steps.CommandRunner(tmp_path / "log", os.environ)
+    assert commands.run_with_live_output(["sh", "-c", "echo a warning >&2"]) == ""
+    assert commands.run_with_live_output(["sh", "-c", "echo no cmake >&2; exit 1"]) == "no cmake"
+    assert commands.run_with_live_output(["sh", "-c", "kill -9 $$"]) == "sh ended with code -9"
 
 
 def fail_to_build(monkeypatch, folder: Path, text: str) -> dict[str, str]:
@@ -238,7 +238,7 @@ def fail_to_build(monkeypatch, folder: Path, text: str) -> dict[str, str]:
     monkeypatch.setattr(setup, "VENV", folder)
     monkeypatch.setattr(setup, "BIN", folder / "bin")
     stamps = setup.Stamps()
-    setup.add_horovod(stamps, steps.Commands(folder / "log", os.environ))
+    setup.add_horovod(stamps, steps.CommandRunner(folder / "log", os.environ))
     return json.loads((folder / setup.STAMPS).read_text())
 
 
@@ -251,7 +251,7 @@ def test_why_horovod_is_missing_is_remembered(tmp_path, monkeypatch):
 
 
 def test_slow_command_is_ended_with_its_children(tmp_path):
-    commands = steps.Commands(tmp_path / "log", os.environ)
+    commands = steps.CommandRunner(tmp_path / "log", os.environ)
     script = f"sleep 60 & echo $! > {tmp_path}/pid; wait"
     with pytest.raises(SetupError, match="not done after 1 s"):
         commands.run("waiting", ["sh", "-c", script], limit_s=1)
@@ -275,7 +275,7 @@ import sys, time
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
 from hpctrain.launch.install import command_runner as steps
-with steps.locked(Path(sys.argv[2]), "set-up"):
+with steps.hold_file_lock(Path(sys.argv[2]), "set-up"):
     print("held", flush=True)
     time.sleep(60)
 """
@@ -406,7 +406,7 @@ def test_an_environment_may_be_a_link_to_another_disk(tmp_path, monkeypatch):
     link.symlink_to(place)
     monkeypatch.setattr(setup, "VENV", link)
 
-    class Quick(steps.Commands):
+    class Quick(steps.CommandRunner):
         def run(self, what, command):
             super().run(what, [*command, "--without-pip"])
 

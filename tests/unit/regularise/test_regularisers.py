@@ -13,16 +13,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
-from hpctrain.regularise.regularisers import Regulariser, Regularisers
-from hpctrain.regularise.sam import Perturbation
-from hpctrain.regularise.spectral import iterate
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.regularise.regularisers import Regulariser, RegulariserChain
+from hpctrain.regularise.sam import SamPerturbation
+from hpctrain.regularise.spectral import power_iteration_step
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
@@ -44,9 +44,12 @@ KINDS: dict[str, dict[str, Any]] = {
 
 
 def train(tree: dict[str, Any], size: int, folder: Path, **options: Any) -> list[RunOutcome]:
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     return run_threads(
-        size, lambda comm: run_on(World(comm), loaded, Options(out=folder, **options))
+        size,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+        ),
     )
 
 
@@ -120,7 +123,7 @@ def test_power_iteration_rises_to_the_largest_singular_value(rows, columns, seed
     random = torch.Generator().manual_seed(seed)
     w_RC = scale * torch.randn(rows, columns, generator=random, dtype=torch.float64)
     u_R = torch.randn(rows, generator=random, dtype=torch.float64)
-    sigmas = [float(iterate(w_RC, u_R)[0]) for _ in range(200)]
+    sigmas = [float(power_iteration_step(w_RC, u_R)[0]) for _ in range(200)]
     assert float(torch.linalg.vector_norm(u_R)) == pytest.approx(1.0)
     largest = float(torch.linalg.svdvals(w_RC)[0])
     assert all(a <= b * (1 + 1e-12) for a, b in zip(sigmas, sigmas[1:], strict=False))
@@ -131,10 +134,10 @@ def test_power_iteration_rises_to_the_largest_singular_value(rows, columns, seed
 def test_a_zero_matrix_is_left_alone_and_found_when_it_grows():
     u_R = torch.tensor([0.6, 0.8], dtype=torch.float64)
     w_RC = torch.zeros(2, 3, dtype=torch.float64)
-    assert float(iterate(w_RC, u_R)[0]) == 0.0
+    assert float(power_iteration_step(w_RC, u_R)[0]) == 0.0
     assert u_R.tolist() == [0.6, 0.8]
     w_RC[0, 1] = 5.0
-    assert float(iterate(w_RC, u_R)[0]) == pytest.approx(5.0)
+    assert float(power_iteration_step(w_RC, u_R)[0]) == pytest.approx(5.0)
 
 
 @settings(max_examples=25, deadline=None)
@@ -243,10 +246,12 @@ def test_replicas_resume_bitwise(node_of, tmp_path):
     sync = [{"kind": "average", "every": 4}]
     tree = BASE | {"regulariser": kinds, "exchange": exchange, "sync": sync}
     uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, node_of)
-    loaded, parts = from_mapping(tree), uninterrupted.left_at(11, tmp_path / "parts")
+    loaded, parts = load_config_from_dict(tree), uninterrupted.left_at(11, tmp_path / "parts")
     again = run_threads(
         len(node_of),
-        lambda comm: run_on(World(comm), loaded, Options(out=parts, resume="auto")),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=parts, resume="auto")
+        ),
         node_of=node_of,
     )
     assert again[0].results == uninterrupted.outcomes[0].results
@@ -258,8 +263,8 @@ def test_the_exchange_sees_the_gradient_of_the_data_alone(tmp_path):
     """Measured gradients exclude penalties and noise, which are added after `apply`."""
 
     def first_gradient(comm: Communicator, regulariser: list[dict[str, Any]], folder: Path) -> Any:
-        loaded = from_mapping(BASE | {"regulariser": regulariser, "train": {"steps": 1}})
-        with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
+        loaded = load_config_from_dict(BASE | {"regulariser": regulariser, "train": {"steps": 1}})
+        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
             settle, gradients = trainer.ctx.exchange.apply, []
 
             def spy(**how: Any) -> Any:
@@ -305,15 +310,17 @@ def test_needs_an_exchange_that_gives_the_gradient(name, gives):
     exchange = {"kind": "topk", "gives": gives}
     tree = BASE | {"exchange": exchange, "train": {"steps": 3}, "regulariser": [KINDS[name]]}
     if gives == "gradient":
-        assert from_mapping(tree).run.regulariser[0].kind == name
+        assert load_config_from_dict(tree).run.regulariser[0].kind == name
         return
     with pytest.raises(ConfigError, match='set exchange.gives = "gradient"'):
-        from_mapping(tree)
+        load_config_from_dict(tree)
 
 
 def test_sam_goes_with_any_exchange():
     tree = BASE | {"exchange": {"kind": "topk"}, "train": {"steps": 3}}
-    assert from_mapping(tree | {"regulariser": [{"kind": "sam"}]}).run.regulariser[0] == Sam()
+    assert (
+        load_config_from_dict(tree | {"regulariser": [{"kind": "sam"}]}).run.regulariser[0] == Sam()
+    )
 
 
 def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
@@ -327,10 +334,10 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
         "regulariser": [{"kind": "sam", "rho": 10.0}],
     }
     train(tree, 1, tmp_path / "unthreaded")
-    monkeypatch.setattr(exchange, "THREADED_FROM", 0)
+    monkeypatch.setattr(exchange, "MIN_THREADED_PARAMS", 0)
     monkeypatch.setattr(ThreadCommunicator, "any_thread", True)
-    restore = Perturbation.restore
-    monkeypatch.setattr(Perturbation, "restore", lambda sam: (time.sleep(0.01), restore(sam)))
+    restore = SamPerturbation.restore
+    monkeypatch.setattr(SamPerturbation, "restore", lambda sam: (time.sleep(0.01), restore(sam)))
     train(tree, 1, tmp_path / "threaded")
     assert step_losses(tmp_path / "threaded") == step_losses(tmp_path / "unthreaded")
 
@@ -348,13 +355,13 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
 )
 def test_invalid_configurations_are_rejected(tables, message):
     with pytest.raises(ConfigError, match=message):
-        from_mapping(BASE | {"regulariser": tables})
+        load_config_from_dict(BASE | {"regulariser": tables})
 
 
 def test_a_state_of_another_model_is_refused():
     flat, other = make_flat(), FlatModel(nn.Linear(3, 2, dtype=torch.float64))
     for config in (Spectral(), Wasserstein()):
-        stored = Regularisers([(config.kind, config.build(flat, 0))]).state()
-        running = Regularisers([(config.kind, config.build(other, 0))])
+        stored = RegulariserChain([(config.kind, config.build(flat, 0))]).state()
+        running = RegulariserChain([(config.kind, config.build(other, 0))])
         with pytest.raises(ConfigError, match="Resume with"):
             running.load_state(stored)

@@ -6,10 +6,10 @@ import threading
 
 import pytest
 
-from hpctrain.runs.lock.lease import ClaimLost
-from hpctrain.runs.metrics.async_writer import Writer
-from hpctrain.runs.metrics.jsonl import read
-from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.lock.lease import LeaseLostError
+from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.metrics.jsonl import read_jsonl
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
 
 
 def lease_ok() -> None:
@@ -30,32 +30,32 @@ def test_work_is_done_in_order_and_never_waited_for():
     def second():
         done.append("second")
 
-    with Writer(lease_ok) as writer:
-        writer.ask(slow)
+    with BackgroundWriter(lease_ok) as writer:
+        writer.submit(slow)
         assert began.wait(30)
         for _ in range(1000):
-            writer.ask(first)
-            writer.ask(second)
+            writer.submit(first)
+            writer.submit(second)
         assert done == [], "asked 2,000 times while a file stands still"
         go_on.set()
-        writer.wait()
+        writer.wait_for_tasks()
         assert done == ["slow", "first", "second"], "what was asked again and again is done once"
-        writer.ask(first)
+        writer.submit(first)
     assert done[3:] == ["first"], "leaving waits for the rest"
 
 
 def test_wait_ignores_tasks_submitted_later():
     """On a slow file system a training loop submits tasks faster than files are written."""
     ended = threading.Event()
-    with Writer(lease_ok) as writer:
+    with BackgroundWriter(lease_ok) as writer:
 
         def resubmit():
             if not ended.is_set():
-                writer.ask(resubmit)
+                writer.submit(resubmit)
 
-        writer.ask(resubmit)
+        writer.submit(resubmit)
         for _ in range(20):
-            writer.wait()
+            writer.wait_for_tasks()
         ended.set()
 
 
@@ -65,12 +65,12 @@ def test_an_error_is_raised_at_the_next_submit_and_other_tasks_still_run():
     def fails():
         raise ValueError("planted")
 
-    writer = Writer(lease_ok).__enter__()
-    writer.ask(fails)
+    writer = BackgroundWriter(lease_ok).__enter__()
+    writer.submit(fails)
     with pytest.raises(ValueError, match="planted"):
-        writer.wait()
+        writer.wait_for_tasks()
     with pytest.raises(ValueError, match="planted"):
-        writer.ask(lambda: done.append("status"))
+        writer.submit(lambda: done.append("status"))
     with pytest.raises(ValueError, match="planted"):
         writer.__exit__(None, None, None)
     assert done == ["status"]
@@ -81,19 +81,19 @@ def test_a_folder_that_is_lost_gets_nothing_more(tmp_path):
 
     def hold():
         if lost.is_set():
-            raise ClaimLost("taken")
+            raise LeaseLostError("taken")
 
     def train(path):
-        writer = Writer(hold)
-        with Recorder(path, ask=writer.ask) as recorder, writer:
+        writer = BackgroundWriter(hold)
+        with MetricsWriter(path, submit=writer.submit) as recorder, writer:
             recorder.write("note", 1, text="mine")
-            writer.wait()
+            writer.wait_for_tasks()
             lost.set()
             recorder.write("note", 2, text="too late")
 
-    with pytest.raises(ClaimLost):
+    with pytest.raises(LeaseLostError):
         train(tmp_path / "metrics.jsonl")
-    assert [line["text"] for line in read(tmp_path / "metrics.jsonl")] == ["mine"]
+    assert [line["text"] for line in read_jsonl(tmp_path / "metrics.jsonl")] == ["mine"]
 
 
 def test_lines_are_buffered_while_the_lease_cannot_be_renewed(tmp_path, caplog):
@@ -103,11 +103,11 @@ def test_lines_are_buffered_while_the_lease_cannot_be_renewed(tmp_path, caplog):
         if down.is_set():
             raise OSError(5, "Input/output error")
 
-    writer, path = Writer(hold), tmp_path / "metrics.jsonl"
-    with Recorder(path, ask=writer.ask) as recorder, writer:
+    writer, path = BackgroundWriter(hold), tmp_path / "metrics.jsonl"
+    with MetricsWriter(path, submit=writer.submit) as recorder, writer:
         down.set()
         recorder.write("note", 1, text="a")
-        writer.wait()
+        writer.wait_for_tasks()
         assert path.read_bytes() == b""
         assert "not renewed" in caplog.text
         down.clear()

@@ -11,12 +11,12 @@ import pytest
 from recorded import lines
 from safetensors.torch import load_file
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import WriteError
 from hpctrain.runs.metrics import run_logger
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -47,9 +47,12 @@ def train(folder, resume="never", **checkpoint):
             "every_epochs": 0, "every_steps": 3, "metrics": "users:worse", "keep_best": "score",
         },
     }  # fmt: skip
-    options = Options(out=folder, resume=resume)
+    options = StartOptions(out=folder, resume=resume)
     try:
-        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), options))
+        run_threads(
+            1,
+            lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options),
+        )
     except RankError as error:
         raise error.__cause__ from None
     return load_file(folder / "best.safetensors")
@@ -58,7 +61,7 @@ def train(folder, resume="never", **checkpoint):
 def test_the_best_model_is_written_again_after_a_full_disk(disk, tmp_path, monkeypatch):
     expected = train(tmp_path / "whole")
     assert lines(tmp_path / "whole", "eval")[-1]["best_step"] == 3
-    keep = run_logger.Journal.keep_best
+    keep = run_logger.RunLogger.save_best_model
 
     def keep_on_a_full_disk(self, tensors):
         disk.free = False
@@ -66,7 +69,7 @@ def test_the_best_model_is_written_again_after_a_full_disk(disk, tmp_path, monke
         self._writer.wait()
         disk.free = True
 
-    monkeypatch.setattr(run_logger.Journal, "keep_best", keep_on_a_full_disk)
+    monkeypatch.setattr(run_logger.RunLogger, "save_best_model", keep_on_a_full_disk)
     disk.tries = 0
     outcome = train(tmp_path / "full")
     assert disk.tries == 2

@@ -21,10 +21,10 @@ from hpctrain.errors import DataError, WriteError
 from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
-from hpctrain.runs.checkpoint.restore import load
-from hpctrain.runs.checkpoint.snapshot import SnapshotMemory, decode, encode
+from hpctrain.runs.checkpoint.restore import load_states
+from hpctrain.runs.checkpoint.snapshot import SnapshotMemory, decode_counter, encode_counter
 from hpctrain.runs.config import CheckpointConfig
-from hpctrain.state import Pieces, Placed, Span, State, shard_bounds
+from hpctrain.state import PieceLayout, Placed, State, StridedRange, shard_bounds
 
 SHARDED = 11
 
@@ -93,7 +93,7 @@ def write(folder: Path, size: int, steps: list[int], **options) -> list:
         saver = Checkpointer(folder, config, rank=rank, size=size, attempt=1)
         for step in steps:
             saver.save(step, make_states(rank, size, step))
-            outcome = saver.drain(ranks.reduce_max(rank))
+            outcome = saver.wait_for_save(ranks.reduce_max(rank))
         return outcome
 
     return ranks.run(rank_main)
@@ -139,8 +139,8 @@ def test_every_dtype_and_shape_comes_back_bitwise(tmp_path):
     saver = single_rank_saver(tmp_path)
     parts = {"all": State({k: Placed(t) for k, t in tensors.items()}, counters), "bare": State()}
     saver.save(3, parts)
-    assert saver.drain(reduce_single_rank).ok
-    loaded = load(manifest.latest(tmp_path).path, 0, 1)
+    assert saver.wait_for_save(reduce_single_rank).ok
+    loaded = load_states(manifest.find_latest(tmp_path).path, 0, 1)
     assert set(loaded) == {"all", "bare"}
     assert set(loaded["all"].tensors) == set(tensors)
     for name, tensor in tensors.items():
@@ -161,27 +161,27 @@ def test_snapshot_does_not_change_with_the_training(tmp_path, monkeypatch):
     stall_s = saver.save(1, {"m": State({"w": Placed(weight)})})
     weight.zero_()
     go.set()
-    outcome = saver.drain(reduce_single_rank)
+    outcome = saver.wait_for_save(reduce_single_rank)
     assert outcome.stall_s == stall_s >= 0
     assert outcome.save_s >= stall_s
-    assert load(tmp_path / "step-00000001", 0, 1)["m"].tensors["w"].tensor.sum() == 1000
+    assert load_states(tmp_path / "step-00000001", 0, 1)["m"].tensors["w"].tensor.sum() == 1000
 
 
 def test_host_memory_is_reused_from_save_to_save():
     copy = SnapshotMemory(0, 1)
     weight = torch.ones(10)
-    first = copy.take(1, {"m": State({"w": Placed(weight)})}).replicated["m/w"]
-    second = copy.take(2, {"m": State({"w": Placed(weight + 1)})}).replicated["m/w"]
+    first = copy.take_snapshot(1, {"m": State({"w": Placed(weight)})}).replicated["m/w"]
+    second = copy.take_snapshot(2, {"m": State({"w": Placed(weight + 1)})}).replicated["m/w"]
     assert first.data_ptr() == second.data_ptr() != weight.data_ptr()
 
 
 def test_reserve_allocates_before_the_first_save(tmp_path):
     saver = single_rank_saver(tmp_path)
-    saver.reserve(make_states(0, 1, 1))
-    reserved = {key: t.data_ptr() for key, t in saver._host._buffers.items()}
+    saver.preallocate(make_states(0, 1, 1))
+    reserved = {key: t.data_ptr() for key, t in saver._snapshot_memory._buffers.items()}
     saver.save(1, make_states(0, 1, 1))
-    assert saver.drain(reduce_single_rank).ok
-    assert {key: t.data_ptr() for key, t in saver._host._buffers.items()} == reserved
+    assert saver.wait_for_save(reduce_single_rank).ok
+    assert {key: t.data_ptr() for key, t in saver._snapshot_memory._buffers.items()} == reserved
 
 
 def test_files_of_a_checkpoint(tmp_path):
@@ -203,10 +203,10 @@ def test_files_of_a_checkpoint(tmp_path):
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_same_number_of_ranks_is_bitwise(tmp_path, size):
     assert all(outcome.ok for outcome in write(tmp_path, size, [5]))
-    result = manifest.latest(tmp_path)
-    assert (result.step, result.size, result.refused) == (5, size, ())
+    result = manifest.find_latest(tmp_path)
+    assert (result.step, result.size, result.rejected) == (5, size, ())
     for rank in range(size):
-        loaded = load(result.path, rank, size)
+        loaded = load_states(result.path, rank, size)
         for part, state in make_states(rank, size, 5).items():
             assert loaded[part].counters == state.counters
             assert loaded[part].tensors.keys() == state.tensors.keys()
@@ -222,18 +222,18 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
     ranks = Ranks(4)
 
     def parts(rank: int) -> dict[str, State]:
-        pieces = Pieces(0, 1, (Span.whole(2 * rank, 2 * rank + 2),))
+        pieces = PieceLayout(0, 1, (StridedRange.contiguous(2 * rank, 2 * rank + 2),))
         vector = torch.full((2,), float(rank))
         return {"p": State({n: Placed(vector, "pieces", "sum", pieces) for n in ("one", "two")})}
 
     def save(rank: int):
         saver = Checkpointer(tmp_path, CheckpointConfig(), rank=rank, size=4, attempt=1)
         saver.save(1, parts(rank))
-        return saver.drain(ranks.reduce_max(rank)).ok
+        return saver.wait_for_save(ranks.reduce_max(rank)).ok
 
     assert all(ranks.run(save))
     opened = []
-    path, real = manifest.latest(tmp_path).path, io.open
+    path, real = manifest.find_latest(tmp_path).path, io.open
 
     def noting(file, *args, **kwargs):
         opened.append(Path(file).name)
@@ -241,15 +241,15 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
 
     monkeypatch.setattr("builtins.open", noting)
     monkeypatch.setattr(Path, "open", noting)
-    loaded = load(path, 2, 4, parts(2))["p"].tensors
+    loaded = load_states(path, 2, 4, parts(2))["p"].tensors
     assert loaded["two"].tensor.tolist() == [2.0, 2.0]
     assert sorted(opened) == ["rank-00002.json", "rank-00002.safetensors", "state.json"]
 
 
 def test_four_to_two_to_three_ranks(tmp_path):
     write(tmp_path / "four", 4, [5])
-    path = manifest.latest(tmp_path / "four").path
-    two = [load(path, rank, 2) for rank in range(2)]
+    path = manifest.find_latest(tmp_path / "four").path
+    two = [load_states(path, rank, 2) for rank in range(2)]
     residuals = [state["exchange"].tensors["residual"].tensor for state in two]
     # step + 1, 2, 3, 4 on four ranks: rank 0 takes old 0 and 2, rank 1 takes old 1 and 3
     assert residuals[0].tolist() == [6.0 + 8.0] * 4
@@ -271,11 +271,11 @@ def test_four_to_two_to_three_ranks(tmp_path):
     def save_again(rank: int):
         saver = Checkpointer(tmp_path / "two", CheckpointConfig(), rank=rank, size=2, attempt=1)
         saver.save(6, two[rank])
-        return saver.drain(ranks.reduce_max(rank)).ok
+        return saver.wait_for_save(ranks.reduce_max(rank)).ok
 
     assert ranks.run(save_again) == [True, True]
-    path = manifest.latest(tmp_path / "two").path
-    three = [load(path, rank, 3)["exchange"].tensors for rank in range(3)]
+    path = manifest.find_latest(tmp_path / "two").path
+    three = [load_states(path, rank, 3)["exchange"].tensors for rank in range(3)]
     total = sum(tensors["residual"].tensor.double() for tensors in three)
     assert total.tolist() == [6.0 + 7 + 8 + 9] * 4
     assert three[2]["residual"].tensor.tolist() == [0.0] * 4
@@ -289,8 +289,8 @@ def test_four_to_two_to_three_ranks(tmp_path):
 @pytest.mark.parametrize("new", [1, 2, 3, 5, 12])
 def test_any_change_of_ranks_conserves_sum_and_shards(tmp_path, old, new):
     write(tmp_path, old, [1])
-    path = manifest.latest(tmp_path).path
-    states = [load(path, rank, new)["exchange"].tensors for rank in range(new)]
+    path = manifest.find_latest(tmp_path).path
+    states = [load_states(path, rank, new)["exchange"].tensors for rank in range(new)]
     residual = sum(state["residual"].tensor for state in states)
     assert residual.tolist() == [float(sum(rank + 2 for rank in range(old)))] * 4
     assert is_bitwise_equal(torch.cat([state["moment"].tensor for state in states]), full_vector(1))
@@ -300,8 +300,8 @@ def test_the_names_that_a_compiled_module_had_are_read_as_the_plain_ones(tmp_pat
     old = State({"param._orig_mod.0.weight": Placed(torch.ones(3))}, {"layout": "_orig_mod.0.w"})
     saver = single_rank_saver(tmp_path)
     saver.save(1, {"model": old})
-    assert saver.drain(reduce_single_rank).ok
-    loaded = load(manifest.latest(tmp_path).path, 0, 1)["model"]
+    assert saver.wait_for_save(reduce_single_rank).ok
+    loaded = load_states(manifest.find_latest(tmp_path).path, 0, 1)["model"]
     assert (list(loaded.tensors), loaded.counters) == (["param.0.weight"], {"layout": "0.w"})
 
 
@@ -311,13 +311,13 @@ def test_sum_of_different_shapes_fails_with_advice(tmp_path):
     def save(rank: int):
         saver = Checkpointer(tmp_path, CheckpointConfig(), rank=rank, size=2, attempt=1)
         saver.save(1, {"p": State({"t": Placed(torch.ones(rank + 1), "per_rank", "sum")})})
-        return saver.drain(ranks.reduce_max(rank)).ok
+        return saver.wait_for_save(ranks.reduce_max(rank)).ok
 
     assert ranks.run(save) == [True, True]
-    path = manifest.latest(tmp_path).path
-    assert len(load(path, 1, 2)["p"].tensors["t"].tensor) == 2
+    path = manifest.find_latest(tmp_path).path
+    assert len(load_states(path, 1, 2)["p"].tensors["t"].tensor) == 2
     with pytest.raises(DataError, match="p/t differs in shape.*Resume at 2 ranks"):
-        load(path, 0, 1)
+        load_states(path, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -331,13 +331,13 @@ def test_sum_of_different_shapes_fails_with_advice(tmp_path):
 )
 def test_what_could_not_be_resized_is_refused_at_save(placed, message):
     with pytest.raises(ValueError, match=message):
-        SnapshotMemory(0, 1).take(1, {"p": State({"t": placed})})
+        SnapshotMemory(0, 1).take_snapshot(1, {"p": State({"t": placed})})
 
 
 def test_counters_of_foreign_types_are_refused():
     with pytest.raises(ValueError, match="counter p/x: got a float64"):
-        encode("p/x", np.float64(1.0))
-    assert decode(encode("p/x", float("inf"))) == float("inf")
+        encode_counter("p/x", np.float64(1.0))
+    assert decode_counter(encode_counter("p/x", float("inf"))) == float("inf")
 
 
 def test_keep_prunes_the_oldest(tmp_path):
@@ -350,9 +350,11 @@ def test_saving_a_step_again_replaces_it(tmp_path):
     for value in (1.0, 2.0):
         saver = single_rank_saver(tmp_path)
         saver.save(9, {"m": State({"w": Placed(torch.full((3,), value))})})
-        assert saver.drain(reduce_single_rank).ok
+        assert saver.wait_for_save(reduce_single_rank).ok
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000009"]
-    assert load(tmp_path / "step-00000009", 0, 1)["m"].tensors["w"].tensor.tolist() == [2.0] * 3
+    assert (
+        load_states(tmp_path / "step-00000009", 0, 1)["m"].tensors["w"].tensor.tolist() == [2.0] * 3
+    )
 
 
 def flip_last_byte(path: Path) -> None:
@@ -405,12 +407,12 @@ def test_damage_is_reported_and_the_older_one_is_used(tmp_path, case):
     damage, message = DAMAGE[case]
     write(tmp_path, 2, [1, 2])
     damage(tmp_path / "step-00000002")
-    loaded = manifest.latest(tmp_path)
+    loaded = manifest.find_latest(tmp_path)
     assert loaded.step == 1
-    assert [refusal.name for refusal in loaded.refused] == ["step-00000002"]
-    assert message in loaded.refused[0].reason
+    assert [refusal.name for refusal in loaded.rejected] == ["step-00000002"]
+    assert message in loaded.rejected[0].reason
     assert is_bitwise_equal(
-        load(loaded.path, 1, 2)["exchange"].tensors["moment"].tensor, full_vector(1)[6:]
+        load_states(loaded.path, 1, 2)["exchange"].tensors["moment"].tensor, full_vector(1)[6:]
     )
 
 
@@ -426,9 +428,9 @@ def test_every_byte_of_every_file_is_protected(tmp_path):
                 continue
             path.write_bytes(bad)
             with pytest.raises(DataError):
-                manifest.verify(folder)
+                manifest.verify_checkpoint(folder)
         path.write_bytes(good)
-    manifest.verify(folder)
+    manifest.verify_checkpoint(folder)
 
 
 def test_all_bad_is_an_error_not_a_fresh_start(tmp_path):
@@ -436,8 +438,8 @@ def test_all_bad_is_an_error_not_a_fresh_start(tmp_path):
     for name in ("step-00000001", "step-00000002"):
         (tmp_path / name / "state.json").unlink()
     with pytest.raises(DataError, match=r"none of its 2 checkpoints(.|\n)*state.json: is missing"):
-        manifest.latest(tmp_path)
-    assert manifest.latest(tmp_path / "absent") is None
+        manifest.find_latest(tmp_path)
+    assert manifest.find_latest(tmp_path / "absent") is None
 
 
 def test_a_manifest_cannot_name_files_outside(tmp_path):
@@ -445,10 +447,10 @@ def test_a_manifest_cannot_name_files_outside(tmp_path):
     folder = tmp_path / "step-00000001"
     (tmp_path / "secret.json").write_text("{}")
     content = json.loads((folder / "manifest.json").read_text())
-    files = content["files"] | {"../secret.json": manifest.fingerprint(tmp_path / "secret.json")}
+    files = content["files"] | {"../secret.json": manifest.hash_file(tmp_path / "secret.json")}
     manifest.write_manifest(folder, 1, 1, files)
     with pytest.raises(DataError, match="no part of the format"):
-        manifest.verify(folder)
+        manifest.verify_checkpoint(folder)
 
 
 class MaliciousPickle:
@@ -466,17 +468,17 @@ def test_a_pickle_is_never_run(tmp_path, name):
     pickled = pickle.dumps(MaliciousPickle(str(target)))
     folder = tmp_path / "run" / "step-00000002"
     (folder / name).write_bytes(pickled)
-    loaded = manifest.latest(tmp_path / "run")
-    load(loaded.path, 0, 1)
+    loaded = manifest.find_latest(tmp_path / "run")
+    load_states(loaded.path, 0, 1)
     is_part_of_the_format = not name.endswith(("pt", "pkl"))
     assert loaded.step == (1 if is_part_of_the_format else 2)
     # Even with a manifest that vouches for it, nothing runs it.
     files = json.loads((folder / "manifest.json").read_text())["files"]
-    files[name] = manifest.fingerprint(folder / name)
+    files[name] = manifest.hash_file(folder / name)
     manifest.write_manifest(folder, 2, 1, files)
     # It may be refused again or fail to parse; what matters is what does not happen.
     with contextlib.suppress(DataError, ValueError, SafetensorError):
-        load(manifest.latest(tmp_path / "run").path, 0, 1)
+        load_states(manifest.find_latest(tmp_path / "run").path, 0, 1)
     assert not target.exists()
     pickle.loads(pickled)
     assert target.exists(), "the pickle was harmless, so this test proved nothing"
@@ -484,21 +486,21 @@ def test_a_pickle_is_never_run(tmp_path, name):
 
 def test_a_failing_rank_discards_on_all_and_keeps_the_old_one(tmp_path, monkeypatch):
     write(tmp_path, 3, [1])
-    real = checkpoint.write_files
+    real = checkpoint.write_snapshot
 
     def full_disk(used, folder):
         if used.rank == 2:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         real(used, folder)
 
-    monkeypatch.setattr(checkpoint, "write_files", full_disk)
+    monkeypatch.setattr(checkpoint, "write_snapshot", full_disk)
     outcomes = write(tmp_path, 3, [2])
     assert [outcome.ok for outcome in outcomes] == [False] * 3
     assert {outcome.reason for outcome in outcomes} == {"rank 2: No space left on device"}
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000001"]
-    monkeypatch.setattr(checkpoint, "write_files", real)
+    monkeypatch.setattr(checkpoint, "write_snapshot", real)
     assert all(outcome.ok for outcome in write(tmp_path, 3, [2]))
-    assert manifest.latest(tmp_path).step == 2
+    assert manifest.find_latest(tmp_path).step == 2
 
 
 def test_a_failing_commit_discards(tmp_path, monkeypatch):
@@ -524,7 +526,7 @@ def test_on_error_stop_raises_on_all_ranks_alike(tmp_path):
         saver.save(4, make_states(rank, 2, 4))
         reduce = ranks.reduce_max(rank)
         for _ in range(5000):
-            vector = np.array(saver.numbers())
+            vector = np.array(saver.progress_values())
             reduce(vector)
             saver.advance(vector.tolist())
         return "went on"
@@ -549,12 +551,12 @@ def test_polled_protocol_with_late_numbers(tmp_path):
         events, step = [], 0
         while step < 60 or saver.phase != "idle":
             step += 1
-            posted = np.array(saver.numbers())
+            posted = np.array(saver.progress_values())
             if late is not None:
                 outcome = saver.advance(late)
                 if outcome:
                     events.append((step, "ok" if outcome.ok else "failed", outcome.step))
-            if step <= 60 and saver.due(step):
+            if step <= 60 and saver.should_save(step):
                 events.append((step, "save", step))
                 saver.save(step, make_states(rank, 3, step))
             reduce(posted)
@@ -568,25 +570,25 @@ def test_polled_protocol_with_late_numbers(tmp_path):
     assert saved
     assert saved == done == sorted(set(saved))
     for step in done:
-        loaded = manifest.verify(tmp_path / manifest.folder_name(step))
-        tensors = load(loaded.path, 1, 3)["exchange"].tensors
+        loaded = manifest.verify_checkpoint(tmp_path / manifest.step_folder_name(step))
+        tensors = load_states(loaded.path, 1, 3)["exchange"].tensors
         assert tensors["random"].tensor.tolist() == [1, step]
 
 
 def test_due_by_steps_waits_for_the_save_under_way(tmp_path, monkeypatch):
     go = threading.Event()
-    real = checkpoint.write_files
-    monkeypatch.setattr(checkpoint, "write_files", lambda *a: (go.wait(10), real(*a)))
+    real = checkpoint.write_snapshot
+    monkeypatch.setattr(checkpoint, "write_snapshot", lambda *a: (go.wait(10), real(*a)))
     saver = single_rank_saver(tmp_path, every_steps=2)
-    assert [saver.due(step) for step in (1, 2)] == [False, True]
+    assert [saver.should_save(step) for step in (1, 2)] == [False, True]
     saver.save(2, make_states(0, 1, 2))
-    assert [saver.due(step) for step in (3, 4, 5)] == [False, False, False]
+    assert [saver.should_save(step) for step in (3, 4, 5)] == [False, False, False]
     go.set()
-    saver.drain(reduce_single_rank)
-    assert saver.due(7)  # overdue since step 4
+    saver.wait_for_save(reduce_single_rank)
+    assert saver.should_save(7)  # overdue since step 4
     saver.save(7, make_states(0, 1, 7))
-    saver.drain(reduce_single_rank)
-    assert not saver.due(7)
+    saver.wait_for_save(reduce_single_rank)
+    assert not saver.should_save(7)
 
 
 @pytest.mark.parametrize(("options", "after_s"), [({}, 600.0), ({"every_steps": 50}, None)])
@@ -595,8 +597,8 @@ def test_the_default_checkpoint_interval_is_ten_minutes(options, after_s, tmp_pa
     config = CheckpointConfig(**options)
     saver = Checkpointer(tmp_path, config, rank=0, size=1, attempt=1, clock=lambda: now[0])
     for now[0] in (599.0, 600.0, 1e6):
-        saver.advance(saver.numbers())
-        assert saver.due(1) == (after_s is not None and now[0] >= after_s)
+        saver.advance(saver.progress_values())
+        assert saver.should_save(1) == (after_s is not None and now[0] >= after_s)
 
 
 def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path):
@@ -610,14 +612,14 @@ def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path):
     ]  # fmt: skip
 
     def step_all(stale: list[float] | None = None) -> list[bool]:
-        reduced = stale or np.max([saver.numbers() for saver in savers], axis=0).tolist()
+        reduced = stale or np.max([saver.progress_values() for saver in savers], axis=0).tolist()
         for saver in savers:
             saver.advance(reduced)
-        return [saver.due(1) for saver in savers]
+        return [saver.should_save(1) for saver in savers]
 
     assert step_all() == [False, False]
     now[0] = 11.0
-    stale = np.max([saver.numbers() for saver in savers], axis=0).tolist()
+    stale = np.max([saver.progress_values() for saver in savers], axis=0).tolist()
     assert step_all() == [True, True]
     for rank, saver in enumerate(savers):
         saver.save(1, make_states(rank, 2, 1))
@@ -633,10 +635,12 @@ def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path):
 def test_when_a_final_checkpoint_is_due(tmp_path, stopped, at_end, due):
     saver = single_rank_saver(tmp_path, at_end=at_end)
     saver.save(3, make_states(0, 1, 3))
-    saver.drain(reduce_single_rank)
-    assert saver.due_at_end(5, stopped=stopped) == due
-    assert not saver.due_at_end(3, stopped=stopped), "a step that is on disk is not saved twice"
-    saver.require_last()
+    saver.wait_for_save(reduce_single_rank)
+    assert saver.should_save_final(5, stopped=stopped) == due
+    assert not saver.should_save_final(3, stopped=stopped), (
+        "a step that is on disk is not saved twice"
+    )
+    saver.raise_if_last_failed()
 
 
 @pytest.mark.parametrize("keep", [1, 2, 3])
@@ -645,29 +649,29 @@ def test_the_final_checkpoint_frees_space_by_deleting_those_it_replaces(
 ):
     write(tmp_path, 2, [1, 2, 3, 4], keep=keep)
     n_kept = max(keep - 1, 1)
-    real = checkpoint.write_files
+    real = checkpoint.write_snapshot
 
     def full_disk(used, folder):
-        if len(manifest.checkpoints(tmp_path)) > n_kept - (keep == 1):
+        if len(manifest.list_checkpoints(tmp_path)) > n_kept - (keep == 1):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         real(used, folder)
 
-    monkeypatch.setattr(checkpoint, "write_files", full_disk)
+    monkeypatch.setattr(checkpoint, "write_snapshot", full_disk)
     ranks = Ranks(2)
 
     def rank_main(rank: int):
         config = CheckpointConfig(keep=keep)
         saver = Checkpointer(tmp_path, config, rank=rank, size=2, attempt=2, saved_step=4)
         tries = 0
-        while saver.due_at_end(5, stopped=False):
+        while saver.should_save_final(5, stopped=False):
             saver.save(5, make_states(rank, 2, 5))
-            saver.drain(ranks.reduce_max(rank))
+            saver.wait_for_save(ranks.reduce_max(rank))
             tries += 1
         return tries, saver.saved_step
 
     saved = keep > 1
     assert ranks.run(rank_main) == [(2, 5 if saved else 4)] * 2
-    remaining = [int(path.name.split("-")[1]) for path in manifest.checkpoints(tmp_path)]
+    remaining = [int(path.name.split("-")[1]) for path in manifest.list_checkpoints(tmp_path)]
     assert remaining == ([5, 4, 3, 2, 1][:keep] if saved else [4]), (
         "never fewer than the newest good one"
     )
@@ -675,35 +679,35 @@ def test_the_final_checkpoint_frees_space_by_deleting_those_it_replaces(
 
 def test_a_postponed_checkpoint_is_written_at_the_end(tmp_path):
     saver = single_rank_saver(tmp_path, every_steps=2, at_end=False)
-    assert saver.due(2)
+    assert saver.should_save(2)
     saver.save(2, make_states(0, 1, 2))
-    assert not saver.due(4), "step 2 is under way"
-    saver.drain(reduce_single_rank)
-    assert saver.due_at_end(4, stopped=False)
+    assert not saver.should_save(4), "step 2 is under way"
+    saver.wait_for_save(reduce_single_rank)
+    assert saver.should_save_final(4, stopped=False)
 
 
 def test_a_failed_final_checkpoint_is_an_error(tmp_path, monkeypatch):
-    real = checkpoint.write_files
+    real = checkpoint.write_snapshot
 
     def refuse(*arguments):
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
-    monkeypatch.setattr(checkpoint, "write_files", refuse)
+    monkeypatch.setattr(checkpoint, "write_snapshot", refuse)
     saver = single_rank_saver(tmp_path, at_end=False, on_error="continue")
     saver.save(5, make_states(0, 1, 5))
-    assert not saver.drain(reduce_single_rank).ok
+    assert not saver.wait_for_save(reduce_single_rank).ok
     with pytest.raises(WriteError, match=r"step 5 .*quota exceeded. No checkpoint is on disk"):
-        saver.require_last()
-    assert saver.due_at_end(6, stopped=False), "once more, though at_end is off"
-    monkeypatch.setattr(checkpoint, "write_files", real)
+        saver.raise_if_last_failed()
+    assert saver.should_save_final(6, stopped=False), "once more, though at_end is off"
+    monkeypatch.setattr(checkpoint, "write_snapshot", real)
     saver.save(6, make_states(0, 1, 6))
-    assert saver.drain(reduce_single_rank).ok
-    saver.require_last()
-    monkeypatch.setattr(checkpoint, "write_files", refuse)
+    assert saver.wait_for_save(reduce_single_rank).ok
+    saver.raise_if_last_failed()
+    monkeypatch.setattr(checkpoint, "write_snapshot", refuse)
     saver.save(7, make_states(0, 1, 7))
-    saver.drain(reduce_single_rank)
+    saver.wait_for_save(reduce_single_rank)
     with pytest.raises(WriteError, match=r"step 7 .*step 6 is good on disk") as caught:
-        saver.require_last()
+        saver.raise_if_last_failed()
     assert caught.value.exit_code == 73
 
 
@@ -713,26 +717,26 @@ def test_leftovers_of_dead_attempts_are_removed(tmp_path):
         (tmp_path / name).mkdir()
         (tmp_path / name / "state.json").write_text("{}")
     (tmp_path / "mine").mkdir()
-    manifest.clean(tmp_path)
+    manifest.remove_leftovers(tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "step-00000001"]
 
 
 def test_a_replaced_checkpoint_counts_until_its_successor_is_there(tmp_path):
     write(tmp_path, 1, [4])
     (tmp_path / "step-00000004").rename(tmp_path / "step-00000004.old-2")
-    manifest.clean(tmp_path)
+    manifest.remove_leftovers(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000004.old-2"]
-    assert manifest.latest(tmp_path).step == 4
+    assert manifest.find_latest(tmp_path).step == 4
 
 
 def test_rejected_checkpoints_are_neither_counted_nor_pruned(tmp_path):
     write(tmp_path, 1, [1, 2, 3], keep=5)
     (tmp_path / "step-00000003" / "state.json").unlink()
-    loaded = manifest.latest(tmp_path)
+    loaded = manifest.find_latest(tmp_path)
     saver = Checkpointer(
         tmp_path, CheckpointConfig(keep=1), rank=0, size=1, attempt=2, saved_step=2,
-        refused=[refusal.name for refusal in loaded.refused],
+        refused=[refusal.name for refusal in loaded.rejected],
     )  # fmt: skip
     saver.save(4, make_states(0, 1, 4))
-    assert saver.drain(reduce_single_rank).ok
+    assert saver.wait_for_save(reduce_single_rank).ok
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000003", "step-00000004"]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.runs.discovery import RECORD, recorded_runs, runs_below
+from hpctrain.runs.discovery import METRICS_FILE, find_run_folders, resolve_runs
 
 NOBODY = 65534
 
@@ -17,9 +17,9 @@ def shared(tmp_path, monkeypatch):
     """The working folder of somebody who may read one run of three."""
     for name in ("closed", "mine", "secret"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / RECORD).touch()
+        (tmp_path / name / METRICS_FILE).touch()
     tmp_path.chmod(0o755)
-    (tmp_path / "secret" / RECORD).chmod(0)
+    (tmp_path / "secret" / METRICS_FILE).chmod(0)
     (tmp_path / "closed").chmod(0)
     monkeypatch.chdir(tmp_path)
     me = os.geteuid()
@@ -32,6 +32,6 @@ def shared(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("shared")
 def test_folders_of_colleagues_that_are_closed_hide_no_other_run():
-    assert runs_below(Path(), RECORD) == [Path("mine"), Path("secret")]
-    assert recorded_runs(["."]) == ([Path("mine")], [Path("secret")])
-    assert recorded_runs(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])
+    assert find_run_folders(Path(), METRICS_FILE) == [Path("mine"), Path("secret")]
+    assert resolve_runs(["."]) == ([Path("mine")], [Path("secret")])
+    assert resolve_runs(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])

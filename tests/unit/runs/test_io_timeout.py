@@ -15,11 +15,11 @@ import pytest
 import hpctrain
 from hpctrain.errors import WriteError
 from hpctrain.runs import io_timeout
-from hpctrain.runs.checkpoint.background_tasks import Jobs
-from hpctrain.runs.metrics.async_writer import Writer
+from hpctrain.runs.checkpoint.background_tasks import BackgroundTasks
+from hpctrain.runs.metrics.async_writer import BackgroundWriter
 from hpctrain.trainer.builder import load_data
 from hpctrain.transport import node_heartbeat
-from hpctrain.transport.node_heartbeat import NodeWatch
+from hpctrain.transport.node_heartbeat import NodeHeartbeat
 from hpctrain.transport.threads import run_threads
 
 PACKAGE = Path(hpctrain.__file__).parent
@@ -41,8 +41,8 @@ WAITS = ("thread.join", "process.join", "communicate")
 
 @pytest.fixture
 def short_timeouts(monkeypatch):
-    monkeypatch.setattr(io_timeout, "SAYS_AFTER_S", 0.05)
-    monkeypatch.setattr(io_timeout, "LONGEST_S", 0.2)
+    monkeypatch.setattr(io_timeout, "WARN_AFTER_S", 0.05)
+    monkeypatch.setattr(io_timeout, "IO_TIMEOUT_S", 0.2)
 
 
 def find_endless_waits(source: str) -> Iterator[tuple[int, str]]:
@@ -91,17 +91,17 @@ def test_the_scanner_detects_an_endless_wait(line):
 
 def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs = threading.Event()
-    with Writer(lambda: None) as writer:
-        writer.ask(hangs.wait)
+    with BackgroundWriter(lambda: None) as writer:
+        writer.submit(hangs.wait)
         with pytest.raises(WriteError, match=r"^writing the metrics.*the file system does not ans"):
-            writer.wait()
+            writer.wait_for_tasks()
         hangs.set()
     assert caplog.messages == ["still writing the metrics and status files"]
 
 
 def test_a_checkpoint_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
-    hangs, jobs = threading.Event(), Jobs(0)
-    jobs.begin("writing the checkpoint of step 20", hangs.wait)
+    hangs, jobs = threading.Event(), BackgroundTasks(0)
+    jobs.start_task("writing the checkpoint of step 20", hangs.wait)
     with pytest.raises(WriteError, match="^writing the checkpoint of step 20: not done after"):
         jobs.join()
     hangs.set()
@@ -122,7 +122,7 @@ def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
 
 def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
     """Unrelated clients connect first, and send nothing or garbage."""
-    monkeypatch.setattr(node_heartbeat, "_SAYS_SO_WITHIN_S", 0.05)
+    monkeypatch.setattr(node_heartbeat, "_HANDSHAKE_TIMEOUT_S", 0.05)
     strangers = []
     real = socket.create_server
 
@@ -134,7 +134,9 @@ def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
         return server
 
     monkeypatch.setattr(socket, "create_server", create)
-    watches = run_threads(2, lambda comm: NodeWatch(comm, print, host="127.0.0.1"), node_of=[0, 1])
+    watches = run_threads(
+        2, lambda comm: NodeHeartbeat(comm, print, host="127.0.0.1"), node_of=[0, 1]
+    )
     assert [(watch.note, len(watch._peers)) for watch in watches] == [("", 1), ("", 1)]
     for connection in [*watches, *strangers]:
         connection.close()

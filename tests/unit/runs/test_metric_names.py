@@ -9,12 +9,12 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.analysis.report.export_rows import as_csv
-from hpctrain.analysis.report.run_comparison import compare
+from hpctrain.analysis.report.export_rows import rows_to_csv
+from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.runs import run_listing, status_text
 from hpctrain.runs.metrics import name_checks
-from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.status import read_status
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
@@ -39,7 +39,7 @@ SHOWN = "x^Jstate  failed^[[2J"
     ],
 )
 def test_text_in_a_csv_file_is_no_formula_and_numbers_stay(text, cell):
-    written = as_csv([{text: text, "loss": -1e-9, "step": -3, "unknown": None}])
+    written = rows_to_csv([{text: text, "loss": -1e-9, "step": -3, "unknown": None}])
     assert list(csv.reader(StringIO(written))) == [
         [cell, "loss", "step", "unknown"],
         [cell, "-1e-09", "-3", ""],
@@ -61,14 +61,14 @@ def test_names_forge_no_lines(tmp_path):
     run = tmp_path / FORGED
     record(run, [{FORGED: 1.0}])
     assert lines(run)[-1]["metrics"] == {SHOWN: 1.0}
-    with Recorder(run / "metrics.jsonl", step=30) as recorder:  # as earlier releases wrote it
+    with MetricsWriter(run / "metrics.jsonl", step=30) as recorder:  # as earlier releases wrote it
         recorder.write("step", 31, metrics={FORGED: 1.0} | dict.fromkeys(map(str, range(99)), 0))
-    status = status_text.status(run)
+    status = status_text.format_status(run)
     assert [line.split()[1] for line in status.splitlines() if line[:5] == "state"] == ["complete"]
     assert status.count(SHOWN) == 2
     assert "80 more metrics" in status
-    assert len(run_listing.listing(tmp_path).splitlines()) == 2
-    heads, (row,) = compare([load_history(run)])
+    assert len(run_listing.format_run_table(tmp_path).splitlines()) == 2
+    heads, (row,) = build_comparison_table([load_history(run)])
     assert (row[0], heads[1]) == (SHOWN, f"last {SHOWN}")
 
 

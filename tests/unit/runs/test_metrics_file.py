@@ -19,9 +19,9 @@ from hpctrain.errors import BackendError, WriteError
 from hpctrain.runs import environment, log_files
 from hpctrain.runs.config import RecordConfig
 from hpctrain.runs.metrics import jsonl
-from hpctrain.runs.metrics.jsonl import read, to_json
-from hpctrain.runs.metrics.metrics_file import FIELDS, Recorder
-from hpctrain.runs.metrics.tensorboard import TensorBoard
+from hpctrain.runs.metrics.jsonl import encode_line, read_jsonl
+from hpctrain.runs.metrics.metrics_file import FIELDS, MetricsWriter
+from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
 from hpctrain.transport.topology import Topology
 
 ISSUE_FIELDS = {
@@ -38,7 +38,7 @@ def strict(text: str) -> dict:
 
 
 def test_a_step_line_has_every_field_and_unknown_is_null(tmp_path):
-    with Recorder(tmp_path / "m.jsonl", attempt=3) as recorder:
+    with MetricsWriter(tmp_path / "m.jsonl", attempt=3) as recorder:
         line = recorder.write("step", 10, loss=0.5, samples=1280)
         text = (tmp_path / "m.jsonl").read_text()
     assert text.endswith("\n"), "flushed at once"
@@ -61,12 +61,12 @@ def test_every_field_is_documented():
 
 
 def test_unknown_fields_are_refused(tmp_path):
-    with Recorder(tmp_path / "m.jsonl") as recorder, pytest.raises(ValueError, match="looss"):
+    with MetricsWriter(tmp_path / "m.jsonl") as recorder, pytest.raises(ValueError, match="looss"):
         recorder.write("step", 1, looss=1.0)
 
 
 def test_inf_and_nan_are_valid_json_and_not_lost():
-    line = strict(to_json({"loss": float("nan"), "lr": float("-inf"), "step": 1}))
+    line = strict(encode_line({"loss": float("nan"), "lr": float("-inf"), "step": 1}))
     assert line == {
         "loss": None, "lr": None, "step": 1, "non_finite": {"loss": "nan", "lr": "-inf"}
     }  # fmt: skip
@@ -74,35 +74,35 @@ def test_inf_and_nan_are_valid_json_and_not_lost():
 
 def test_resume_cuts_later_lines_and_each_step_stands_once(tmp_path):
     path = tmp_path / "m.jsonl"
-    with Recorder(path, attempt=1) as recorder:
+    with MetricsWriter(path, attempt=1) as recorder:
         for step in range(1, 8):
             recorder.write("step", step)
         recorder.write("eval", 7)
     with path.open("a") as file:
         file.write('{"kind": "step", "step": 8, "lo')  # killed in the middle of a line
-    with Recorder(path, attempt=2, step=5) as recorder:
+    with MetricsWriter(path, attempt=2, step=5) as recorder:
         assert json.loads(path.read_text().splitlines()[-1])["step"] == 5
         for step in range(6, 10):
             recorder.write("step", step)
     assert list(tmp_path.iterdir()) == [path]
-    lines = list(read(path))
+    lines = list(read_jsonl(path))
     assert [line["step"] for line in lines] == list(range(1, 10))
     assert [line["attempt"] for line in lines] == [1] * 5 + [2] * 4
 
 
 def test_a_fresh_start_in_an_old_folder_empties_the_metrics_file(tmp_path):
     path = tmp_path / "m.jsonl"
-    with Recorder(path) as recorder:
+    with MetricsWriter(path) as recorder:
         recorder.write("step", 1)
-    with Recorder(path, attempt=2) as recorder:
+    with MetricsWriter(path, attempt=2) as recorder:
         recorder.write("note", 0, text="again")
-    assert [line["kind"] for line in read(path)] == ["note"]
+    assert [line["kind"] for line in read_jsonl(path)] == ["note"]
 
 
 def test_reading_while_writing_leaves_out_half_a_line(tmp_path):
     path = tmp_path / "m.jsonl"
     path.write_text('{"step": 1}\n{"ste')
-    assert [line["step"] for line in read(path)] == [1]
+    assert [line["step"] for line in read_jsonl(path)] == [1]
 
 
 @pytest.fixture
@@ -114,18 +114,18 @@ def file_limit():
 
 def test_a_full_disk_loses_no_line_and_leaves_no_half_line(tmp_path, file_limit, caplog):
     path = tmp_path / "m.jsonl"
-    recorder = Recorder(path)
+    recorder = MetricsWriter(path)
     recorder.write("step", 1)
     file_limit(path.stat().st_size + 30)
     for step in (2, 3, 4):
         recorder.write("step", step)
-    assert [line["step"] for line in read(path)] == [1]
+    assert [line["step"] for line in read_jsonl(path)] == [1]
     assert path.read_bytes().endswith(b"\n")
     assert len(caplog.records) == 1, "said once"
     file_limit(resource.getrlimit(resource.RLIMIT_FSIZE)[1])
     recorder.write("step", 5)
     recorder.close()
-    assert [line["step"] for line in read(path)] == [1, 2, 3, 4, 5]
+    assert [line["step"] for line in read_jsonl(path)] == [1, 2, 3, 4, 5]
 
 
 @pytest.fixture
@@ -133,11 +133,11 @@ def full_disk(monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    return lambda: monkeypatch.setattr(jsonl, "still_at", full)
+    return lambda: monkeypatch.setattr(jsonl, "reopen_if_replaced", full)
 
 
 def test_lines_that_stay_unwritten_are_an_error_at_the_end(tmp_path, full_disk):
-    recorder = Recorder(tmp_path / "m.jsonl")
+    recorder = MetricsWriter(tmp_path / "m.jsonl")
     full_disk()
     recorder.write("step", 1)
     with pytest.raises(WriteError, match="1 lines could not be written"):
@@ -145,7 +145,7 @@ def test_lines_that_stay_unwritten_are_an_error_at_the_end(tmp_path, full_disk):
 
 
 def test_lines_that_stay_unwritten_do_not_hide_why_a_run_ended(tmp_path, full_disk, caplog):
-    recorder = Recorder(tmp_path / "m.jsonl")
+    recorder = MetricsWriter(tmp_path / "m.jsonl")
     full_disk()
     recorder.write("step", 1)
     recorder.__exit__(ValueError, ValueError("why"), None)
@@ -155,7 +155,7 @@ def test_lines_that_stay_unwritten_do_not_hide_why_a_run_ended(tmp_path, full_di
 @pytest.mark.parametrize("how", ["removed", "moved", "replaced"])
 def test_a_metrics_file_deleted_during_the_run_is_restored(tmp_path, caplog, how):
     path = tmp_path / "m.jsonl"
-    with Recorder(path) as recorder:
+    with MetricsWriter(path) as recorder:
         recorder.write("step", 1)
         if how == "removed":
             path.unlink()
@@ -166,14 +166,14 @@ def test_a_metrics_file_deleted_during_the_run_is_restored(tmp_path, caplog, how
             (tmp_path / "new").replace(path)
         recorder.write("step", 2)
         recorder.write("step", 3)
-    assert [line["step"] for line in read(path)] == [1, 2, 3]
+    assert [line["step"] for line in read_jsonl(path)] == [1, 2, 3]
     [warning] = caplog.records
     assert {"moved": "removed"}.get(how, how) in warning.getMessage()
 
 
 def test_a_metrics_file_that_cannot_be_opened_reports_the_reason(tmp_path):
     with pytest.raises(WriteError, match=r"absent/m.jsonl: No such file.*--out"):
-        Recorder(tmp_path / "absent" / "m.jsonl")
+        MetricsWriter(tmp_path / "absent" / "m.jsonl")
 
 
 def test_config_takes_durations():
@@ -184,9 +184,9 @@ def test_config_takes_durations():
 def test_tensorboard_shows_of_each_step_the_last_attempt(tmp_path):
     pytest.importorskip("tensorboard", reason="the tensorboard extra is not installed")
     for steps, loss in (((3, 4), 0.5), ((3,), 0.25)):
-        with TensorBoard(tmp_path) as board, Recorder(tmp_path / "m.jsonl") as recorder:
+        with TensorBoardWriter(tmp_path) as board, MetricsWriter(tmp_path / "m.jsonl") as recorder:
             for step in steps:
-                board.show(recorder.write("step", step, loss=loss))
+                board.log_metrics(recorder.write("step", step, loss=loss))
     events = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     accumulator = events.EventAccumulator(str(tmp_path))
     accumulator.Reload()
@@ -198,20 +198,20 @@ def test_tensorboard_shows_of_each_step_the_last_attempt(tmp_path):
 def test_training_continues_if_tensorboard_hits_a_full_disk(tmp_path, caplog):
     records = pytest.importorskip("tensorboard.summary.writer.record_writer")
     threads = threading.active_count()
-    with TensorBoard(tmp_path) as board, Recorder(tmp_path / "m.jsonl") as recorder:
+    with TensorBoardWriter(tmp_path) as board, MetricsWriter(tmp_path / "m.jsonl") as recorder:
         assert threading.active_count() == threads, "an error in one would end the job"
         board._records.close()
         board._records = records.RecordWriter(open("/dev/full", "wb"))  # noqa: SIM115
         for step in (1, 2):
-            board.show(recorder.write("step", step, loss=0.25))
+            board.log_metrics(recorder.write("step", step, loss=0.25))
     assert caplog.text.count("No space left on device; no more is written there") == 1
-    assert len(list(read(tmp_path / "m.jsonl"))) == 2
+    assert len(list(read_jsonl(tmp_path / "m.jsonl"))) == 2
 
 
 def test_tensorboard_missing_is_a_clear_error(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "tensorboard.compat.proto.event_pb2", None)
     with pytest.raises(BackendError, match="pip install tensorboard"):
-        TensorBoard(tmp_path)
+        TensorBoardWriter(tmp_path)
 
 
 def test_environment_of_a_run(tmp_path, monkeypatch):
@@ -220,7 +220,7 @@ def test_environment_of_a_run(tmp_path, monkeypatch):
     monkeypatch.setenv("SECRET_TOKEN", "hunter2")
     topology = Topology.from_labels(["a", "a", "b"])
     monkeypatch.chdir(tmp_path)
-    facts = environment.collect(topology, {"mpi": "Open MPI 5.0"})
+    facts = environment.collect_info(topology, {"mpi": "Open MPI 5.0"})
     text = json.dumps(facts)
     assert "hunter2" not in text
     assert facts["versions"]["torch"]
@@ -241,17 +241,17 @@ def test_git_state(tmp_path):
     (tmp_path / "file").write_text("1")
     git("add", "file")
     git("commit", "-m", "one")
-    clean = environment.git_state(tmp_path)
+    clean = environment.get_git_state(tmp_path)
     assert len(clean["commit"]) == 40
     assert clean["dirty"] is False
     (tmp_path / "file").write_text("2")
-    assert environment.git_state(tmp_path)["dirty"] is True
+    assert environment.get_git_state(tmp_path)["dirty"] is True
 
 
 def test_logs_append_and_warnings_of_rank_0_reach_stderr(tmp_path, capsys):
     for attempt in (1, 2):
         path = tmp_path / "logs" / "rank-00000.log"
-        with log_files.logging_to(path, rank=0, size=2, attempt=attempt) as logger:
+        with log_files.log_to_file(path, rank=0, size=2, attempt=attempt) as logger:
             logger.info("quiet")
             try:
                 raise OSError(28, "full")
@@ -270,7 +270,7 @@ def test_the_log_keeps_what_ended_a_rank(tmp_path, capsys):
     path = tmp_path / "rank-00000.log"
     with (
         pytest.raises(ValueError, match="planted"),
-        log_files.logging_to(path, rank=0, size=1, attempt=1),
+        log_files.log_to_file(path, rank=0, size=1, attempt=1),
     ):
         raise ValueError("planted")
     assert "ValueError: planted" in path.read_text()
@@ -278,7 +278,7 @@ def test_the_log_keeps_what_ended_a_rank(tmp_path, capsys):
 
 
 def test_other_ranks_are_silent(tmp_path, capsys):
-    with log_files.logging_to(tmp_path / "rank-00003.log", rank=3, size=4, attempt=1) as logger:
+    with log_files.log_to_file(tmp_path / "rank-00003.log", rank=3, size=4, attempt=1) as logger:
         logger.warning("only in the file")
     assert capsys.readouterr().err == ""
     assert "only in the file" in (tmp_path / "rank-00003.log").read_text()

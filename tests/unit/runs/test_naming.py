@@ -8,9 +8,9 @@ import re
 
 import pytest
 
-from hpctrain.cli.output import say
-from hpctrain.config.toml_read import parse
-from hpctrain.runs.run_names import NAME, name_for
+from hpctrain.cli.output import print_safe
+from hpctrain.config.toml_read import parse_toml
+from hpctrain.runs.run_names import RUN_NAME_RE, make_run_name
 
 LONG = "resnet20-lr0.1-bs1024-wd5e-4-momentum0.9-cosine-seed1-topk-density0.01"
 
@@ -19,7 +19,7 @@ LONG = "resnet20-lr0.1-bs1024-wd5e-4-momentum0.9-cosine-seed1-topk-density0.01"
     ("my", "my"), ("my run", "my-run"), ("a.b_c-1", "a.b_c-1"), ("my run (2)", "my-run--2-"),
 ])  # fmt: skip
 def test_names_of_the_first_release_stay_so_that_its_runs_are_found(stem, name):
-    assert name_for(stem) == name
+    assert make_run_name(stem) == name
 
 
 @pytest.mark.parametrize(
@@ -36,37 +36,37 @@ def test_names_of_the_first_release_stay_so_that_its_runs_are_found(stem, name):
     ],
 )
 def test_every_file_name_makes_a_name(stem, start):
-    name = name_for(stem)
-    assert re.match(NAME, name)
+    name = make_run_name(stem)
+    assert re.match(RUN_NAME_RE, name)
     assert name.startswith(start)
 
 
 def test_different_files_make_different_runs():
     stems = ["try", "_try", "__try", "数据", "数据2", "据数", f"{LONG}-a", f"{LONG}-b"]
-    assert len({name_for(stem) for stem in stems}) == len(stems)
+    assert len({make_run_name(stem) for stem in stems}) == len(stems)
 
 
 @pytest.mark.parametrize("folder", ["Mu-ller-001", "Mu-ller", "Mu-ller.job", "Mu-ller-seed-1"])
 def test_both_forms_of_an_accent_give_one_name_but_released_runs_keep_theirs(folder, tmp_path):
-    composed = name_for("M\xfcller", tmp_path)
-    assert name_for("Mu\u0308ller", tmp_path) == composed
+    composed = make_run_name("M\xfcller", tmp_path)
+    assert make_run_name("Mu\u0308ller", tmp_path) == composed
     (tmp_path / folder).mkdir()
-    assert name_for("Mu\u0308ller", tmp_path) == "Mu-ller"
-    assert name_for("M\xfcller", tmp_path) == composed
+    assert make_run_name("Mu\u0308ller", tmp_path) == "Mu-ller"
+    assert make_run_name("M\xfcller", tmp_path) == composed
 
 
 def test_a_new_run_is_not_mistaken_for_a_released_one(tmp_path):
-    name = name_for("Zoe\u0308", tmp_path)
+    name = make_run_name("Zoe\u0308", tmp_path)
     (tmp_path / f"{name}-001").mkdir()
-    assert name_for("Zoe\u0308", tmp_path) == name
+    assert make_run_name("Zoe\u0308", tmp_path) == name
 
 
 def test_an_ascii_locale_gives_the_same_name_and_prints_valid_toml(monkeypatch):
-    name = name_for("M\xfcller")
+    name = make_run_name("M\xfcller")
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsencode", lambda text: text.encode("ascii"))
-        assert name_for("M\xfcller") == name
+        assert make_run_name("M\xfcller") == name
     output = io.TextIOWrapper(io.BytesIO(), "ascii")
-    say('targets = "Gr\xf6\xdfe \U0001f600"', file=output)
+    print_safe('targets = "Gr\xf6\xdfe \U0001f600"', file=output)
     output.seek(0)
-    assert parse(output.read(), "output") == {"targets": "Gr\xf6\xdfe \U0001f600"}
+    assert parse_toml(output.read(), "output") == {"targets": "Gr\xf6\xdfe \U0001f600"}

@@ -15,7 +15,13 @@ from rich.console import Console
 
 from hpctrain.runs import console, progress_display
 from hpctrain.runs.console import Terminal, choose_display, find_terminal, make_console
-from hpctrain.runs.progress_display import Progress, Summary, batch_equation, describe, step_text
+from hpctrain.runs.progress_display import (
+    ProgressDisplay,
+    RunSummary,
+    format_batch_split,
+    format_event,
+    format_step,
+)
 
 TERMINAL = Terminal("/dev/pts/3", 100, 40)
 LINE = {
@@ -117,7 +123,7 @@ def test_a_real_terminal_is_found_with_its_size(tmp_path):
     ],
 )
 def test_utf8_locale_detection(variables, utf8):
-    assert console.speaks_utf8(variables) == utf8
+    assert console.is_utf8_locale(variables) == utf8
 
 
 class Stream(io.TextIOWrapper):
@@ -129,7 +135,7 @@ class Stream(io.TextIOWrapper):
         return self.buffer.getvalue().decode()
 
 
-def summary(**changes) -> Summary:
+def summary(**changes) -> RunSummary:
     values = {
         "results": {"loss": 0.1, "accuracy": 0.978}, "steps": 1000, "samples": 128_000,
         "duration_s": 20.0, "compute_s": 14.0, "exchange_s": 4.0, "sync_s": 0.0, "input_s": 1.0,
@@ -137,18 +143,20 @@ def summary(**changes) -> Summary:
         "folder": "/scratch/[group]/" + "long/" * 40 + "digits-001",
         "following": ["hpctrain status X", "and [that]"],
     }  # fmt: skip
-    return Summary(**values | changes)
+    return RunSummary(**values | changes)
 
 
 def shown(display: str, variables: dict[str, str], terminal=None) -> str:
     stream = Stream()
     out = make_console(display, terminal, variables, stream)
-    with Progress(out, display, total_steps=5000) as shows:
-        shows.say(["batch_global 1,024 = 8 ranks x 128"])
-        shows.show(LINE)
-        shows.tick(1201, 0.24)
-        shows.show({"kind": "eval", "step": 1201, "loss": 0.2, "accuracy": 0.9, "eval_s": 0.5})
-    shows.summary(summary())
+    with ProgressDisplay(out, display, total_steps=5000) as shows:
+        shows.print_lines(["batch_global 1,024 = 8 ranks x 128"])
+        shows.show_metrics(LINE)
+        shows.update(1201, 0.24)
+        shows.show_metrics(
+            {"kind": "eval", "step": 1201, "loss": 0.2, "accuracy": 0.9, "eval_s": 0.5}
+        )
+    shows.print_summary(summary())
     return stream.text
 
 
@@ -191,23 +199,23 @@ def test_none_shows_the_summary_only_and_other_ranks_nothing():
     text = shown("none", {})
     assert "run folder:" in text
     assert "step 1201" not in text
-    silent = Progress(None, "plain")
-    silent.say(["x"])
-    silent.show(LINE)
-    silent.tick(1, 0.5)
-    silent.summary(summary())
+    silent = ProgressDisplay(None, "plain")
+    silent.print_lines(["x"])
+    silent.show_metrics(LINE)
+    silent.update(1, 0.5)
+    silent.print_summary(summary())
 
 
 def test_plain_lines_come_every_few_seconds():
     now = [0.0]
     stream = Stream()
     out = Console(file=stream, width=200)
-    shows = Progress(out, "plain", plain_every_s=5.0, clock=lambda: now[0], fraction=0.5)
+    shows = ProgressDisplay(out, "plain", plain_every_s=5.0, clock=lambda: now[0], fraction=0.5)
     for tick in range(100):
         now[0] = tick / 10
         if tick % 10 == 0:
-            shows.show(LINE | {"step": tick})
-        shows.tick(tick, 0.5 + tick / 1000)
+            shows.show_metrics(LINE | {"step": tick})
+        shows.update(tick, 0.5 + tick / 1000)
     lines = stream.text.splitlines()
     assert [line.split()[1] for line in lines] == ["0", "50"]
     # 5 % of the run took 5 s, 45 % are left.
@@ -216,10 +224,12 @@ def test_plain_lines_come_every_few_seconds():
 
 def test_plain_lines_do_not_repeat_the_numbers_of_an_earlier_step():
     stream = Stream()
-    shows = Progress(Console(file=stream, width=200), "plain", plain_every_s=0.0, total_steps=10)
-    shows.show(LINE)
-    shows.tick(1, 0.1)
-    shows.tick(7, 0.7)
+    shows = ProgressDisplay(
+        Console(file=stream, width=200), "plain", plain_every_s=0.0, total_steps=10
+    )
+    shows.show_metrics(LINE)
+    shows.update(1, 0.1)
+    shows.update(7, 0.7)
     first, second = stream.text.splitlines()
     assert "loss 0.123" in first
     assert second.startswith("step 7/10 eta ")
@@ -232,21 +242,24 @@ def test_replicas_have_a_separate_summary_row():
         "replica_accuracy_max": 0.9,
     }
     results = {"loss": 0.1, "accuracy": 0.95} | spread | {"leader_accuracy": 0.85}
-    rows = dict(progress_display.summary_rows(summary(results=results)))
+    rows = dict(progress_display.build_summary_rows(summary(results=results)))
     assert rows["held-out accuracy"] == "95.00 %"
     assert rows["accuracy of replicas"] == "70.00 % to 90.00 %, mean 80.00 %; leader 85.00 %"
     assert not any("replica_" in name for name in rows)
 
 
 def test_formatting_of_steps_batches_and_events():
-    assert step_text(3, None, {}, None) == "step 3"
-    assert batch_equation(1024, 8) == "batch_global 1,024 = 8 ranks x 128"
-    assert batch_equation(10, 3) == "batch_global 10 = 3 ranks x 3 + 1"
+    assert format_step(3, None, {}, None) == "step 3"
+    assert format_batch_split(1024, 8) == "batch_global 1,024 = 8 ranks x 128"
+    assert format_batch_split(10, 3) == "batch_global 10 = 3 ranks x 3 + 1"
     good = {"kind": "checkpoint", "ok": True, "saved_step": 5, "save_s": 0.4, "stall_s": 0.0123}
-    assert describe(good) == "checkpoint of step 5 on disk after 0.4 s; training stalled 12.3 ms"
+    assert (
+        format_event(good) == "checkpoint of step 5 on disk after 0.4 s; training stalled 12.3 ms"
+    )
     bad = good | {"ok": False, "reason": "rank 1: No space left on device"}
-    assert describe(bad).startswith("checkpoint of step 5 FAILED: rank 1: No space left")
+    assert format_event(bad).startswith("checkpoint of step 5 FAILED: rank 1: No space left")
     unknown = summary(bytes_sent_intra=None, bytes_source=None, steps=0)
     assert (
-        progress_display.summary_rows(unknown)[-1][1] == "unknown inside nodes, 0 B between nodes"
+        progress_display.build_summary_rows(unknown)[-1][1]
+        == "unknown inside nodes, 0 B between nodes"
     )

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.errors import NewerFormat, UsageError, WriteError
+from hpctrain.errors import NewerFormatError, UsageError, WriteError
 from hpctrain.runs import run_folder, status_text
-from hpctrain.runs.checkpoint.atomic_io import write_durably
-from hpctrain.runs.lock.lease import take
-from hpctrain.runs.lock.select_folder import choose
-from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.checkpoint.atomic_io import write_atomic
+from hpctrain.runs.lock.lease import acquire_lease
+from hpctrain.runs.lock.select_folder import select_run_folder
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.run_folder import RunFolder, log_path
 from hpctrain.runs.status import is_running, read_status
 
@@ -33,9 +33,11 @@ def base(tmp_path, monkeypatch) -> Path:
 
 def make_run(path: Path, state: str = "stopped", checkpoint: bool = True, attempt: int = 1):
     run = RunFolder(path, attempt)
-    run.begin("x = 1\n", {"hosts": ["a"]})
+    run.start_attempt("x = 1\n", {"hosts": ["a"]})
     if state != "running":
-        run.end(state, 100, 12800, 2.5, {"stopped": 75, "complete": 0, "failed": 70}[state])
+        run.write_final_status(
+            state, 100, 12800, 2.5, {"stopped": 75, "complete": 0, "failed": 70}[state]
+        )
     if checkpoint:
         saved = run.checkpoints / "step-00000100"
         saved.mkdir()
@@ -55,11 +57,11 @@ def dead_pid() -> int:
 
 
 def test_default_takes_the_next_free_number(base):
-    assert choose("digits", None, "never").folder.path == base / "digits-001"
+    assert select_run_folder("digits", None, "never").folder.path == base / "digits-001"
     (base / "digits-041").mkdir()
     (base / "digits-041b").mkdir()
     (base / "other-100").mkdir()
-    choice = choose("digits", None, "never")
+    choice = select_run_folder("digits", None, "never")
     assert choice.folder.path == base / "digits-042"
     assert not choice.resumes
     assert choice.folder.attempt == 1
@@ -68,7 +70,9 @@ def test_default_takes_the_next_free_number(base):
 def test_simultaneous_starts_get_different_folders(base):
     folders = []
     threads = [
-        threading.Thread(target=lambda: folders.append(choose("x", None, "never").folder.path))
+        threading.Thread(
+            target=lambda: folders.append(select_run_folder("x", None, "never").folder.path)
+        )
         for _ in range(16)
     ]
     for thread in threads:
@@ -79,40 +83,42 @@ def test_simultaneous_starts_get_different_folders(base):
 
 
 def test_out_never(base, tmp_path):
-    assert choose("x", tmp_path / "a" / "b", "never").folder.path == tmp_path / "a" / "b"
-    assert choose("x", tmp_path / "a" / "b", "never").note.startswith("new run"), "still empty"
+    assert select_run_folder("x", tmp_path / "a" / "b", "never").folder.path == tmp_path / "a" / "b"
+    assert select_run_folder("x", tmp_path / "a" / "b", "never").note.startswith("new run"), (
+        "still empty"
+    )
     make_run(tmp_path / "a" / "b")
     with pytest.raises(UsageError, match=r"already holds a run; continue it with --resume auto"):
-        choose("x", tmp_path / "a" / "b", "never")
+        select_run_folder("x", tmp_path / "a" / "b", "never")
     for other in (tmp_path / "notes", tmp_path / "notes" / "file"):
         other.mkdir(exist_ok=True) if other.name == "notes" else other.touch()
     for resume in ("never", "auto"):
         for other in (tmp_path / "notes", tmp_path / "notes" / "file"):
             with pytest.raises(UsageError, match="is not a run folder"):
-                choose("x", other, resume)
+                select_run_folder("x", other, resume)
 
 
 def test_a_start_corrected_after_its_first_error_takes_the_same_folder(tmp_path):
     run = RunFolder(tmp_path / "a")
-    run.begin("seed = 0\n", {})
+    run.start_attempt("seed = 0\n", {})
     with pytest.raises(UsageError, match="already holds a run|still running"):
-        choose("x", run.path, "never")
-    run.end("failed", 0, 0, 0.0, 78)
-    again = choose("x", run.path, "never")
+        select_run_folder("x", run.path, "never")
+    run.write_final_status("failed", 0, 0, 0.0, 78)
+    again = select_run_folder("x", run.path, "never")
     assert (again.resumes, again.folder.attempt) == (False, 2)
-    run.end("failed", 5, 160, 0.1, 70)
+    run.write_final_status("failed", 5, 160, 0.1, 70)
     with pytest.raises(UsageError, match="already holds a run"):
-        choose("x", run.path, "never")
+        select_run_folder("x", run.path, "never")
 
 
 def test_out_auto(base, tmp_path):
-    fresh = choose("x", tmp_path / "a", "auto")
+    fresh = select_run_folder("x", tmp_path / "a", "auto")
     assert (fresh.resumes, fresh.folder.attempt) == (False, 1)
     make_run(tmp_path / "a", "failed", checkpoint=False)
-    second = choose("x", tmp_path / "a", "auto")
+    second = select_run_folder("x", tmp_path / "a", "auto")
     assert (second.resumes, second.folder.attempt) == (False, 2)
     make_run(tmp_path / "a", attempt=2)
-    third = choose("x", tmp_path / "a", "auto")
+    third = select_run_folder("x", tmp_path / "a", "auto")
     assert (third.resumes, third.folder.attempt) == (True, 3)
     assert "continues" in third.note
     assert "attempt 3" in third.note
@@ -120,9 +126,9 @@ def test_out_auto(base, tmp_path):
 
 def test_a_start_killed_at_once_does_not_block_its_successor(tmp_path):
     run = RunFolder(tmp_path / "a")
-    run.log(0).parent.mkdir(parents=True)
-    run.log(0).touch()
-    assert not choose("x", run.path, "auto").resumes
+    run.rank_log_path(0).parent.mkdir(parents=True)
+    run.rank_log_path(0).touch()
+    assert not select_run_folder("x", run.path, "auto").resumes
 
 
 def test_checkpoints_alone_are_a_run(tmp_path):
@@ -133,31 +139,31 @@ def test_checkpoints_alone_are_a_run(tmp_path):
             path.unlink()
         elif path != run.checkpoints:
             shutil.rmtree(path)
-    choice = choose("x", run.path, "auto")
+    choice = select_run_folder("x", run.path, "auto")
     assert (choice.resumes, choice.folder.attempt) == (True, 1)
     with pytest.raises(UsageError, match="already holds a run"):
-        choose("x", run.path, "never")
+        select_run_folder("x", run.path, "never")
 
 
 @pytest.mark.parametrize("state", ["complete", "stopped"])
 def test_a_run_whose_checkpoints_are_gone_is_not_restarted_over_its_metrics(tmp_path, state):
     run = make_run(tmp_path / "a", state, checkpoint=False)
     with pytest.raises(UsageError, match="the checkpoints of this run are gone"):
-        choose("x", run.path, "auto")
+        select_run_folder("x", run.path, "auto")
     run.metrics.write_text('{"kind": "checkpoint", "ok": false}\n')
-    assert not choose("x", run.path, "auto").resumes, "it never had any"
+    assert not select_run_folder("x", run.path, "auto").resumes, "it never had any"
     run.metrics.write_text('{"kind": "checkpoint", "ok": true}\n{"kind": "step"}\n')
     with pytest.raises(UsageError, match="the checkpoints of this run are gone"):
-        choose("x", run.path, "auto")
+        select_run_folder("x", run.path, "auto")
 
 
 def test_a_start_that_was_killed_before_its_first_file_can_be_made_again(tmp_path):
     (tmp_path / "a" / "claims" / "00000001").mkdir(parents=True)
     (tmp_path / "a" / "logs").mkdir()
-    assert choose("x", tmp_path / "a", "auto").note.startswith("new run")
+    assert select_run_folder("x", tmp_path / "a", "auto").note.startswith("new run")
     (tmp_path / "b" / "logs").mkdir(parents=True)
     with pytest.raises(UsageError, match="is not a run folder"):
-        choose("x", tmp_path / "b", "auto")
+        select_run_folder("x", tmp_path / "b", "auto")
 
 
 def test_auto_takes_the_newest_unfinished(base):
@@ -166,11 +172,11 @@ def test_auto_takes_the_newest_unfinished(base):
     make_run(base / "x-003", "stopped", checkpoint=False)
     make_run(base / "x-004", "complete")
     make_run(base / "y-005")
-    assert choose("x", None, "auto").folder.path == base / "x-002"
+    assert select_run_folder("x", None, "auto").folder.path == base / "x-002"
     as_of(RunFolder(base / "x-002"), state="complete")
-    assert choose("x", None, "auto").folder.path == base / "x-001"
+    assert select_run_folder("x", None, "auto").folder.path == base / "x-001"
     as_of(RunFolder(base / "x-001"), state="complete")
-    new = choose("x", None, "auto")
+    new = select_run_folder("x", None, "auto")
     assert new.folder.path == base / "x-005"
     assert "nothing unfinished" in new.note
 
@@ -179,18 +185,18 @@ def test_a_killed_run_is_continued_and_a_living_one_is_not(base):
     """By status.json alone, as a release without leases wrote it."""
     run = make_run(base / "x-001", "running")
     as_of(run, pid=dead_pid(), format=None)
-    assert choose("x", None, "auto").folder.path == run.path
+    assert select_run_folder("x", None, "auto").folder.path == run.path
     sleeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     try:
         start = int(Path(f"/proc/{sleeper.pid}/stat").read_text().rsplit(")", 1)[1].split()[19])
         as_of(run, pid=sleeper.pid, pid_start=start)
-        assert choose("x", None, "auto").folder.path == base / "x-002"
+        assert select_run_folder("x", None, "auto").folder.path == base / "x-002"
         with pytest.raises(UsageError, match=r"still running \(process \d+"):
-            choose("x", run.path, "auto")
+            select_run_folder("x", run.path, "auto")
         with pytest.raises(UsageError, match="hpctrain stop"):
-            choose("x", None, str(run.path))
+            select_run_folder("x", None, str(run.path))
         as_of(run, pid_start=start - 1)  # the number was given to a later process
-        assert choose("x", run.path, "auto").resumes
+        assert select_run_folder("x", run.path, "auto").resumes
     finally:
         sleeper.kill()
         sleeper.wait()
@@ -198,38 +204,38 @@ def test_a_killed_run_is_continued_and_a_living_one_is_not(base):
 
 def test_resume_of_a_named_folder(base, tmp_path):
     run = make_run(tmp_path / "a")
-    assert choose("x", None, str(run.path)).resumes
-    assert choose("x", run.path, str(run.path)).resumes
+    assert select_run_folder("x", None, str(run.path)).resumes
+    assert select_run_folder("x", run.path, str(run.path)).resumes
     with pytest.raises(UsageError, match="omit --out"):
-        choose("x", tmp_path / "b", str(run.path))
+        select_run_folder("x", tmp_path / "b", str(run.path))
     with pytest.raises(UsageError, match="not a run folder with a checkpoint"):
-        choose("x", None, str(tmp_path / "absent"))
+        select_run_folder("x", None, str(tmp_path / "absent"))
 
 
 def test_a_place_that_cannot_be_written_is_named(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(WriteError, match=r"file/a: Not a directory.*--out") as caught:
-        choose("x", tmp_path / "file" / "a", "never")
+        select_run_folder("x", tmp_path / "file" / "a", "never")
     assert caught.value.exit_code == 73
     with pytest.raises(UsageError, match="is not a folder"):
-        choose("x", None, "never", base=tmp_path / "file")
+        select_run_folder("x", None, "never", base=tmp_path / "file")
     with pytest.raises(WriteError, match="cannot write /proc/"):
-        choose("x", Path("/proc/hpctrain"), "never")
+        select_run_folder("x", Path("/proc/hpctrain"), "never")
 
 
 @needs_permissions
 def test_a_folder_without_permission(tmp_path):
     tmp_path.chmod(0o500)
     with pytest.raises(WriteError, match="Permission denied"):
-        choose("x", None, "never", base=tmp_path / "runs")
+        select_run_folder("x", None, "never", base=tmp_path / "runs")
     tmp_path.chmod(0o700)
 
 
 def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
     run = RunFolder(tmp_path / "a")
-    run.begin("seed = 1\n", {"ranks": 2})
+    run.start_attempt("seed = 1\n", {"ranks": 2})
     again = RunFolder(tmp_path / "a", 2)
-    again.begin("seed = 1\n", {"ranks": 4})
+    again.start_attempt("seed = 1\n", {"ranks": 4})
     assert run.config.read_text() == "seed = 1\n"
     assert json.loads(run.environment.read_text()) == {"ranks": 4}
     assert json.loads((run.path / "env.attempt-1.json").read_text()) == {"ranks": 2}
@@ -238,24 +244,24 @@ def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
     modes = {path.name: path.stat().st_mode & 0o777 for path in run.path.glob("*.*")}
     private = [name for name, mode in modes.items() if mode == 0o600]
     assert sorted(private) == ["env.attempt-1.json", "env.json"]
-    assert run.log(12).name == "rank-00012.log"
+    assert run.rank_log_path(12).name == "rank-00012.log"
 
 
 def test_status_is_replaced_atomically_and_holds_the_final_state(tmp_path, monkeypatch):
     monkeypatch.setenv("PBS_JOBID", "12.pbs")
     run = RunFolder(tmp_path / "a")
-    run.begin("", {})
+    run.start_attempt("", {})
     status = read_status(run.path)
     assert (status.state, status.pid, status.job_id, status.exit_code) == (
         "running", os.getpid(), "12.pbs", None,
     )  # fmt: skip
-    run.running(5, 640, 0.1)
+    run.update_status(5, 640, 0.1)
     assert read_status(run.path).step == 0, "at most every 5 s"
-    run.end("stopped", 7, 896, 0.2, 75)
+    run.write_final_status("stopped", 7, 896, 0.2, 75)
     status = read_status(run.path)
     assert (status.state, status.step, status.samples, status.exit_code) == ("stopped", 7, 896, 75)
     assert is_running(status) is False
-    RunFolder(tmp_path / "a", 2).begin("", {})
+    RunFolder(tmp_path / "a", 2).start_attempt("", {})
     assert read_status(run.path).step == 7, "until the next attempt knows better"
     assert not list(run.path.glob("*.tmp*"))
 
@@ -267,12 +273,12 @@ def test_a_disk_that_fails_does_not_end_the_run_but_is_logged(tmp_path, monkeypa
     def broken(path, data, *_):
         raise OSError(5, os.strerror(5))
 
-    monkeypatch.setattr(run_folder, "write_durably", broken)
+    monkeypatch.setattr(run_folder, "write_atomic", broken)
     run.end("complete", 1, 2, 3.0, 0)
     assert "Input/output error" in caplog.text
     assert (run.path / "status.json").read_text() == before
     with pytest.raises(WriteError, match="Input/output error"):
-        RunFolder(tmp_path / "a", 2).begin("another = 1\n", {})
+        RunFolder(tmp_path / "a", 2).start_attempt("another = 1\n", {})
     assert run.config.read_text() == "x = 1\n", "the next start finds the run's configuration"
 
 
@@ -281,8 +287,11 @@ def test_a_status_of_a_newer_hpctrain_stops_the_start(tmp_path):
     assert json.loads((run.path / "status.json").read_text())["format"] == 1
     as_of(run, format=2, state={"renamed": "and restructured"})
     before = sorted(path.name for path in run.path.rglob("*"))
-    for start in (lambda: choose("x", run.path, "auto"), lambda: status_text.status(run.path)):
-        with pytest.raises(NewerFormat, match=r"a/status.json: written by a newer hpctrain"):
+    for start in (
+        lambda: select_run_folder("x", run.path, "auto"),
+        lambda: status_text.format_status(run.path),
+    ):
+        with pytest.raises(NewerFormatError, match=r"a/status.json: written by a newer hpctrain"):
             start()
     assert sorted(path.name for path in run.path.rglob("*")) == before
 
@@ -290,27 +299,27 @@ def test_a_status_of_a_newer_hpctrain_stops_the_start(tmp_path):
 def test_a_folder_with_nothing_but_a_lease_is_new(tmp_path):
     """A launch that is killed right after locking the folder leaves no run."""
     (tmp_path / "a" / "claims" / "00000001").mkdir(parents=True)
-    assert not choose("x", tmp_path / "a", "never").resumes
+    assert not select_run_folder("x", tmp_path / "a", "never").resumes
 
 
 def test_write_durably_leaves_the_old_content_when_it_fails(tmp_path):
     path = tmp_path / "x"
-    write_durably(path, b"old")
+    write_atomic(path, b"old")
     path.chmod(0o644)
     with pytest.raises(FileNotFoundError):
-        write_durably(tmp_path / "absent" / "x", b"new")
-    write_durably(path, b"new")
+        write_atomic(tmp_path / "absent" / "x", b"new")
+    write_atomic(path, b"new")
     assert path.read_bytes() == b"new"
     assert list(tmp_path.iterdir()) == [path]
 
 
 def test_status_text(tmp_path):
     run = make_run(tmp_path / "a")
-    with Recorder(run.metrics) as recorder:
+    with MetricsWriter(run.metrics) as recorder:
         recorder.write("step", 90, loss=0.5, samples_per_s=5321.0)
         recorder.write("step", 100, loss=0.25)
         recorder.write("eval", 100, loss=0.3, accuracy=0.975)
-    text = status_text.status(run.path)
+    text = status_text.format_status(run.path)
     assert "state       stopped (attempt 1)" in text
     assert "100, epoch 2.50, 12,800 samples" in text
     assert "training    loss 0.25 (step 100)" in text
@@ -330,27 +339,27 @@ def test_status_explains_why_a_run_ended(line, expected, tmp_path):
     run = make_run(tmp_path / "a")
     log_path(run.path, 0).parent.mkdir(exist_ok=True)
     log_path(run.path, 0).write_text(f"Traceback\n{line}\n")
-    assert f"\nlog         {expected}" in status_text.status(run.path)
+    assert f"\nlog         {expected}" in status_text.format_status(run.path)
 
 
 def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
     """This also holds for a script that was killed right after logging them."""
     run = RunFolder(tmp_path / "a", 1)
-    run.begin(None, {"script": "train"})
+    run.start_attempt(None, {"script": "train"})
     as_of(run, pid=dead_pid(), step=3, samples=0)
     custom = {"metrics": {"f1": 0.5, "auc": math.nan}, "samples": 400, "epoch": 1.5}
     sent = {"bytes_sent_intra": 1e6, "bytes_sent_inter": 5e4, "bytes_source": "formula"}
-    with Recorder(run.metrics) as recorder:
+    with MetricsWriter(run.metrics) as recorder:
         recorder.write(
             "step", 30, loss=math.nan, step_s=0.02, samples_per_s=2000.4, **custom, **sent
         )
-    text = status_text.status(run.path)
+    text = status_text.format_status(run.path)
     assert "step         30, epoch 1.50, 400 samples (0 s ago)" in text
     assert "loss nan, f1 0.5, auc nan, 20 ms a step, 2,000 samples/s (step 30)" in text
     assert "1 MB inside nodes, 50 kB between nodes (formula)" in text
     assert "start it again with the same command" in text
     as_of(run, step=40)
-    assert "step         40 (" in status_text.status(run.path), (
+    assert "step         40 (" in status_text.format_status(run.path), (
         "a loop without a loader has no samples"
     )
 
@@ -358,60 +367,60 @@ def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
 def test_status_of_killed_and_of_distant_runs(tmp_path):
     run = make_run(tmp_path / "a", "running")
     as_of(run, pid=dead_pid())
-    text = status_text.status(run.path)
+    text = status_text.format_status(run.path)
     assert "killed without notice" in text
     assert f"--out {run.path} --resume auto" in text
     as_of(run, host="another-host")
-    assert "running at its last update" in status_text.status(run.path)
+    assert "running at its last update" in status_text.format_status(run.path)
 
 
 def test_a_start_is_seen_and_can_be_stopped_before_its_first_step(tmp_path):
     """Minutes can pass until all data are loaded."""
     run = make_run(tmp_path / "a", attempt=1)
     as_of(run, pid=dead_pid())
-    claim = take(run.path, print)
-    text = status_text.status(run.path)
+    claim = acquire_lease(run.path, print)
+    text = status_text.format_status(run.path)
     assert f"state  starting, its first step is still to come (process {os.getpid()} on" in text
-    assert "exits with 75" in status_text.stop(run.path)
+    assert "exits with 75" in status_text.request_stop(run.path)
     claim.release()
-    assert "state       stopped (attempt 1)" in status_text.status(run.path)
+    assert "state       stopped (attempt 1)" in status_text.format_status(run.path)
     with pytest.raises(UsageError, match="nothing to stop"):
-        status_text.stop(run.path)
+        status_text.request_stop(run.path)
 
 
 def test_stop_writes_the_file_only_for_a_running_run(tmp_path):
     run = make_run(tmp_path / "a", "running")
     as_of(run, host="another-host")
-    assert "exits with 75" in status_text.stop(run.path)
+    assert "exits with 75" in status_text.request_stop(run.path)
     assert run.stop_file.exists()
     run.stop_file.unlink()
     as_of(run, state="complete")
     with pytest.raises(UsageError, match=r"is not running \(complete"):
-        status_text.stop(run.path)
+        status_text.request_stop(run.path)
     as_of(run, state="running", host=os.uname().nodename, pid=dead_pid())
     with pytest.raises(UsageError, match="nothing to stop; killed"):
-        status_text.stop(run.path)
+        status_text.request_stop(run.path)
     assert not run.stop_file.exists()
 
 
 def test_unknown_runs_name_those_nearby(tmp_path):
     make_run(tmp_path / "runs" / "x-001")
     make_run(tmp_path / "runs" / "x-002")
-    for action in (status_text.status, status_text.stop, status_text.logs):
+    for action in (status_text.format_status, status_text.request_stop, status_text.tail_log):
         with pytest.raises(UsageError, match=r"x-01: does not exist; runs nearby: .*x-00"):
             action(tmp_path / "runs" / "x-01")
     with pytest.raises(UsageError, match=r"is not a run folder.*x-002"):
-        status_text.status(tmp_path / "runs")
+        status_text.format_status(tmp_path / "runs")
 
 
 def test_logs(tmp_path):
     run = make_run(tmp_path / "a")
     run.log(0).write_text("".join(f"line {n}\n" for n in range(100)))
     run.log(3).write_text("three\n")
-    assert status_text.logs(run.path, 0, 2) == "line 98\nline 99"
-    assert status_text.logs(run.path, 3) == "three"
+    assert status_text.tail_log(run.path, 0, 2) == "line 98\nline 99"
+    assert status_text.tail_log(run.path, 3) == "three"
     with pytest.raises(UsageError, match="no log of rank 1; there are logs of rank 0, 3"):
-        status_text.logs(run.path, 1)
+        status_text.tail_log(run.path, 1)
 
 
 def test_a_file_or_link_that_lies_in_the_way_is_not_written_to(tmp_path):
@@ -420,7 +429,7 @@ def test_a_file_or_link_that_lies_in_the_way_is_not_written_to(tmp_path):
     way = tmp_path / f"status.json.tmp-{os.getpid()}"
     for plant in (way.symlink_to, way.hardlink_to):
         plant(thesis)
-        write_durably(tmp_path / "status.json", b"{}")
+        write_atomic(tmp_path / "status.json", b"{}")
         assert (tmp_path / "status.json").read_text() == "{}"
         assert not (tmp_path / "status.json").is_symlink()
     assert thesis.read_text() == "three years of work"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.analysis.report.run_history import load_history
-from hpctrain.clock import Stand
-from hpctrain.config.loader import load
-from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.clock import ProgressSnapshot
+from hpctrain.config.loader import load_config
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_totals import read_totals
-from hpctrain.runs.progress_display import Progress, summary_rows
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.runs.progress_display import ProgressDisplay, build_summary_rows
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 
 LEADERS = ["model.kind=logistic", "exchange.kind=none", 'sync=[{kind="leader", every=20}]']
@@ -22,12 +22,18 @@ MODEL_BYTES = 4 * 650
 def train(tmp_path, monkeypatch):
     """Trains on two ranks up to a step, and returns rank 0's summary."""
     summaries = []
-    monkeypatch.setattr(Progress, "summary", lambda p, s: p._console and summaries.append(s))
+    monkeypatch.setattr(
+        ProgressDisplay, "print_summary", lambda p, s: p._console and summaries.append(s)
+    )
 
     def run(steps, **options):
-        loaded = load(None, [*LEADERS, f"train.steps={steps}", "record.progress=none"])
-        start_options = Options(out=tmp_path, resume="auto", **options)
-        run_threads(2, lambda comm: run_on(World(comm), loaded, start_options), only_waits=True)
+        loaded = load_config(None, [*LEADERS, f"train.steps={steps}", "record.progress=none"])
+        start_options = StartOptions(out=tmp_path, resume="auto", **options)
+        run_threads(
+            2,
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, start_options),
+            only_waits=True,
+        )
         return summaries[-1]
 
     return run
@@ -51,22 +57,25 @@ def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
     assert 1e9 * load_history(tmp_path).steps["intra"][-1] == pytest.approx(
         complete.bytes_sent_intra
     )
-    assert summary_rows(train(40)) == summary_rows(complete)
+    assert build_summary_rows(train(40)) == build_summary_rows(complete)
 
     (tmp_path / "metrics.jsonl").unlink()
     longer = train(42)
     assert (longer.steps, longer.samples) == (42, 2 * 64)
-    assert summary_rows(longer)[-1] == ("not counted", "steps 1 to 40, which metrics.jsonl lacks")
+    assert build_summary_rows(longer)[-1] == (
+        "not counted",
+        "steps 1 to 40, which metrics.jsonl lacks",
+    )
     assert_reported(longer, tmp_path)
 
 
 def test_a_killed_attempt_is_estimated_from_its_step_lines(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    with Recorder(path) as recorder:
+    with MetricsWriter(path) as recorder:
         recorder.write("step", 10, bytes_sent_inter=1)
         recorder.write("totals", 10, bytes_sent_inter=12)
         for step, mean in ((20, 2), (30, 3), (40, 4)):
             recorder.write("step", step, bytes_sent_inter=mean)
     for step, expected in ((5, 0), (10, 12), (35, 12 + 20 + 45), (40, 102)):
-        assert read_totals(path, Stand(step, 0, 0.0))["bytes_sent_inter"] == expected
+        assert read_totals(path, ProgressSnapshot(step, 0, 0.0))["bytes_sent_inter"] == expected
     assert load_history(tmp_path).totals["bytes_sent_inter"] == 102

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 from hpctrain.batch import replay_policy
-from hpctrain.config.loader import from_mapping, load
-from hpctrain.errors import ConfigError, NewerFormat, WriteError
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.errors import ConfigError, NewerFormatError, WriteError
 from hpctrain.runs import status_text
 from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot
-from hpctrain.runs.file_formats import FORMATS, signed
+from hpctrain.runs.file_formats import FORMATS, add_version_header
 from hpctrain.runs.metrics import jsonl
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.threads import RankError, run_threads
 
 TREE: dict[str, Any] = {
@@ -35,10 +35,10 @@ TREE: dict[str, Any] = {
 
 
 def train(folder: Path, size: int = 1, resume: str = "never", **tables: Any) -> list[RunOutcome]:
-    loaded = from_mapping(TREE | tables)
-    options = Options(out=folder, resume=resume)
+    loaded = load_config_from_dict(TREE | tables)
+    options = StartOptions(out=folder, resume=resume)
     try:
-        return run_threads(size, lambda comm: run_on(World(comm), loaded, options))
+        return run_threads(size, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
     except RankError as error:
         raise error.__cause__ or error from None
 
@@ -55,24 +55,26 @@ def content_of(folder: Path) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("at_end", [True, False])
 def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_end):
-    real = checkpoint.write_files
+    real = checkpoint.write_snapshot
 
     def full_from_step_4(used: snapshot.Snapshot, folder: Path) -> None:
         if used.step >= 4:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         real(used, folder)
 
-    monkeypatch.setattr(checkpoint, "write_files", full_from_step_4)
+    monkeypatch.setattr(checkpoint, "write_snapshot", full_from_step_4)
     # Saves in between wait for each other, so that the ones of steps 2 and 4 are both made.
     with pytest.raises(WriteError, match=r"step 6 .*No space left.*step . is good on disk"):
         train(tmp_path / "run", 2, checkpoint={"every_steps": 1, "at_end": at_end, "keep": 5})
     status = json.loads((tmp_path / "run" / "status.json").read_text())
     assert (status["state"], status["exit_code"]) == ("failed", 73)
     saves = [
-        line for line in jsonl.read(tmp_path / "run/metrics.jsonl") if line["kind"] == "checkpoint"
+        line
+        for line in jsonl.read_jsonl(tmp_path / "run/metrics.jsonl")
+        if line["kind"] == "checkpoint"
     ]
     assert (saves[-1]["saved_step"], saves[-1]["ok"]) == (6, False)
-    monkeypatch.setattr(checkpoint, "write_files", real)
+    monkeypatch.setattr(checkpoint, "write_snapshot", real)
     [outcome] = train(tmp_path / "run", resume="auto")
     assert outcome.complete
 
@@ -81,7 +83,7 @@ def test_unwritable_metrics_fail_the_run_and_name_the_valid_checkpoint(tmp_path,
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(jsonl, "still_at", full)
+    monkeypatch.setattr(jsonl, "reopen_if_replaced", full)
     with pytest.raises(
         WriteError, match=r"metrics.jsonl: .*not be written.*step 6 is good on disk"
     ):
@@ -99,7 +101,7 @@ def test_leftovers_of_a_killed_first_checkpoint_are_removed_at_the_next_launch(t
     train(tmp_path / "run", resume="auto")
     assert not left.exists()
     assert not best.exists()
-    assert manifest.latest(left.parent).step == 6
+    assert manifest.find_latest(left.parent).step == 6
 
 
 def bump_format(path: Path) -> None:
@@ -107,7 +109,7 @@ def bump_format(path: Path) -> None:
     if path.suffix == ".toml":
         config = path.read_text().split("\n", 1)[1]
         path.write_text(f"# hpctrain 9.1, format 2\nnew_key = 1\n{config}")
-    elif path.name == manifest.MANIFEST:
+    elif path.name == manifest.MANIFEST_FILE:
         content = json.loads(path.read_text()) | {"version": 2, "sha256": "of another kind"}
         path.write_text(json.dumps(content))
     elif path.suffix == ".jsonl":
@@ -129,7 +131,7 @@ def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
     (run / "env.json").write_text(json.dumps(environment))
     before = content_of(run)
     with pytest.raises(
-        NewerFormat, match=rf"{name}: written by a newer hpctrain, 9\.1 \(format 2"
+        NewerFormatError, match=rf"{name}: written by a newer hpctrain, 9\.1 \(format 2"
     ) as caught:
         train(run, resume="auto")
     assert caught.value.exit_code == 65
@@ -142,7 +144,7 @@ def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, bump_forma
     train(run)
     rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": bump_format})
     before = content_of(run)
-    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format {bump_format}"):
+    with pytest.raises(NewerFormatError, match=rf"{name}: written by .*format {bump_format}"):
         train(run, resume="auto")
     assert content_of(run) == before
 
@@ -164,24 +166,24 @@ def rewrite(folder: Path, name: str, change: Any) -> None:
     """Change a file of a checkpoint, and the manifest with it."""
     path = folder / name
     path.write_text(json.dumps(change(json.loads(path.read_text()))))
-    body = json.loads((folder / manifest.MANIFEST).read_text())
-    files = body["files"] | {name: manifest.fingerprint(path)}
+    body = json.loads((folder / manifest.MANIFEST_FILE).read_text())
+    files = body["files"] | {name: manifest.hash_file(path)}
     manifest.write_manifest(folder, body["step"], body["size"], files)
 
 
 def test_a_configuration_of_a_newer_hpctrain_names_it_before_its_keys(tmp_path):
     path = tmp_path / "config.toml"
-    path.write_text(signed("new_key = 1\n").replace("format 1", "format 2"))
-    with pytest.raises(NewerFormat, match=r"config.toml: written by a newer hpctrain"):
-        load(path)
+    path.write_text(add_version_header("new_key = 1\n").replace("format 1", "format 2"))
+    with pytest.raises(NewerFormatError, match=r"config.toml: written by a newer hpctrain"):
+        load_config(path)
 
 
 def test_a_plan_of_a_newer_hpctrain_is_not_replayed(tmp_path):
     plan = tmp_path / "plan.jsonl"
     plan.write_text('{"format": 2, "batch": 3}\n')
-    with pytest.raises(NewerFormat, match="plan.jsonl: written by a newer"):
+    with pytest.raises(NewerFormatError, match="plan.jsonl: written by a newer"):
         replay_policy.read_plan(plan)
-    assert FORMATS[replay_policy.PLAN] == replay_policy.FORMAT
+    assert FORMATS[replay_policy.PLAN_FILENAME] == replay_policy.PLAN_FORMAT_VERSION
 
 
 def test_status_reads_only_the_end_of_the_metrics_file(tmp_path, monkeypatch):
@@ -190,14 +192,14 @@ def test_status_reads_only_the_end_of_the_metrics_file(tmp_path, monkeypatch):
     step = next(line for line in record.read_bytes().splitlines(True) if b'"kind": "step"' in line)
     record.write_bytes(b"no JSON at all\n" * 1000 + record.read_bytes() + step * 200)
     parsed = []
-    real = status_text.parse
-    monkeypatch.setattr(status_text, "parse", lambda raw: parsed.append(raw) or real(raw))
-    text = status_text.status(tmp_path / "run")
+    real = status_text.parse_line
+    monkeypatch.setattr(status_text, "parse_line", lambda raw: parsed.append(raw) or real(raw))
+    text = status_text.format_status(tmp_path / "run")
     assert "training" in text
     assert "evaluation" in text
     assert len(parsed) < 5
-    monkeypatch.setattr(status_text, "_SEARCHED_BYTES", 100 * len(step))
-    assert "evaluation" not in status_text.status(tmp_path / "run")
+    monkeypatch.setattr(status_text, "_MAX_SEARCH_BYTES", 100 * len(step))
+    assert "evaluation" not in status_text.format_status(tmp_path / "run")
 
 
 @pytest.mark.parametrize(("content", "problem"), [
@@ -206,16 +208,16 @@ def test_status_reads_only_the_end_of_the_metrics_file(tmp_path, monkeypatch):
 def test_status_describes_a_damaged_status_file(tmp_path, content, problem):
     (tmp_path / "status.json").write_text(content)
     with pytest.raises(Exception, match=rf"status.json: .*{problem}.*--resume auto") as caught:
-        status_text.status(tmp_path)
+        status_text.format_status(tmp_path)
     assert caught.value.exit_code == 65
 
 
 def test_a_manifest_is_judged_by_its_version_before_its_hash(tmp_path):
-    path = tmp_path / manifest.MANIFEST
+    path = tmp_path / manifest.MANIFEST_FILE
     path.write_text(json.dumps({"format": manifest.FORMAT, "version": 2, "digests": []}))
-    with pytest.raises(NewerFormat, match="format 2"):
-        manifest.verify(tmp_path)
+    with pytest.raises(NewerFormatError, match="format 2"):
+        manifest.verify_checkpoint(tmp_path)
     body = {"format": manifest.FORMAT, "version": 1, "step": 1, "size": 1, "files": {}}
     path.write_text(json.dumps(body | {"sha256": hashlib.sha256(b"").hexdigest()}))
     with pytest.raises(Exception, match="is damaged"):
-        manifest.verify(tmp_path)
+        manifest.verify_checkpoint(tmp_path)

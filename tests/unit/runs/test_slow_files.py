@@ -8,15 +8,15 @@ import threading
 
 import pytest
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs import run_folder
-from hpctrain.runs.lock.lease import ClaimLost
+from hpctrain.runs.lock.lease import LeaseLostError
 from hpctrain.runs.metrics import jsonl
-from hpctrain.runs.metrics.metrics_file import Recorder
-from hpctrain.runs.metrics.run_logger import Journal
+from hpctrain.runs.metrics.metrics_file import MetricsWriter
+from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -25,8 +25,11 @@ from tests.golden_run import MLP, step_losses
 def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
     """A write begins in the first steps and ends only after the last one has been taken."""
     began, trained, in_time = threading.Event(), threading.Event(), []
-    real_step = Journal.step
-    write_status, write_lines = run_folder.RunFolder._write_latest, jsonl.JsonLines.write_pending
+    real_step = RunLogger.log_step
+    write_status, write_lines = (
+        run_folder.RunFolder._write_latest_status,
+        jsonl.JsonlWriter.write_pending,
+    )
 
     def stand_still():
         if not began.is_set():
@@ -50,11 +53,14 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
         real_step(self, clock, *arguments)
 
     monkeypatch.setattr(run_folder, "_STATUS_EVERY_S", 0.0)
-    monkeypatch.setattr(run_folder.RunFolder, "_write_latest", slow_status)
-    monkeypatch.setattr(jsonl.JsonLines, "write_pending", slow_lines)
-    monkeypatch.setattr(Journal, "step", log_step)
+    monkeypatch.setattr(run_folder.RunFolder, "_write_latest_status", slow_status)
+    monkeypatch.setattr(jsonl.JsonlWriter, "write_pending", slow_lines)
+    monkeypatch.setattr(RunLogger, "log_step", log_step)
     run_threads(
-        1, lambda comm: run_on(World(comm), from_mapping(MLP), Options(out=tmp_path / "run"))
+        1,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), load_config_from_dict(MLP), StartOptions(out=tmp_path / "run")
+        ),
     )
     assert in_time == [True], "the loop went on while the file stood still"
     assert len(step_losses(tmp_path / "run")) == 30
@@ -64,16 +70,16 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
 def test_late_writes_of_a_lost_node_do_not_reach_the_metrics_file(tmp_path):
     """Its pages go to the old places of the file that it had open."""
     path = tmp_path / "metrics.jsonl"
-    with Recorder(path) as recorder:
+    with MetricsWriter(path) as recorder:
         for step in range(1, 6):
             recorder.write("step", step)
     late = os.open(path, os.O_WRONLY)
-    with Recorder(path, attempt=2, step=3) as recorder:
-        assert [line["step"] for line in jsonl.read(path)] == [1, 2, 3]
+    with MetricsWriter(path, attempt=2, step=3) as recorder:
+        assert [line["step"] for line in jsonl.read_jsonl(path)] == [1, 2, 3]
         os.pwrite(late, b"x" * 3000, 100)
         recorder.write("step", 4)
     os.close(late)
-    assert [(line["attempt"], line["step"]) for line in jsonl.read(path)] == [
+    assert [(line["attempt"], line["step"]) for line in jsonl.read_jsonl(path)] == [
         (1, 1), (1, 2), (1, 3), (2, 4),
     ]  # fmt: skip
     assert os.listdir(tmp_path) == ["metrics.jsonl"]
@@ -85,28 +91,28 @@ def test_a_job_that_lost_the_lease_adds_no_line_to_the_new_metrics_file(tmp_path
 
     def hold():
         if lost:
-            raise ClaimLost("planted")
+            raise LeaseLostError("planted")
 
-    first = Recorder(path, hold=hold)
+    first = MetricsWriter(path, check_lease=hold)
     first.write("step", 1)
-    with Recorder(path, attempt=2, step=1) as second:
+    with MetricsWriter(path, attempt=2, step=1) as second:
         lost.append(True)
-        with pytest.raises(ClaimLost):
+        with pytest.raises(LeaseLostError):
             first.write("step", 2)
-        with pytest.raises(ClaimLost):
-            Recorder(path, hold=hold)
+        with pytest.raises(LeaseLostError):
+            MetricsWriter(path, check_lease=hold)
         second.write("step", 2)
-    assert [(line["attempt"], line["step"]) for line in jsonl.read(path)] == [(1, 1), (2, 2)]
+    assert [(line["attempt"], line["step"]) for line in jsonl.read_jsonl(path)] == [(1, 1), (2, 2)]
 
 
 def test_the_final_status_is_written_on_a_full_disk(tmp_path, monkeypatch):
     run = run_folder.RunFolder(tmp_path)
-    run.begin(None, {})
+    run.start_attempt(None, {})
 
     def full(path, data):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(run_folder, "write_durably", full)
-    run.end("complete", 120, 0, 1.0, 0)
+    monkeypatch.setattr(run_folder, "write_atomic", full)
+    run.write_final_status("complete", 120, 0, 1.0, 0)
     status = read_status(tmp_path)
     assert (status.state, status.step, status.exit_code) == ("complete", 120, 0)

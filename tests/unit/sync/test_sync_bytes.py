@@ -24,11 +24,11 @@ from hpctrain.sync import (
     SlowMo,
 )
 from hpctrain.sync.config import RuleTable
-from hpctrain.sync.gossip_mixing import mixing_matrix
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.gossip_mixing import build_mixing_matrix
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.sync_schedule import Elapsed
+from hpctrain.sync.sync_schedule import ElapsedProgress
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -44,7 +44,7 @@ def links(graph: str) -> Sent:
     """Expect one vector per neighbour on another node in each synchronization round."""
 
     def sent(node_of: list[int]) -> float:
-        weights = mixing_matrix(graph, len(node_of), 0)  # type: ignore[arg-type]
+        weights = build_mixing_matrix(graph, len(node_of), 0)  # type: ignore[arg-type]
         nodes = np.array(node_of)
         return float(((weights > 0) & (nodes[:, None] != nodes)).sum())
 
@@ -64,24 +64,24 @@ def ring(node_of: list[int]) -> float:
     return crossing * (size - 1) / size
 
 
-def whole(times: int) -> Sent:
+def full_vectors(times: int) -> Sent:
     return lambda node_of: times * max(node_of)
 
 
 RULES: dict[str, tuple[RuleTable, Sent]] = {
-    "leader": (Leader(every=1), whole(1)),
-    "average": (Average(every=1), whole(2)),
-    "grawa": (Average(every=1, weights="inverse_gradient_norm"), whole(2)),
-    "slowmo": (Average(every=1, outer=SlowMo()), whole(2)),
-    "diloco": (Average(every=1, outer=Nesterov()), whole(2)),
-    "elastic": (Elastic(every=1), whole(2)),
-    "gossip, full": (Gossip(graph="full"), whole(2)),
+    "leader": (Leader(every=1), full_vectors(1)),
+    "average": (Average(every=1), full_vectors(2)),
+    "grawa": (Average(every=1, weights="inverse_gradient_norm"), full_vectors(2)),
+    "slowmo": (Average(every=1, outer=SlowMo()), full_vectors(2)),
+    "diloco": (Average(every=1, outer=Nesterov()), full_vectors(2)),
+    "elastic": (Elastic(every=1), full_vectors(2)),
+    "gossip, full": (Gossip(graph="full"), full_vectors(2)),
     "gossip, ring": (Gossip(graph="ring"), links("ring")),
     "gossip, one peer": (Gossip(graph="one_peer"), links("one_peer")),
 }
 
 
-def rule_of(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel, RuleContext]:
+def build_rule(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel, RuleContext]:
     single = isinstance(config, Qsparse) or getattr(config, "wire_dtype", "native") != "native"
     dtype = torch.float32 if single else torch.float64
     module = nn.Linear(n, 1, bias=False, dtype=dtype)
@@ -90,16 +90,16 @@ def rule_of(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel, R
     flat.grads_P.fill_(1.0)
     alone = comm.split(comm.rank, 0)
     assert alone is not None
-    payload = TravellingVector(flat, {}, alone)
+    payload = SyncPayload(flat, {}, alone)
     members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, payload.size)
     return flat, RuleContext(members, payload, flat.grad_norm)
 
 
-def sent_by_a_meeting(config: RuleTable, node_of: list[int], n: int) -> int:
+def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
     def body(comm: Communicator) -> int:
-        _, context = rule_of(config, comm, n)
+        _, context = build_rule(config, comm, n)
         rule = config.build(context)  # type: ignore[attr-defined]
-        at = StepInfo(Elapsed(1, 0.0), 0.1, 1.0, 1)
+        at = StepInfo(ElapsedProgress(1, 0.0), 0.1, 1.0, 1)
         rule.observe(at)
         before = comm.ledger.bytes_sent_inter
         rule.meet(at, context.payload.pack())
@@ -113,7 +113,7 @@ def sent_by_a_meeting(config: RuleTable, node_of: list[int], n: int) -> int:
 def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
     config, sent = RULES[name]
     config = config.model_copy(update={"measure_every": 0} if "gossip" in name else {})
-    short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
+    short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
     assert long - short == sent(node_of) * (LONG - SHORT) * 8
     assert short - sent(node_of) * SHORT * 8 < 512
 
@@ -121,8 +121,8 @@ def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
     rule, chunks = Average(every=1, wire_dtype="int4"), 16
-    short, long = (sent_by_a_meeting(rule, node_of, chunks * n * CHUNK) for n in (1, 2))
-    assert long - short == whole(2)(node_of) * chunks * (SCALE_BYTES + CODE_BYTES)
+    short, long = (bytes_per_round(rule, node_of, chunks * n * CHUNK) for n in (1, 2))
+    assert long - short == full_vectors(2)(node_of) * chunks * (SCALE_BYTES + CODE_BYTES)
 
 
 @pytest.mark.parametrize("form", ["direction", "projection"])
@@ -130,7 +130,7 @@ def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
 def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
     """An all-to-all, an all-gather, and for the projection an average."""
     config = FedAware(every=1, form=form)  # type: ignore[arg-type]
-    short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
+    short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
     average = 2 * max(node_of) if form == "projection" else 0
     vectors = pieces(node_of) + ring(node_of) + average
     assert long - short == vectors * (LONG - SHORT) * 8
@@ -140,7 +140,7 @@ def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
 def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
     """Every replica's picked entries pass all edges of a ring but one, 4 bytes each."""
     config, rows = Qsparse(every=1, density=0.1), ring(node_of) * len(node_of)
-    short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
+    short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
     assert long - short == rows * (LONG - SHORT) // 10 * 4
     assert short - rows * (SHORT // 10 * 4 + HEADER_BYTES) < 256
 
@@ -157,11 +157,11 @@ def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> Non
 
     def body(n: int) -> Callable[[Communicator], tuple[int, float]]:
         def ranked(comm: Communicator) -> tuple[int, float]:
-            _, context = rule_of(config, comm, n)
+            _, context = build_rule(config, comm, n)
             rule = config.build(context)  # type: ignore[attr-defined]
             before = comm.ledger.bytes_sent_inter
             for step in range(1, 9):  # one exchange is asked for every two steps
-                rule.observe(StepInfo(Elapsed(step, 0.0), 0.1, 1.0 + comm.rank, 1))
+                rule.observe(StepInfo(ElapsedProgress(step, 0.0), 0.1, 1.0 + comm.rank, 1))
                 comm.barrier()
             tally = rule.tally()
             return comm.ledger.bytes_sent_inter - before, tally.get("pulls", tally.get("exchanges"))

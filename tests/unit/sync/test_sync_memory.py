@@ -10,28 +10,28 @@ from torch import nn
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
-from hpctrain.sync.leader_score import TrainLoss
-from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.leader_score import TrainLossScore
+from hpctrain.sync.payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.rule_chain import NamedRule, Rules
-from hpctrain.sync.sync_schedule import Elapsed
+from hpctrain.sync.rule_chain import NamedRule, RuleChain
+from hpctrain.sync.sync_schedule import ElapsedProgress
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def running(comm, module, config, group_of=None):
+def build_rule(comm, module, config, group_of=None):
     """Return a rule over single-rank replicas, and its payload."""
     flat = FlatModel(module)
-    payload = TravellingVector(flat, {}, comm.split_by(range(comm.size)), config.buffers)
+    payload = SyncPayload(flat, {}, comm.split_by(range(comm.size)), config.buffers)
     members = ReplicaGroup(comm, range(comm.size), group_of or [0] * comm.size, payload.size)
     return config.build(RuleContext(members, payload, flat.grad_norm)), payload
 
 
-def take_back(rule, first, payload):
+def restore_from(rule, first, payload):
     """Load the first rule's checkpoint state into the other rule."""
     first.finish_pending()
-    saved = Rules([NamedRule("0", first, payload)]).state()
-    Rules([NamedRule("0", rule, payload)]).load_state(saved)
+    saved = RuleChain([NamedRule("0", first, payload)]).state()
+    RuleChain([NamedRule("0", rule, payload)]).load_state(saved)
 
 
 @torch.no_grad()
@@ -47,22 +47,24 @@ def step(rule, payload, elapsed, loss=1.0, lr=0.1):
 def test_a_period_in_seconds_restarts_at_every_launch():
     def body(comm):
         config = Average(every=10, unit="seconds")
-        first, payload = running(comm, nn.Linear(1, 1), config)
-        assert step(first, payload, Elapsed(50, 0.0, seconds=500.0))
-        again, payload = running(comm, nn.Linear(1, 1), config)
-        take_back(again, first, payload)
-        return [step(again, payload, Elapsed(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)]
+        first, payload = build_rule(comm, nn.Linear(1, 1), config)
+        assert step(first, payload, ElapsedProgress(50, 0.0, seconds=500.0))
+        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        restore_from(again, first, payload)
+        return [
+            step(again, payload, ElapsedProgress(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)
+        ]
 
     assert run_threads(2, body) == [[False, True, False]] * 2
 
 
 def test_replicas_sync_at_once_after_a_change_of_the_unit():
     def body(comm):
-        first, payload = running(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
-        assert step(first, payload, Elapsed(500, 0.0, seconds=7200.0))
-        again, payload = running(comm, nn.Linear(1, 1), Average(every=10))
-        take_back(again, first, payload)
-        return [step(again, payload, Elapsed(number, 0.0)) for number in (501, 502, 511)]
+        first, payload = build_rule(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
+        assert step(first, payload, ElapsedProgress(500, 0.0, seconds=7200.0))
+        again, payload = build_rule(comm, nn.Linear(1, 1), Average(every=10))
+        restore_from(again, first, payload)
+        return [step(again, payload, ElapsedProgress(number, 0.0)) for number in (501, 502, 511)]
 
     assert run_threads(2, body) == [[True, False, True]] * 2
 
@@ -85,10 +87,10 @@ def test_replicas_sync_at_once_after_a_change_of_the_unit():
 )
 def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fits):
     def body(comm):
-        first, again = (running(comm, nn.Linear(2, 1), config) for config in (before, after))
-        saved = Rules([NamedRule(before.kind, *first)]).state()
-        Rules([NamedRule(after.kind, *again)]).load_state(saved)
-        step(*again, Elapsed(50, 0.0))
+        first, again = (build_rule(comm, nn.Linear(2, 1), config) for config in (before, after))
+        saved = RuleChain([NamedRule(before.kind, *first)]).state()
+        RuleChain([NamedRule(after.kind, *again)]).load_state(saved)
+        step(*again, ElapsedProgress(50, 0.0))
 
     with nullcontext() if fits else pytest.raises(RankError, match=f'rule "{after.kind}" rem'):
         run_threads(2, body)
@@ -97,21 +99,23 @@ def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fit
 def test_leader_with_drip_resumes_from_before_the_first_election():
     def body(comm):
         config = Leader(every=3, drip=0.5)
-        first, payload = running(comm, nn.Linear(1, 1), config)
-        step(first, payload, Elapsed(1, 0.0))
-        again, payload = running(comm, nn.Linear(1, 1), config)
-        take_back(again, first, payload)
-        return [step(again, payload, Elapsed(n, 0.0)) for n in (2, 3)]
+        first, payload = build_rule(comm, nn.Linear(1, 1), config)
+        step(first, payload, ElapsedProgress(1, 0.0))
+        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        restore_from(again, first, payload)
+        return [step(again, payload, ElapsedProgress(n, 0.0)) for n in (2, 3)]
 
     assert run_threads(2, body) == [[False, True]] * 2
 
 
 def test_asynchronous_replicas_break_ties_alike():
     def body(comm):
-        rule, payload = running(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
+        rule, payload = build_rule(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
         leaders = []
         for total in range(1, 9):
-            assert step(rule, payload, Elapsed(total * (1 + comm.rank), 0.0, total), loss=0.0)
+            assert step(
+                rule, payload, ElapsedProgress(total * (1 + comm.rank), 0.0, total), loss=0.0
+            )
             leaders.append(rule.tally()["leader"])
         return leaders
 
@@ -126,12 +130,12 @@ def test_replicas_with_unequal_learning_rates_agree_after_a_round():
         module = nn.Linear(1, 1)
         nn.init.constant_(module.weight, 1.0)
         config = Average(every=2, adapt="diversity", outer=SlowMo(momentum=0.5))
-        rule, payload = running(comm, module, config)
+        rule, payload = build_rule(comm, module, config)
         met = []
         for number in range(1, 40):
             module.weight.data -= 0.1 * (1 + comm.rank)
             lr = 0.1 * (1 + comm.rank * (number % 3))
-            if step(rule, payload, Elapsed(number, 0.0), lr=lr):
+            if step(rule, payload, ElapsedProgress(number, 0.0), lr=lr):
                 met.append((number, float(module.weight.detach())))
         return met
 
@@ -139,17 +143,17 @@ def test_replicas_with_unequal_learning_rates_agree_after_a_round():
     assert first == second
 
 
-def moved_by(config, rates):
+def positions_after_rounds(config, rates):
     """Return one replica's position after each round, for a constant gradient of 1."""
 
     def body(comm):
         module = nn.Linear(1, 1, bias=False, dtype=torch.float64)
         nn.init.zeros_(module.weight)
-        rule, payload = running(comm, module, config)
+        rule, payload = build_rule(comm, module, config)
         met = []
         for number, lr in enumerate(rates, start=1):
             module.weight.data -= lr
-            if step(rule, payload, Elapsed(number, 0.0), lr=lr):
+            if step(rule, payload, ElapsedProgress(number, 0.0), lr=lr):
                 met.append((number, float(module.weight.detach())))
         return met
 
@@ -158,7 +162,9 @@ def moved_by(config, rates):
 
 def test_slowmo_uses_the_mean_learning_rate_of_the_round():
     """A round of 0.4 in all, after one that ends in a short batch: 0.1 * (1 + 0.5 * 1) * 4."""
-    first, second = moved_by(Average(every=4, outer=SlowMo()), [0.13, 0.13, 0.13, 0.01] + 4 * [0.1])
+    first, second = positions_after_rounds(
+        Average(every=4, outer=SlowMo()), [0.13, 0.13, 0.13, 0.01] + 4 * [0.1]
+    )
     assert first[1] == pytest.approx(-0.4)
     assert second[1] == pytest.approx(-0.4 - 0.6)
 
@@ -166,13 +172,15 @@ def test_slowmo_uses_the_mean_learning_rate_of_the_round():
 @pytest.mark.parametrize("rates", [[0.0, 0.0, 0.1, 0.1, 0.0, 0.0], [0.0] * 6])
 @pytest.mark.parametrize("keys", [{"outer": SlowMo()}, {"adapt": "diversity"}], ids=str)
 def test_rounds_at_zero_learning_rate_change_nothing(keys, rates):
-    met = dict(moved_by(Average(every=2, **keys), rates))
+    met = dict(positions_after_rounds(Average(every=2, **keys), rates))
     assert [met[2], met[4], met[6]] == pytest.approx([0.0, -sum(rates), -sum(rates)])
 
 
 def test_a_warm_up_does_not_shorten_the_rounds_after_it():
     rates = [0.01 * min(number, 10) for number in range(1, 41)]
-    rounds = [number for number, _ in moved_by(Average(every=4, adapt="diversity"), rates)]
+    rounds = [
+        number for number, _ in positions_after_rounds(Average(every=4, adapt="diversity"), rates)
+    ]
     assert rounds == list(range(4, 41, 4))
 
 
@@ -181,11 +189,11 @@ def test_the_centre_restarts_at_the_average_after_regrouping(config):
     """Same world size: each rank had half of its group's centre, and gets a quarter of the new."""
 
     def body(comm):
-        first, payload = running(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
+        first, payload = build_rule(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
         module = nn.Linear(2, 4)
         nn.init.constant_(module.weight, comm.rank)
-        again, _ = running(comm, module, config)
-        take_back(again, first, payload)
+        again, _ = build_rule(comm, module, config)
+        restore_from(again, first, payload)
         return float(again.centre.gather()[0])
 
     assert run_threads(4, body) == [1.5] * 4
@@ -199,12 +207,12 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
         module = nn.Linear(2, 1)
         nn.init.constant_(module.weight, 1.0)
         groups = ([0, 0, 1, 1], [0, 1, 0, 1])
-        rules = [running(comm, module, config, group_of) for group_of in groups]
+        rules = [build_rule(comm, module, config, group_of) for group_of in groups]
         for number in range(1, 9):
             if number == 5:
-                take_back(rules[1][0], *rules[0])
+                restore_from(rules[1][0], *rules[0])
             module.weight.data += 0.1 * (1 + comm.rank)
-            step(*rules[number > 4], Elapsed(number, 0.0))
+            step(*rules[number > 4], ElapsedProgress(number, 0.0))
         return module.weight.tolist()
 
     result = run_threads(4, body)
@@ -214,12 +222,12 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
 def test_an_old_leader_pulls_nobody_after_regrouping():
     def body(comm):
         config = Leader(every=4, drip=0.5)
-        first, payload = running(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
-        assert step(first, payload, Elapsed(4, 0.0))
-        again, payload = running(comm, nn.Linear(1, 1), config)
-        take_back(again, first, payload)
+        first, payload = build_rule(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
+        assert step(first, payload, ElapsedProgress(4, 0.0))
+        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        restore_from(again, first, payload)
         before = payload.pack().clone()
-        step(again, payload, Elapsed(5, 0.0))
+        step(again, payload, ElapsedProgress(5, 0.0))
         return torch.equal(payload.pack(), before)
 
     assert run_threads(4, body) == [True] * 4
@@ -228,9 +236,9 @@ def test_an_old_leader_pulls_nobody_after_regrouping():
 @pytest.mark.parametrize(("group_of", "leaders"), [([0, 0], {1}), ([0, 1], {None})])
 def test_only_a_leader_of_all_replicas_is_named_in_evaluations(group_of, leaders):
     def body(comm):
-        rule, payload = running(comm, nn.Linear(1, 1), Leader(every=1), group_of)
-        step(rule, payload, Elapsed(1, 0.0), loss=2.0 - comm.rank)
-        return Rules([NamedRule("0", rule, payload)]).leader
+        rule, payload = build_rule(comm, nn.Linear(1, 1), Leader(every=1), group_of)
+        step(rule, payload, ElapsedProgress(1, 0.0), loss=2.0 - comm.rank)
+        return RuleChain([NamedRule("0", rule, payload)]).leader
 
     assert set(run_threads(2, body)) == leaders
 
@@ -242,7 +250,7 @@ def test_a_replica_averages_its_buffers_in_one_allreduce():
             buffer.fill_(comm.rank)
         sums, allreduce = [], comm.allreduce
         comm.allreduce = lambda vector, *how: sums.append(allreduce(vector, *how))
-        TravellingVector(FlatModel(module), {}, comm).level()
+        SyncPayload(FlatModel(module), {}, comm).average_buffers()
         return len(sums), module[0].running_mean.tolist(), module[1].running_var.tolist()
 
     assert run_threads(2, body) == [(1, [0.5] * 2, [0.5] * 3)] * 2
@@ -255,8 +263,8 @@ def test_an_attention_mask_is_not_synchronized(config):
     def body(comm):
         module = nn.Linear(2, 1)
         module.register_buffer("mask", mask.clone())
-        step(*running(comm, module, config), Elapsed(1, 0.0))
-        return torch.equal(module.mask, mask)
+        step(*build_rule(comm, module, config), ElapsedProgress(1, 0.0))
+        return torch.equal(module.on_dropout, mask)
 
     assert run_threads(2, body) == [True, True]
 
@@ -265,16 +273,16 @@ def test_an_attention_mask_is_not_synchronized(config):
 def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
     def body(comm):
         layer = nn.BatchNorm1d(1)
-        rule, payload = running(comm, layer, Downpour(every=10))
+        rule, payload = build_rule(comm, layer, Downpour(every=10))
         samples = torch.Generator().manual_seed(comm.rank)
         turns_here = 1 if comm.rank else turns
         variances = []
         for number in range(1, 1 + 80 // turns_here):
             layer(0.1 * torch.randn(64, 1, generator=samples))
-            step(rule, payload, Elapsed(number, 0.0))
+            step(rule, payload, ElapsedProgress(number, 0.0))
             variances.append(float(layer.running_var))
             for _ in range(1, turns_here):
-                comm.yield_turn()
+                comm.yield_to_other_ranks()
         return min(variances)
 
     assert min(run_threads(2, body)) > 0.007  # of 0.01
@@ -282,20 +290,20 @@ def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
 
 def test_a_score_keeps_its_losses_to_the_last_bit():
     def body(comm):
-        first, later = TrainLoss(comm, 3), TrainLoss(comm, 3)
+        first, later = TrainLossScore(comm, 3), TrainLossScore(comm, 3)
         for loss in (1 / 3, 0.1, 2 / 7, 5 / 11):
-            first.observe(loss, 7)
+            first.record_loss(loss, 7)
         later.load_state(first.state())
-        return first.value() == later.value()
+        return first.compute_score() == later.compute_score()
 
     assert run_threads(1, body) == [True]
 
 
 def test_the_leader_is_restored_until_the_next_election():
     def body(comm):
-        first, again = (running(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
-        step(*first, Elapsed(4, 0.0), loss=2.0 - comm.rank)
-        take_back(again[0], *first)
-        return first[0].tally() == again[0].tally(), Rules([NamedRule("0", *again)]).leader
+        first, again = (build_rule(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
+        step(*first, ElapsedProgress(4, 0.0), loss=2.0 - comm.rank)
+        restore_from(again[0], *first)
+        return first[0].tally() == again[0].tally(), RuleChain([NamedRule("0", *again)]).leader
 
     assert run_threads(2, body) == [(True, 1)] * 2

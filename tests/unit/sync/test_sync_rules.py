@@ -26,7 +26,9 @@ def test_rules_match_their_textbook_formulas(name, size):
 
 @pytest.mark.parametrize("size", [2, 3, 8])
 def test_two_levels(size):
-    run_threads(size, rules.two_levels, node_of=[rank // 2 for rank in range(size)])
+    run_threads(
+        size, rules.two_level_averaging_equals_textbook, node_of=[rank // 2 for rank in range(size)]
+    )
 
 
 @pytest.mark.parametrize("name", rules.CASES)
@@ -45,7 +47,7 @@ def test_a_restored_rule_continues_identically(name):
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 1, 2], [0, 0, 1, 1], [0, 1, 2, 3, 4, 5, 6, 7]])
 def test_an_int4_average_is_quantized_between_nodes(node_of):
     rule, size = Average(every=3, wire_dtype="int4"), len(node_of)
-    case = rules.Case(rule, rules.in_four_bits(node_of), dtype=torch.float32)
+    case = rules.Case(rule, rules.int4_average(node_of), dtype=torch.float32)
     run_threads(size, lambda comm: rules.equals_textbook(comm, case), node_of=node_of)
     run_threads(
         size, lambda comm: rules.state_continues_bitwise(comm, rule, case.dtype), node_of=node_of

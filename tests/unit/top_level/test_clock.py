@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hpctrain.clock import Clock
-from hpctrain.config.loader import from_mapping
+from hpctrain.clock import TrainingClock
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 
 
 def train(folder, ranks, tree):
     """Train for the configured length, resuming from the folder's checkpoint if any."""
-    loaded = from_mapping(
+    loaded = load_config_from_dict(
         {
             "data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.01},
             "batch": {"batch_global": 64}, "evaluate": {"every_epochs": 0},
@@ -24,8 +24,10 @@ def train(folder, ranks, tree):
         }
         | tree
     )  # fmt: skip
-    options = Options(out=folder, resume="auto")
-    return run_threads(ranks, lambda comm: run_on(World(comm), loaded, options), only_waits=True)[0]
+    options = StartOptions(out=folder, resume="auto")
+    return run_threads(
+        ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
+    )[0]
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
@@ -42,22 +44,25 @@ def test_asynchronous_sample_count_survives_a_change_of_world_size(tmp_path, bef
 def test_a_legacy_clock_without_summed_samples_resumes():
     """Release 0.1.0 stored a rank's steps and samples, or their mean over ranks."""
     local = Placed(torch.tensor([12.0, 190.0], dtype=torch.float64), "per_rank", "mean")
-    clock = Clock(1000, 4000, None, own_pace=True)
+    clock = TrainingClock(1000, 4000, None, asynchronous=True)
     clock.load_state(State({"own": local}, {"step": 10, "samples": 640}))
-    assert (clock.own_step, clock.samples) == (12, 640)
+    assert (clock.local_step, clock.samples) == (12, 640)
     clock.advance(64, 16)
-    clock.follow(4 * clock.own_step, 4 * clock.own_samples, 4)
+    clock.update_from_totals(4 * clock.local_step, 4 * clock.local_samples, 4)
     assert (clock.step, clock.samples) == (13, 704)
 
 
 def test_a_synchronous_run_resumes_asynchronously():
-    together, apart = Clock(1000, 4000, None), Clock(1000, 4000, None, own_pace=True)
+    together, apart = (
+        TrainingClock(1000, 4000, None),
+        TrainingClock(1000, 4000, None, asynchronous=True),
+    )
     together.advance(64, 16)
     apart.load_state(together.state())
-    again = Clock(1000, 4000, None, own_pace=True)
+    again = TrainingClock(1000, 4000, None, asynchronous=True)
     apart.advance(64, 16)
     again.load_state(apart.state())
-    again.follow(4 * again.own_step, 4 * again.own_samples, 4)
+    again.update_from_totals(4 * again.local_step, 4 * again.local_samples, 4)
     assert (again.step, again.samples) == (2, 128)
 
 

@@ -8,27 +8,27 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.units import (
-    clock_text,
-    limit_seconds,
-    memory_text,
-    option_seconds,
-    seconds,
-    size_text,
-    time_text,
+    format_duration,
+    format_hms,
+    format_memory,
+    format_size,
+    parse_duration_option,
+    parse_seconds,
+    parse_walltime,
 )
 
 
 def test_sizes_are_formatted():
-    texts = [size_text(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
+    texts = [format_size(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
     assert texts == ["0 B", "999 B", "1 kB", "12.3 MB", "1,500 TB", "-"]
-    assert [memory_text(n) for n in (8, 1 << 20, 3.5 * 2**40)] == ["8 B", "1 MiB", "3.5 TiB"]
+    assert [format_memory(n) for n in (8, 1 << 20, 3.5 * 2**40)] == ["8 B", "1 MiB", "3.5 TiB"]
 
 
 def test_durations_are_formatted():
-    texts = [time_text(s) for s in (5e6, 9000, 600, 90, 35.2, 0.0042, 12e-6, 0, float("nan"))]
+    texts = [format_duration(s) for s in (5e6, 9000, 600, 90, 35.2, 0.0042, 12e-6, 0, float("nan"))]
     assert texts == ["57.9 d", "2.5 h", "10 min", "90 s", "35.2 s", "4.2 ms", "12 us", "0 s", "-"]
-    assert [clock_text(3725.4), clock_text(180_000)] == ["01:02:05", "50:00:00"]
-    assert [clock_text(s, days=True) for s in (3600, 180_000)] == ["01:00:00", "2-02:00:00"]
+    assert [format_hms(3725.4), format_hms(180_000)] == ["01:02:05", "50:00:00"]
+    assert [format_hms(s, days=True) for s in (3600, 180_000)] == ["01:00:00", "2-02:00:00"]
 
 
 @pytest.mark.parametrize(
@@ -46,19 +46,19 @@ def test_durations_are_formatted():
     ],
 )
 def test_durations_are_parsed(value, expected):
-    assert seconds(value) == expected
+    assert parse_seconds(value) == expected
 
 
 @pytest.mark.parametrize("value", ["", "ten", "-5", -5, "5 weeks", "10:30", True, None])
 def test_invalid_durations_are_rejected(value):
     with pytest.raises(ValueError, match=f'"{value}" is not a duration; write 90, "90s"'):
-        seconds(value)
+        parse_seconds(value)
     with pytest.raises(UsageError, match=f"^--limit {value}: "):
-        option_seconds("--limit", value)
+        parse_duration_option("--limit", value)
 
 
 def test_scheduler_walltimes_are_parsed():
     texts = ["1-02:03:04", "2:03:04", "5:00", "1-02", "1-02:30"]
-    assert [limit_seconds(text) for text in texts] == [93_784, 7384, 300, 93_600, 95_400]
+    assert [parse_walltime(text) for text in texts] == [93_784, 7384, 300, 93_600, 95_400]
     with pytest.raises(ValueError, match="UNLIMITED"):
-        limit_seconds("UNLIMITED")
+        parse_walltime("UNLIMITED")

@@ -6,13 +6,13 @@ import pytest
 from recorded import lines
 from trained import trained
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.sync.replicas import Replicas
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.control_plane import EVERY, Agreement
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.sync.replicas import ReplicaLayout
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, ControlPlane
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import Maxima, Sums
+from hpctrain.transport.control_message import MaxStats, SumStats
 from hpctrain.transport.threads import run_threads
 
 STEPS, ASKED_AT, STOP = 200, 100, 3
@@ -20,15 +20,15 @@ STEPS, ASKED_AT, STOP = 200, 100, 3
 
 def told(comm: Communicator, step_s: float) -> tuple[int, float, list[int]]:
     """Step at which a stop that rank 1 was asked for is heard, all losses, steps of their sums."""
-    agreement = Agreement(comm, Replicas.make(comm, range(comm.size)))
+    agreement = ControlPlane(comm, ReplicaLayout.from_assignment(comm, range(comm.size)))
     heard_at, losses, steps = 0, 0.0, []
     for step in range(1, STEPS + 1):
         asked = comm.rank == 1 and step >= ASKED_AT
         code = STOP if asked else 0
-        maxima = Maxima(code, seconds=step * step_s + comm.rank / 100)
-        agreement.start(Sums(loss=1.0), maxima)
-        agreement.wait()
-        news = agreement.take_reduced(step, done=step == STEPS)
+        maxima = MaxStats(code, seconds=step * step_s + comm.rank / 100)
+        agreement.start_allreduce(SumStats(loss=1.0), maxima)
+        agreement.wait_for_replica()
+        news = agreement.collect_reduced(step, done=step == STEPS)
         if news.sums:
             losses += news.sums.loss
             steps.append(step)
@@ -38,14 +38,14 @@ def told(comm: Communicator, step_s: float) -> tuple[int, float, list[int]]:
     return heard_at, losses, steps
 
 
-@pytest.mark.parametrize(("step_s", "late"), [(0.001, 2 * EVERY), (1.0, 6), (60.0, 2)])
+@pytest.mark.parametrize(("step_s", "late"), [(0.001, 2 * REDUCE_EVERY_STEPS), (1.0, 6), (60.0, 2)])
 def test_a_stop_reaches_all_replicas_within_seconds_or_two_steps(step_s, late):
     found = run_threads(3, lambda comm: told(comm, step_s))
     assert len(set(map(str, found))) == 1, "equal on all ranks"
     heard_at, losses, steps = found[0]
     assert ASKED_AT < heard_at <= ASKED_AT + late
     assert losses == 3 * STEPS, "the sums keep their pace, whatever a step takes"
-    assert steps == [*range(2 * EVERY, STEPS, EVERY), STEPS]
+    assert steps == [*range(2 * REDUCE_EVERY_STEPS, STEPS, REDUCE_EVERY_STEPS), STEPS]
 
 
 APART = {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 4}]}
@@ -69,8 +69,10 @@ def test_what_replicas_said_before_a_stop_is_in_the_record_after_it(left_at, tmp
     config = tree(40, **APART, checkpoint=checkpoint)
     whole = trained(config, [0, 1])
     run = whole.left_at(left_at, tmp_path / "run")
-    options = Options(out=run, resume="auto")
-    run_threads(2, lambda comm: run_on(World(comm), from_mapping(config), options))
+    options = StartOptions(out=run, resume="auto")
+    run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(config), options)
+    )
 
     def told(folder):
         return [(line["step"], line["loss"], line["accuracy"]) for line in lines(folder)]

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.custom_loop.track import tracked
+from hpctrain.custom_loop.track import get_or_create_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
 from hpctrain.trainer import cpu_affinity
-from hpctrain.trainer.cpu_affinity import find_cores
+from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 from hpctrain.transport.threads import run_threads
 
 ALL = set(range(8))
@@ -32,16 +32,18 @@ def test_idle_cores_are_told(family, own, share, remark, monkeypatch):
     monkeypatch.setattr(
         cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family=family)
     )
-    for found in run_threads(2, find_cores):
-        assert found.share == share
-        assert remark in found.remark
-        assert bool(found.remark) == bool(remark)
+    for found in run_threads(2, find_cpu_affinity):
+        assert found.rank_cores == share
+        assert remark in found.warning
+        assert bool(found.warning) == bool(remark)
 
 
 ENTRY_POINTS = {
     "attach": hpctrain.attach,
     "reconcile": lambda *given, comm: hpctrain.reconcile(*given, Average(), comm=comm),
-    "track and the callbacks": lambda *given, comm: tracked(*given, comm, lambda: False),
+    "track and the callbacks": lambda *given, comm: get_or_create_handle(
+        *given, comm, lambda: False
+    ),
 }
 
 
@@ -61,7 +63,7 @@ def test_a_custom_loop_hears_once_of_idle_cores(name, monkeypatch, capsys):
 
 def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
-    (found,) = run_threads(1, find_cores)
+    (found,) = run_threads(1, find_cpu_affinity)
     table = ImageFolder(train="x")
-    assert table.read_by(found.readers).workers == 7
-    assert ImageFolder(train="x", workers=3).read_by(found.readers).workers == 3
+    assert table.with_default_workers(found.loader_workers).workers == 7
+    assert ImageFolder(train="x", workers=3).with_default_workers(found.loader_workers).workers == 3

@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
-from hpctrain.config.loader import from_mapping
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -56,7 +56,7 @@ def tagged(outputs, targets):
 def module(monkeypatch):
     made = types.ModuleType("users")
     made.scores, made.text = scores, lambda outputs, targets: "good"
-    made.tagger, made.padded, made.tagged = lambda spec: Tagger(2, 3), padded, tagged
+    made.tagger, made.padded_length, made.tagged = lambda spec: Tagger(2, 3), padded, tagged
     made.filled = lambda items: tuple(part.clamp(min=0) for part in padded(items))
     made.rows = lambda: [(torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)]
     made.endless = lambda outputs, targets: {"endless": float("inf")}
@@ -70,10 +70,12 @@ def train(folder, ranks=1, steps=40, resume="never", lr=0.2, tables=None, **eval
         "evaluate": {"every_epochs": 0, "every_steps": 5} | evaluate,
         "record": {"progress": "none"},
     } | (tables or {})  # fmt: skip
-    loaded = from_mapping(tree)
+    loaded = load_config_from_dict(tree)
     outcomes = run_threads(
         ranks,
-        lambda comm: run_on(World(comm), loaded, Options(out=folder, resume=resume)),
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+        ),
         only_waits=True,
     )
     return outcomes[0], lines(folder, "eval")
@@ -81,7 +83,7 @@ def train(folder, ranks=1, steps=40, resume="never", lr=0.2, tables=None, **eval
 
 def test_metrics_do_not_depend_on_the_number_of_ranks(tmp_path, monkeypatch):
     beats = []
-    monkeypatch.setattr(Watchdog, "beat", lambda self, *place: beats.append(place))
+    monkeypatch.setattr(Watchdog, "mark_progress", lambda self, *place: beats.append(place))
     keys = {"metrics": "users:scores", "batch": 100}
     found = [train(tmp_path / str(n), n, 10, **keys)[0].results for n in (1, 3)]
     assert beats.count((10, "evaluate")) == 4 + 3 * 2, "each batch is read once"

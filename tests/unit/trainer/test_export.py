@@ -12,15 +12,15 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from hpctrain.analysis.evaluation import evaluate_run
+from hpctrain.analysis.evaluation import evaluate_checkpoint
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import HpctrainError
-from hpctrain.models.warm_start import start_from
+from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs.checkpoint import snapshot
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -45,7 +45,7 @@ def tied(spec: Spec) -> nn.Module:
 
 
 def held_out_loss(model: nn.Module, tree) -> float:
-    data = from_mapping(tree).run.data
+    data = load_config_from_dict(tree).run.data
     (sets,) = run_threads(1, lambda comm: data.load(comm, 0))
     inputs, targets = sets.test.batch(np.arange(len(sets.test)), 0)
     with torch.no_grad():
@@ -58,8 +58,10 @@ def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
     tree = MLP | {"model": {"kind": f"{__name__}:tied"}, "lr": {"base": 0.01}}
     if replicas:
         tree |= {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 7}]}
-    loaded = from_mapping(tree)
-    first, _ = run_threads(2, lambda comm: run_on(World(comm), loaded, Options(out=run)))
+    loaded = load_config_from_dict(tree)
+    first, _ = run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+    )
     model = Tied().double()
     model.load_state_dict(load_file(run / "model.safetensors"), strict=True)
     assert held_out_loss(model, tree) == pytest.approx(first.results["loss"], rel=1e-12)
@@ -68,7 +70,7 @@ def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
     assert len(modes) == 1, "who may read the record may read the model"
 
     (checkpoint,) = (run / "checkpoints").iterdir()
-    again = run_threads(2, lambda comm: evaluate_run(loaded, World(comm), run))
+    again = run_threads(2, lambda comm: evaluate_checkpoint(loaded, ProcessGroupInfo(comm), run))
     assert again[0].results == again[1].results
     for name, value in again[0].results.items():
         assert value == pytest.approx(first.results[name], rel=1e-12)
@@ -88,10 +90,12 @@ def test_any_number_of_ranks_measures_a_run_whose_settings_are_for_two(
         "topology": {"groups": [[0], [1]]}, "train": {"epochs": 0.01},
         "batch": {"kind": "adabatch", "batch_global": 2, "batch_max": 8},
     }  # fmt: skip
-    run, loaded = tmp_path / "run", from_mapping(tree)
-    first, _ = run_threads(2, lambda comm: run_on(World(comm), loaded, Options(out=run)))
-    three = lambda body: run_threads(3, lambda comm: body(World(comm)))[0]  # noqa: E731
-    monkeypatch.setattr("hpctrain.trainer.entrypoint.on_all_ranks", three)
+    run, loaded = tmp_path / "run", load_config_from_dict(tree)
+    first, _ = run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+    )
+    three = lambda body: run_threads(3, lambda comm: body(ProcessGroupInfo(comm)))[0]  # noqa: E731
+    monkeypatch.setattr("hpctrain.trainer.entrypoint.call_on_all_ranks", three)
     capsys.readouterr()
     assert run_command_line(["evaluate", str(run), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)["results"]
@@ -101,9 +105,9 @@ def test_any_number_of_ranks_measures_a_run_whose_settings_are_for_two(
 def test_a_run_starts_from_the_model_of_another(tmp_path, capsys, monkeypatch):
     def train(folder: str, **model):
         tree = MLP | {"model": {"kind": "mlp", "widths": [24]} | model, "train": {"steps": 3}}
-        loaded = from_mapping(tree | {"lr": {"base": 1e-12}})
-        options = Options(out=tmp_path / folder, resume="auto")
-        run_threads(2, lambda comm: run_on(World(comm), loaded, options))
+        loaded = load_config_from_dict(tree | {"lr": {"base": 1e-12}})
+        options = StartOptions(out=tmp_path / folder, resume="auto")
+        run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
         return load_file(tmp_path / folder / "model.safetensors")
 
     first = train("first")
@@ -114,8 +118,8 @@ def test_a_run_starts_from_the_model_of_another(tmp_path, capsys, monkeypatch):
     assert "4 of 4 tensors" in capsys.readouterr().err
     (tmp_path / "w.pt").unlink()
     train("second", start=str(tmp_path / "w.pt"))  # continued, it does not need the file
-    alone = lambda body: run_threads(1, lambda comm: body(World(comm)))[0]  # noqa: E731
-    monkeypatch.setattr("hpctrain.trainer.entrypoint.on_all_ranks", alone)
+    alone = lambda body: run_threads(1, lambda comm: body(ProcessGroupInfo(comm)))[0]  # noqa: E731
+    monkeypatch.setattr("hpctrain.trainer.entrypoint.call_on_all_ranks", alone)
     assert run_command_line(["evaluate", str(tmp_path / "second")]) == 0
 
 
@@ -135,12 +139,12 @@ def test_weights_that_do_not_fit_are_refused(tmp_path, content, wrong):
     elif content is not None:
         torch.save(content, path)
     with pytest.raises(HpctrainError, match=wrong):
-        start_from(nn.Linear(2, 2), path)
+        load_initial_weights(nn.Linear(2, 2), path)
 
 
 def test_what_is_new_and_what_is_left_over_is_said(tmp_path):
     torch.save({"weight": torch.ones(2, 2), "old": torch.ones(1)}, tmp_path / "w.pt")
-    text = start_from(module := nn.Linear(2, 2), tmp_path / "w.pt")
+    text = load_initial_weights(module := nn.Linear(2, 2), tmp_path / "w.pt")
     assert text.endswith("1 of 2 tensors; new: bias; not used: old")
     assert torch.equal(module.weight, torch.ones(2, 2))
 
@@ -150,7 +154,7 @@ def test_a_wrapped_model_starts_from_its_own_weights(tmp_path, wrapper):
     """As they are, and as DDP around it writes them."""
     module = nn.ModuleDict({"module": nn.Linear(2, 2)})
     torch.save({wrapper + n: t + 1 for n, t in module.state_dict().items()}, tmp_path / "w.pt")
-    assert start_from(module, tmp_path / "w.pt").endswith("2 of 2 tensors")
+    assert load_initial_weights(module, tmp_path / "w.pt").endswith("2 of 2 tensors")
 
 
 def test_a_disk_without_room_for_it_does_not_fail_a_complete_run(tmp_path, monkeypatch, capsys):
@@ -163,8 +167,10 @@ def test_a_disk_without_room_for_it_does_not_fail_a_complete_run(tmp_path, monke
 
     monkeypatch.setattr(snapshot, "save_file", save_file)
     tree = MLP | {"train": {"steps": 2}, "record": {"progress": "plain"}}
-    options = Options(out=tmp_path / "run")
-    (outcome,) = run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), options))
+    options = StartOptions(out=tmp_path / "run")
+    (outcome,) = run_threads(
+        1, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
+    )
     assert outcome.complete
     assert "could not be written (No space left on device)" in capsys.readouterr().out
     assert run_command_line(["export", str(tmp_path / "run")]) == 73

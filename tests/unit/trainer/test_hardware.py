@@ -13,14 +13,14 @@ from hpctrain.config_base import Train
 from hpctrain.errors import BackendError
 from hpctrain.state import Placed, State
 from hpctrain.trainer.device_setup import (
+    apply_numeric_settings,
+    check_same_gpu_model,
     choose_device,
-    choose_threads,
     describe_device,
-    numerics,
-    require_equal_gpus,
-    unused_speed,
+    set_thread_count,
+    suggest_gpu_speedups,
 )
-from hpctrain.trainer.rng_state import RandomState
+from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -33,7 +33,7 @@ def devices(monkeypatch):
 
     def _devices(wanted: str, seen, node_of=None, *, share: bool = False) -> list[str]:
         here = threading.local()
-        monkeypatch.setattr(gpu_assignment, "identities", lambda: list(seen[here.rank]))
+        monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(seen[here.rank]))
         monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
 
         def rank_program(comm):
@@ -58,7 +58,7 @@ def test_intel_gpus_are_refused_with_what_trains_on_the_processors(devices, monk
 
 
 def test_gpus_that_torch_does_not_see_are_told(devices, monkeypatch, capsys):
-    monkeypatch.setattr(gpu_assignment, "device_files", lambda: ["nvidia0", "nvidia1"])
+    monkeypatch.setattr(gpu_assignment, "list_gpu_device_files", lambda: ["nvidia0", "nvidia1"])
     assert devices("auto", [(), ()]) == ["cpu", "cpu"]
     assert capsys.readouterr().err.count("node0 has GPUs (nvidia0, nvidia1), and torch") == 1
 
@@ -112,7 +112,7 @@ def test_ranks_share_gpus_only_where_they_are_told_to(devices):
     ],
 )
 def test_a_gpu_is_known_by_what_it_is(monkeypatch, variables, uuids, names):
-    for name in gpu_assignment.VISIBLE:
+    for name in gpu_assignment.VISIBLE_DEVICES_ENVS:
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -122,7 +122,7 @@ def test_a_gpu_is_known_by_what_it_is(monkeypatch, variables, uuids, names):
         for uuid in uuids
     ]
     monkeypatch.setattr(torch.cuda, "get_device_properties", found.__getitem__)
-    assert gpu_assignment.identities() == names
+    assert gpu_assignment.visible_gpu_ids() == names
 
 
 def test_a_torch_without_uuids_asks_the_driver(monkeypatch):
@@ -132,7 +132,7 @@ def test_a_torch_without_uuids_asks_the_driver(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace())
     monkeypatch.setattr(torch.cuda, "_get_nvml_device_index", lambda index: index)
     monkeypatch.setattr(torch.cuda, "_raw_device_uuid_nvml", lambda: ["GPU-b"])
-    assert gpu_assignment.identities() == ["GPU-b"]
+    assert gpu_assignment.visible_gpu_ids() == ["GPU-b"]
 
 
 def test_gpus_that_torch_cannot_use_are_refused_with_the_remedy(monkeypatch):
@@ -142,12 +142,12 @@ def test_gpus_that_torch_cannot_use_are_refused_with_the_remedy(monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", too_old)
     with pytest.raises(BackendError, match=r"too old .* pip install torch .*/cu126"):
-        gpu_assignment.identities()
+        gpu_assignment.visible_gpu_ids()
 
 
 def test_a_rank_takes_the_gpu_beside_its_cores():
-    assert gpu_assignment.share_out([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
-    assert gpu_assignment.share_out([ALL[:2], ALL[1:2]], [[1], [0]]) == [
+    assert gpu_assignment.assign_gpus([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
+    assert gpu_assignment.assign_gpus([ALL[:2], ALL[1:2]], [[1], [0]]) == [
         0,
         0,
     ]  # who sees fewest is first
@@ -156,8 +156,10 @@ def test_a_rank_takes_the_gpu_beside_its_cores():
 def test_ranks_choose_by_the_cores_that_they_are_bound_to(monkeypatch):
     """As on Frontier, the first GPU is not plugged in beside the first cores."""
     here = threading.local()
-    monkeypatch.setattr(gpu_assignment, "identities", lambda: list(ALL))
-    monkeypatch.setattr(gpu_assignment, "cores_near", [[6, 7], [2, 3], [0, 1], [4, 5]].__getitem__)
+    monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(ALL))
+    monkeypatch.setattr(
+        gpu_assignment, "cores_near_gpu", [[6, 7], [2, 3], [0, 1], [4, 5]].__getitem__
+    )
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {2 * here.rank, 2 * here.rank + 1})
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
@@ -174,11 +176,11 @@ def test_ranks_choose_by_the_cores_that_they_are_bound_to(monkeypatch):
     [([0, 0], (0, 0), 3), ([0, 1, 1], (0, 0, 0), 2), ([0, 0], (0, 1), 0), ([0, 1, 2], None, 0)],
 )
 def test_ranks_that_share_a_gpu_beside_an_idle_one_are_refused(monkeypatch, used, node_of, idle):
-    monkeypatch.setattr(gpu_assignment, "identity", ALL.__getitem__)
-    monkeypatch.setattr(gpu_assignment, "identities", lambda: list(ALL))
+    monkeypatch.setattr(gpu_assignment, "gpu_id", ALL.__getitem__)
+    monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(ALL))
 
     def rank_program(comm):
-        gpu_assignment.require_apart(comm, torch.device("cuda", used[comm.rank]))
+        gpu_assignment.check_gpu_sharing(comm, torch.device("cuda", used[comm.rank]))
 
     if not idle:
         run_threads(len(used), rank_program, node_of=node_of)
@@ -200,7 +202,7 @@ def test_random_numbers_need_gpus_of_one_model(monkeypatch, names):
 
     def rank_program(comm):
         here.rank = comm.rank
-        require_equal_gpus(comm, torch.device("cuda", 0), "noise")
+        check_same_gpu_model(comm, torch.device("cuda", 0), "noise")
 
     if len(set(names)) == 1:
         run_threads(2, rank_program)
@@ -215,13 +217,13 @@ def test_a_run_on_a_gpu_is_told_what_it_leaves_unused(monkeypatch):
     capability = [(7, 0)]
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability[0])
     plain, gpu = Train(steps=1), torch.device("cuda", 0)
-    assert unused_speed(plain, torch.device("cpu")) is None
-    assert "bfloat16" not in unused_speed(plain, gpu)  # a V100 computes neither
+    assert suggest_gpu_speedups(plain, torch.device("cpu")) is None
+    assert "bfloat16" not in suggest_gpu_speedups(plain, gpu)  # a V100 computes neither
     capability[0] = (8, 0)
-    assert "bfloat16" in unused_speed(plain, gpu)
-    assert "train.compile" in unused_speed(plain, gpu)
-    assert unused_speed(Train(steps=1, precision="bfloat16", compile=True), gpu) is None
-    assert unused_speed(Train(steps=1, precision="tf32", compile=True), gpu) is None
+    assert "bfloat16" in suggest_gpu_speedups(plain, gpu)
+    assert "train.compile" in suggest_gpu_speedups(plain, gpu)
+    assert suggest_gpu_speedups(Train(steps=1, precision="bfloat16", compile=True), gpu) is None
+    assert suggest_gpu_speedups(Train(steps=1, precision="tf32", compile=True), gpu) is None
 
 
 @pytest.mark.parametrize(
@@ -241,7 +243,7 @@ def test_ranks_share_the_cores_that_several_may_use(monkeypatch, cores, threads)
 
     def rank_program(comm):
         here.rank = comm.rank
-        return choose_threads(None, comm)
+        return set_thread_count(None, comm)
 
     assert run_threads(len(cores), rank_program) == threads
 
@@ -253,10 +255,12 @@ def test_a_run_leaves_its_settings_to_none_after_it(monkeypatch):
 
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     before = settings()
-    with numerics(Train(steps=1, deterministic=True), torch.device("cpu"), fixed_shapes=True):
+    with apply_numeric_settings(
+        Train(steps=1, deterministic=True), torch.device("cpu"), fixed_shapes=True
+    ):
         torch.set_num_threads(before[1] + 1)
         assert settings() == (True, before[1] + 1, "highest", False)  # of convolutions, too
-    with numerics(
+    with apply_numeric_settings(
         Train(steps=1, precision="tf32", device="cuda"), torch.device("cpu"), fixed_shapes=True
     ):
         assert settings()[2:] == ("high", True)
@@ -275,7 +279,7 @@ def test_a_script_may_set_fp32_precision(where, value, precision):
     try:
         before = [one.fp32_precision for one in operations]
         train = Train(steps=1, precision=precision, device="cuda")
-        with numerics(train, torch.device("cpu"), fixed_shapes=False):
+        with apply_numeric_settings(train, torch.device("cpu"), fixed_shapes=False):
             wanted = "ieee" if precision == "float32" else "tf32"
             assert [one.fp32_precision for one in operations] == [wanted] * 3
             assert (
@@ -296,7 +300,7 @@ def test_cudnn_tries_its_kernels_where_shapes_stay(monkeypatch, fixed, determini
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     train = Train(steps=1, deterministic=deterministic)
-    with numerics(train, torch.device("cpu"), fixed_shapes=fixed):
+    with apply_numeric_settings(train, torch.device("cpu"), fixed_shapes=fixed):
         assert torch.backends.cudnn.benchmark == tries
     assert not torch.backends.cudnn.benchmark
 
@@ -309,11 +313,11 @@ def test_cards_of_intel_are_seen_without_a_torch_for_them(tmp_path):
         (card / "vendor").write_text(f"{vendor}\n")
         entry.mkdir(parents=True)
         (entry / "device").symlink_to(card)
-    assert gpu_assignment.device_files(tmp_path) == ["dri/renderD129"]
+    assert gpu_assignment.list_gpu_device_files(tmp_path) == ["dri/renderD129"]
 
 
 def test_a_run_beside_them_says_that_it_trains_on_the_processors(devices, monkeypatch, capsys):
-    monkeypatch.setattr(gpu_assignment, "device_files", lambda: ["dri/renderD129"])
+    monkeypatch.setattr(gpu_assignment, "list_gpu_device_files", lambda: ["dri/renderD129"])
     assert devices("auto", [(), ()]) == ["cpu", "cpu"]
     said = capsys.readouterr().err
     assert said.count("training on processors: node0 has Intel GPUs") == 1
@@ -322,7 +326,7 @@ def test_a_run_beside_them_says_that_it_trains_on_the_processors(devices, monkey
 def test_a_checkpoint_on_cpus_does_not_start_the_gpu(monkeypatch):
     """Its memory there would go to nobody."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    random = RandomState(1, 0)
+    random = RngState(1, 0)
     state = random.state()
     assert "cuda" not in state.tensors
     random.load_state(State({**state.tensors, "cuda": Placed(torch.zeros(16))}))

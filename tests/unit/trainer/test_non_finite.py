@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 import torch
-from contract.rig import Rig, Row, gradient
+from contract.rig import ExchangeCase, ExchangeRig, gradient
 from safetensors.torch import load_file
 from torch import nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed
 from hpctrain.models import Mlp
-from hpctrain.trainer.builder import Options, World
-from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import run_training
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
@@ -62,8 +62,10 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
         "train": {"steps": 8, "dtype": "float64"},
         "checkpoint": {"every_steps": 1},
     }
-    loaded, options = from_mapping(tree | tables), Options(out=folder, resume=resume)
-    run_threads(ranks, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+    loaded, options = load_config_from_dict(tree | tables), StartOptions(out=folder, resume=resume)
+    run_threads(
+        ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
+    )
     return step_losses(folder)
 
 
@@ -118,7 +120,7 @@ def test_replicas_that_nothing_mends_end_after_the_save_under_way(tmp_path, monk
 
 def test_a_checkpoint_of_release_0_1_with_nan_under_way_can_be_continued():
     def rank_program(comm):
-        rig = Rig(comm, Row("delayed", Delayed()))
+        rig = ExchangeRig(comm, ExchangeCase("delayed", Delayed()))
         assert rig.step([gradient(comm.rank, 0, rig.n)])
         state = rig.exchange.state()
         state.tensors["sum.0"].tensor[3] = math.nan

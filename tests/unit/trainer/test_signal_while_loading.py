@@ -11,8 +11,8 @@ import pytest
 
 LAUNCHED = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "1"}
 ASKED = "import os, signal; os.kill(os.getpid(), signal.SIGUSR1)\n"
-TELL = """from hpctrain.trainer.stop_request import StopRequest, describe
-print(describe(StopRequest().poll(0)))"""
+TELL = """from hpctrain.trainer.stop_request import StopRequest, describe_stop_reason
+print(describe_stop_reason(StopRequest().poll(0)))"""
 OWN = "import signal; signal.signal(signal.SIGUSR1, lambda *_: print('mine'))\n"
 
 

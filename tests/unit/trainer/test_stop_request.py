@@ -15,16 +15,16 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.stop_request import StopRequest, budget_s, describe
+from hpctrain.trainer.stop_request import StopRequest, describe_stop_reason, stop_margin_s
 
 CHILD = """
 import sys, time
-from hpctrain.trainer.stop_request import StopRequest, describe
+from hpctrain.trainer.stop_request import StopRequest, describe_stop_reason
 with StopRequest() as stop:
     print("ready", flush=True)
     while not (code := stop.poll(0.0)):
         time.sleep(0.01)
-    print(describe(code), flush=True)
+    print(describe_stop_reason(code), flush=True)
     if "wait" in sys.argv:
         time.sleep(60)
 """
@@ -52,7 +52,7 @@ def test_a_signal_asks(number, code):
     child = start()
     child.send_signal(number)
     out, errors = child.communicate(timeout=30)
-    assert (out.strip(), errors, child.returncode) == (describe(code), "", 0)
+    assert (out.strip(), errors, child.returncode) == (describe_stop_reason(code), "", 0)
 
 
 def test_a_signal_before_training_is_remembered():
@@ -68,11 +68,11 @@ os.kill(os.getpid(), signal.SIGUSR1)
 print("alive")
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert (done.stdout, done.stderr) == (f"{describe(signals.USR1)}\nalive\n", "")
+    assert (done.stdout, done.stderr) == (f"{describe_stop_reason(signals.USR1)}\nalive\n", "")
 
 
 def test_what_ends_a_job_stops_the_later_runs_of_a_script_too(monkeypatch):
-    monkeypatch.setattr(signals, "_early", signals.NONE)
+    monkeypatch.setattr(signals, "_early_signal", signals.NONE)
     for number, later in ((signal.SIGINT, signals.NONE), (signal.SIGUSR1, signals.USR1)):
         with StopRequest(environment={}) as stop:
             signal.raise_signal(number)
@@ -85,7 +85,10 @@ def test_a_storm_of_signals_does_no_harm():
     for _ in range(300):
         child.send_signal(signal.SIGUSR1)
         child.send_signal(signal.SIGTERM)
-    assert child.stdout.readline().strip() in (describe(signals.USR1), describe(signals.TERM))
+    assert child.stdout.readline().strip() in (
+        describe_stop_reason(signals.USR1),
+        describe_stop_reason(signals.TERM),
+    )
     assert child.poll() is None
     child.kill()
     assert child.communicate()[1] == ""
@@ -94,7 +97,7 @@ def test_a_storm_of_signals_does_no_harm():
 def test_the_second_interrupt_kills():
     child = start("wait")
     child.send_signal(signal.SIGINT)
-    assert child.stdout.readline().strip() == describe(signals.INT)
+    assert child.stdout.readline().strip() == describe_stop_reason(signals.INT)
     child.send_signal(signal.SIGINT)
     child.communicate(timeout=30)
     assert child.returncode == -signal.SIGINT
@@ -128,7 +131,7 @@ def test_reasons_are_ordered_and_described():
     codes = [signals.NONE, signals.STOP_FILE, signals.DEADLINE, signals.USR1, signals.TERM]
     assert codes == sorted(codes)
     assert signals.NONE == 0
-    assert len({describe(code) for code in [*codes, signals.INT]}) == 6
+    assert len({describe_stop_reason(code) for code in [*codes, signals.INT]}) == 6
 
 
 class Clock:
@@ -151,7 +154,7 @@ class Clock:
     ],
 )
 def test_budget(save, poll, total, expected):
-    assert budget_s(save, poll, total) == pytest.approx(expected)
+    assert stop_margin_s(save, poll, total) == pytest.approx(expected)
 
 
 def test_deadline_by_walltime_counts_from_the_start_and_knows_the_longest_step():

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.builder import Options, World, open_trainer
-from hpctrain.trainer.unused_params import Unreached
+from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.unused_params import UnusedParameters
 from hpctrain.transport.threads import run_threads
 
 
@@ -26,24 +26,24 @@ def branches() -> FlatModel:
 def test_one_rank_is_enough_and_a_checkpoint_knows(told):
     def body(comm):
         flat = branches()
-        unreached, left = Unreached(flat, comm), []
+        unreached, left = UnusedParameters(flat, comm), []
         used = [("b", 0), None, ("a", 1), ("abc", 1), ("ab", 0)]
         for step in used:
-            unreached.begin()
+            unreached.begin_step()
             for name in step[0] if step and step[1] == comm.rank else ():
                 flat.module[name](torch.zeros(1, 2)).sum().backward()  # a gradient of zeros
             all_somewhere = False
             if told:
-                said = np.array([unreached.all_here], float)
+                said = np.array([unreached.all_used_locally], float)
                 comm.allreduce(said)
                 all_somewhere = bool(said[0])
-            unreached.agree(all_somewhere)
+            unreached.allreduce_flags(all_somewhere)
             left.append((unreached.positions, unreached.names))
             if len(left) == 3:
-                later = Unreached(branches(), comm)
-                later.load(unreached.counters())
-                released = Unreached(branches(), comm)
-                released.load({})
+                later = UnusedParameters(branches(), comm)
+                later.load_counters(unreached.state_counters())
+                released = UnusedParameters(branches(), comm)
+                released.load_counters({})
         return left, later.names, released.names
 
     ac, bc, c = ["a.weight", "c.weight"], [1, 2], ["c.weight"]
@@ -95,10 +95,12 @@ TOPK = {"kind": "topk", "dense_below": 0, "density": 0.1, "values": "float32"}
 
 def trained(tree: dict[str, Any], folder: Any, ranks: int = 2, steps: int = STEPS) -> Any:
     """The parameters that a run leaves; it goes on where the folder holds one."""
-    loaded = from_mapping(BASE | tree | {"train": {"steps": steps}})
+    loaded = load_config_from_dict(BASE | tree | {"train": {"steps": steps}})
 
     def body(comm: Any) -> Any:
-        with open_trainer(loaded, World(comm), Options(out=folder, resume="auto")) as trainer:
+        with open_trainer(
+            loaded, ProcessGroupInfo(comm), StartOptions(out=folder, resume="auto")
+        ) as trainer:
             trainer.train()
             module = trainer.ctx.flat.module
             found: dict[str, Any] = {n: p.detach().clone() for n, p in module.named_parameters()}
@@ -109,17 +111,17 @@ def trained(tree: dict[str, Any], folder: Any, ranks: int = 2, steps: int = STEP
 
 def in_one_process(make: Any, tree: dict[str, Any]) -> dict[str, Tensor]:
     """The same steps by torch.optim, on whole batches."""
-    loaded = from_mapping(BASE | tree)
+    loaded = load_config_from_dict(BASE | tree)
 
     def body(comm: Any) -> Any:
-        with open_trainer(loaded, World(comm), Options(dry_run=True)) as trainer:
+        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(dry_run=True)) as trainer:
             module = Sometimes()
             module.load_state_dict(
                 {n: v.clone() for n, v in trainer.ctx.flat.module.state_dict().items()}
             )
             optimizer = make(module)
             for _ in range(STEPS):
-                ((inputs, targets),) = trainer.ctx.loader.next(24).micro_batches
+                ((inputs, targets),) = trainer.ctx.loader.next_batch(24).micro_batches
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(module(inputs), targets).backward()
                 optimizer.step()

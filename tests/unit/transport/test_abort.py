@@ -18,7 +18,7 @@ class Fake:
             label="rank 0/2 here",
             rank=0,
             abort_all=self.codes.append,
-            all_leave=lambda word: all_leave,
+            all_ranks_exit=lambda word: all_leave,
         )
 
 
@@ -42,7 +42,7 @@ def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None
     fake = Fake()
     codes: list[int] = []
     fake.guard.before_abort.append(codes.append)
-    with pytest.raises(SystemExit), fake.guard.guarded():
+    with pytest.raises(SystemExit), fake.guard.abort_on_error():
         raise ZeroDivisionError("boom")
     assert fake.codes == codes == [70]
     lines = capsys.readouterr().err.splitlines()
@@ -55,15 +55,17 @@ def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None
 def test_rank_0_reports_a_common_error_first(monkeypatch, rank, waits_s):
     waited: list[float] = []
     monkeypatch.setattr("time.sleep", waited.append)
-    guard = AbortGuard(label="", rank=rank, abort_all=lambda _: None, all_leave=lambda word: False)
-    with pytest.raises(SystemExit), guard.guarded():
+    guard = AbortGuard(
+        label="", rank=rank, abort_all=lambda _: None, all_ranks_exit=lambda word: False
+    )
+    with pytest.raises(SystemExit), guard.abort_on_error():
         raise DataError("all ranks read the same file")
     assert waited == [waits_s]
 
 
 def test_an_error_with_a_remedy_has_no_traceback(capsys: pytest.CaptureFixture[str]) -> None:
     fake = Fake()
-    with pytest.raises(SystemExit), fake.guard.guarded():
+    with pytest.raises(SystemExit), fake.guard.abort_on_error():
         raise DataError("file x ends early\nfetch it again")
     assert fake.codes == [65]
     assert capsys.readouterr().err.splitlines() == [
@@ -76,10 +78,13 @@ def test_an_error_with_a_remedy_has_no_traceback(capsys: pytest.CaptureFixture[s
 def test_a_user_error_on_all_ranks_prints_once_without_an_abort(rank, capsys):
     codes = []
     guard = AbortGuard(
-        label="", rank=rank, abort_all=codes.append, all_leave=lambda word: word == "DataError: x"
+        label="",
+        rank=rank,
+        abort_all=codes.append,
+        all_ranks_exit=lambda word: word == "DataError: x",
     )
     guard.before_abort.append(lambda code: codes.append(-code))
-    with pytest.raises(SystemExit) as left, guard.guarded():
+    with pytest.raises(SystemExit) as left, guard.abort_on_error():
         raise DataError("x")
     assert (left.value.code, codes) == (65, [-65])
     assert capsys.readouterr().err.count("x") == (rank == 0)
@@ -96,7 +101,7 @@ def test_a_callback_that_fails_does_not_stop_the_abort() -> None:
 @pytest.mark.parametrize(("code", "all_leave"), [(0, False), (None, False), (75, True)])
 def test_exits_of_all_ranks_are_no_failure(code: int | None, all_leave: bool) -> None:
     fake = Fake(all_leave=all_leave)
-    with pytest.raises(SystemExit) as caught, fake.guard.guarded():
+    with pytest.raises(SystemExit) as caught, fake.guard.abort_on_error():
         sys.exit(code)
     assert caught.value.code == code
     assert fake.codes == []
@@ -104,7 +109,7 @@ def test_exits_of_all_ranks_are_no_failure(code: int | None, all_leave: bool) ->
 
 def test_an_exit_of_one_rank_aborts_all_ranks(capsys: pytest.CaptureFixture[str]) -> None:
     fake = Fake()
-    with pytest.raises(SystemExit), fake.guard.guarded():
+    with pytest.raises(SystemExit), fake.guard.abort_on_error():
         sys.exit(75)
     assert fake.codes == [75]
     assert "exits with code 75 while other ranks continue" in capsys.readouterr().err
@@ -138,7 +143,7 @@ def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch
     pauses: list[float] = []
     monkeypatch.setattr("time.sleep", pauses.append)
     for rank in (0, 1, 2, 1000):
-        guard = AbortGuard(label="", rank=rank, abort_all=id, all_leave=lambda word: False)
+        guard = AbortGuard(label="", rank=rank, abort_all=id, all_ranks_exit=lambda word: False)
         with pytest.raises(SystemExit):
             guard.abort(1)
     assert pauses[0] == 0
@@ -148,7 +153,7 @@ def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch
 def test_a_clean_exit_exception_acts_like_sys_exit(monkeypatch):
     fake, hooks = Fake(), (sys.excepthook, threading.excepthook)
     monkeypatch.setattr("threading.Timer.start", lambda timer: None)
-    fake.guard.is_no_failure = lambda error: isinstance(error, NameError)
+    fake.guard.is_clean_exit = lambda error: isinstance(error, NameError)
     try:
         fake.guard.install()
         with pytest.raises(SystemExit) as left:

@@ -8,8 +8,8 @@ import pytest
 
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_reducer, rendezvous_address
-from hpctrain.transport.node_heartbeat import NodeWatch
-from hpctrain.transport.rendezvous_address import HOST, own_addresses, reachable
+from hpctrain.transport.node_heartbeat import NodeHeartbeat
+from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address, local_addresses
 from hpctrain.transport.threads import RankError, run_threads
 
 NODES = (0, 1, 1)
@@ -20,47 +20,47 @@ def network(monkeypatch):
     """Rank 0's name leads to an interface that nobody else is on."""
     answering = {"10.0.0.1"}
     monkeypatch.setattr(
-        rendezvous_address, "own_addresses", lambda: ["node0", "192.0.2.1", "10.0.0.1"]
+        rendezvous_address, "local_addresses", lambda: ["node0", "192.0.2.1", "10.0.0.1"]
     )
-    monkeypatch.setattr(rendezvous_address, "_answers", lambda at, port: at in answering)
+    monkeypatch.setattr(rendezvous_address, "_can_connect", lambda at, port: at in answering)
     return answering
 
 
 def test_each_node_takes_the_first_address_that_answers(network):
     expected = [("127.0.0.1", ""), ("10.0.0.1", ""), ("10.0.0.1", "")]
-    assert run_threads(3, reachable, node_of=NODES) == expected
-    assert run_threads(2, reachable) == [("127.0.0.1", "")] * 2
+    assert run_threads(3, find_rank0_address, node_of=NODES) == expected
+    assert run_threads(2, find_rank0_address) == [("127.0.0.1", "")] * 2
 
 
 def test_all_ranks_fail_immediately_if_no_address_works(network):
     """The failure must not wait for the rendezvous timeout of half an hour."""
     network.clear()
     problem = "node1 cannot reach node0 or 192.0.2.1 or 10.0.0.1 by TCP"
-    assert run_threads(3, reachable, node_of=NODES) == [
+    assert run_threads(3, find_rank0_address, node_of=NODES) == [
         ("127.0.0.1", problem),
         *[("", problem)] * 2,
     ]
-    with pytest.raises(RankError, match=f"{problem}.*{HOST}=ib0") as refused:
-        run_threads(3, lambda comm: nccl_reducer._rendezvous(comm, 1.0), node_of=NODES)
+    with pytest.raises(RankError, match=f"{problem}.*{HOST_ENV}=ib0") as refused:
+        run_threads(3, lambda comm: nccl_reducer._create_store(comm, 1.0), node_of=NODES)
     assert isinstance(refused.value.__cause__, BackendError)
-    watches = run_threads(3, lambda comm: NodeWatch(comm, print), node_of=NODES)
+    watches = run_threads(3, lambda comm: NodeHeartbeat(comm, print), node_of=NODES)
     assert [watch.note for watch in watches] == [problem] * 3
 
 
 def test_an_address_is_named_by_the_user_or_the_site(monkeypatch):
     monkeypatch.setattr(
-        rendezvous_address, "_interfaces", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
+        rendezvous_address, "_interface_addresses", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
     )
-    monkeypatch.delenv(HOST, raising=False)
-    assert own_addresses() == [socket.gethostname(), "10.0.0.1"]
-    monkeypatch.setenv(HOST, "ib0")
-    assert own_addresses() == ["10.0.0.1"]
-    monkeypatch.setenv(HOST, "node0i")
-    assert own_addresses() == ["node0i"]
+    monkeypatch.delenv(HOST_ENV, raising=False)
+    assert local_addresses() == [socket.gethostname(), "10.0.0.1"]
+    monkeypatch.setenv(HOST_ENV, "ib0")
+    assert local_addresses() == ["10.0.0.1"]
+    monkeypatch.setenv(HOST_ENV, "node0i")
+    assert local_addresses() == ["node0i"]
 
 
 def test_an_address_of_this_node_itself_is_skipped():
     """Container bridges have the same address on every node."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        assert not rendezvous_address._answers("127.0.0.1", server.getsockname()[1])
-    assert "127.0.0.1" in rendezvous_address._interfaces().values()
+        assert not rendezvous_address._can_connect("127.0.0.1", server.getsockname()[1])
+    assert "127.0.0.1" in rendezvous_address._interface_addresses().values()

@@ -11,13 +11,13 @@ from hpctrain.errors import BackendError
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.openmpi_tuning import (
     RING_FROM_BYTES,
-    applied,
-    choose,
-    configuration_files,
+    apply_tuning,
+    choose_tuning,
+    describe_allreduce,
+    find_mca_param_files,
+    find_virtual_bridges,
     han_rules,
-    inner_bridges,
     tuned_rules,
-    what_runs,
 )
 
 OPEN_MPI_4 = "Open MPI v4.1.4, package: Debian OpenMPI, ident: 4.1.4"
@@ -42,12 +42,12 @@ def test_rules_leave_small_sizes_to_the_library() -> None:
 
 
 def test_open_mpi_gets_rules() -> None:
-    four = choose(OPEN_MPI_4, {}, [])
+    four = choose_tuning(OPEN_MPI_4, {}, [])
     assert list(four.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     assert four.variables == {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | EAGER
-    assert "ring from 1 MiB" in four.report
-    assert "Open MPI 4.1" in four.report
-    five = choose(OPEN_MPI_5, {}, [])
+    assert "ring from 1 MiB" in four.description
+    assert "Open MPI 4.1" in four.description
+    five = choose_tuning(OPEN_MPI_5, {}, [])
     assert "OMPI_MCA_coll_han_dynamic_rules_filename" in five.files
     assert five.variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] == "1"
     assert (five.variables["OMPI_MCA_osc"], five.variables["OMPI_MCA_btl"]) == ("^ucx", "^ofi")
@@ -58,53 +58,58 @@ def test_open_mpi_gets_rules() -> None:
     "name", ["OMPI_MCA_coll", "OMPI_MCA_coll_tuned_allreduce_algorithm", "OMPI_MCA_coll_han_x"]
 )
 def test_the_sites_environment_wins(name: str) -> None:
-    choice = choose(OPEN_MPI_5, {name: "3"}, [])
+    choice = choose_tuning(OPEN_MPI_5, {name: "3"}, [])
     assert not choice.files
     assert not any("coll" in name for name in choice.variables)
-    assert f"as the site set it (Open MPI 5.0: {name}=3)" in choice.report
+    assert f"as the site set it (Open MPI 5.0: {name}=3)" in choice.description
 
 
 def test_the_sites_configuration_wins(tmp_path: Path) -> None:
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("# coll = commented\nbtl = ^openib\ncollisions = 3\n")
-    assert choose(OPEN_MPI_4, {}, [path]).files
+    assert choose_tuning(OPEN_MPI_4, {}, [path]).files
     path.write_text("btl = ^openib\n  coll_tuned_use_dynamic_rules = 1\n")
-    choice = choose(OPEN_MPI_4, {}, [path])
+    choice = choose_tuning(OPEN_MPI_4, {}, [path])
     assert not choice.files
-    assert "coll_tuned_use_dynamic_rules = 1" in choice.report
-    assert str(path) in choice.report
+    assert "coll_tuned_use_dynamic_rules = 1" in choice.description
+    assert str(path) in choice.description
 
 
 def test_under_the_launcher_of_open_mpi_4_han_is_off() -> None:
-    choice = choose(OPEN_MPI_5, {"OMPI_MCA_orte_launch": "1"}, [])
+    choice = choose_tuning(OPEN_MPI_5, {"OMPI_MCA_orte_launch": "1"}, [])
     assert choice.variables["OMPI_MCA_coll_han_priority"] == "0"
     assert list(choice.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     for environment in ({}, {"OMPI_MCA_orte_precondition_transports": "1-1"}):  # srun's pmix
-        assert "OMPI_MCA_coll_han_priority" not in choose(OPEN_MPI_5, environment, []).variables
+        assert (
+            "OMPI_MCA_coll_han_priority" not in choose_tuning(OPEN_MPI_5, environment, []).variables
+        )
     assert (
         "OMPI_MCA_coll_han_priority"
-        not in choose(OPEN_MPI_4, {"OMPI_MCA_orte_launch": "1"}, []).variables
+        not in choose_tuning(OPEN_MPI_4, {"OMPI_MCA_orte_launch": "1"}, []).variables
     )
 
 
 def test_a_site_that_tuned_its_tcp_keeps_it(tmp_path: Path) -> None:
     name = "OMPI_MCA_btl_tcp_eager_limit"
-    assert not choose(OPEN_MPI_5, {name: "65536"}, []).variables.keys() & EAGER.keys()
+    assert not choose_tuning(OPEN_MPI_5, {name: "65536"}, []).variables.keys() & EAGER.keys()
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("btl_tcp_max_send_size = 262144\n")
-    assert not choose(OPEN_MPI_4, {}, [path]).variables.keys() & EAGER.keys()
+    assert not choose_tuning(OPEN_MPI_4, {}, [path]).variables.keys() & EAGER.keys()
     path.write_text("btl_tcp_if_include = eth0\n")
-    assert choose(OPEN_MPI_4, {}, [path]).variables.keys() > EAGER.keys()
+    assert choose_tuning(OPEN_MPI_4, {}, [path]).variables.keys() > EAGER.keys()
 
 
 def test_a_site_that_chose_its_transports_keeps_them(tmp_path: Path) -> None:
-    chosen = choose(OPEN_MPI_5, {"OMPI_MCA_btl": "self,sm,ofi"}, []).variables
+    chosen = choose_tuning(OPEN_MPI_5, {"OMPI_MCA_btl": "self,sm,ofi"}, []).variables
     assert "OMPI_MCA_btl" not in chosen
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("btl_tcp_if_include = eth0\n")
-    assert choose(OPEN_MPI_5, {}, [path]).variables["OMPI_MCA_btl"] == "^ofi"
+    assert choose_tuning(OPEN_MPI_5, {}, [path]).variables["OMPI_MCA_btl"] == "^ofi"
     path.write_text("btl = self,sm,ofi\nosc = rdma\n")
-    assert not choose(OPEN_MPI_5, {}, [path]).variables.keys() & {"OMPI_MCA_btl", "OMPI_MCA_osc"}
+    assert not choose_tuning(OPEN_MPI_5, {}, [path]).variables.keys() & {
+        "OMPI_MCA_btl",
+        "OMPI_MCA_osc",
+    }
 
 
 def test_container_bridges_are_excluded(tmp_path: Path) -> None:
@@ -115,30 +120,35 @@ def test_container_bridges_are_excluded(tmp_path: Path) -> None:
             (tmp_path / name / "brif" / port).mkdir(parents=True)
         if attached is not None:
             (tmp_path / name / "bridge").mkdir()
-    bridges = inner_bridges(tmp_path)
+    bridges = find_virtual_bridges(tmp_path)
     assert bridges == ["docker0", "virbr0"]
     name = "OMPI_MCA_btl_tcp_if_exclude"
-    assert choose(OPEN_MPI_5, {}, [], bridges).variables[name] == "127.0.0.1/8,sppp,docker0,virbr0"
-    assert name not in choose(OPEN_MPI_5, {}, []).variables
+    assert (
+        choose_tuning(OPEN_MPI_5, {}, [], bridges).variables[name]
+        == "127.0.0.1/8,sppp,docker0,virbr0"
+    )
+    assert name not in choose_tuning(OPEN_MPI_5, {}, []).variables
     site = {"OMPI_MCA_btl_tcp_if_include": "ib0"}
-    assert name not in choose(OPEN_MPI_5, site, [], bridges).variables
+    assert name not in choose_tuning(OPEN_MPI_5, site, [], bridges).variables
     path = tmp_path / "mca-params.conf"
     path.write_text("btl_tcp_if_include = 10.1.0.0/16\n")
-    assert name not in choose(OPEN_MPI_4, {}, [path], bridges).variables
+    assert name not in choose_tuning(OPEN_MPI_4, {}, [path], bridges).variables
 
 
 def test_other_libraries_are_reported() -> None:
-    assert choose(MPICH, {}, []).report == "library default (MPICH Version:      5.0.2)"
+    assert choose_tuning(MPICH, {}, []).description == "library default (MPICH Version:      5.0.2)"
     environ = {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": "ring"}
-    assert "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM=ring" in choose(MPICH, environ, []).report
-    assert not choose("Open MPI v3.1.3", {}, []).files
-    assert not choose("", {}, []).files
+    assert (
+        "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM=ring" in choose_tuning(MPICH, environ, []).description
+    )
+    assert not choose_tuning("Open MPI v3.1.3", {}, []).files
+    assert not choose_tuning("", {}, []).files
 
 
 def test_the_environment_is_restored_after_initialization() -> None:
     before = dict(os.environ)
-    choice = choose(OPEN_MPI_5, {}, [])
-    with applied(choice):
+    choice = choose_tuning(OPEN_MPI_5, {}, [])
+    with apply_tuning(choice):
         path = Path(os.environ[next(iter(choice.files))])
         assert path.read_text() == tuned_rules()
         assert path.parent.stat().st_mode & 0o077 == 0
@@ -161,40 +171,42 @@ def test_configuration_files_are_found(tmp_path: Path) -> None:
         "HOME": str(tmp_path / "home"),
         "OMPI_MCA_mca_base_param_files": f"{tmp_path}/absent.conf,{tmp_path}/more.conf",
     }
-    assert configuration_files(environ, library) == actual
-    assert configuration_files({"HOME": str(tmp_path)}, None) == []
+    assert find_mca_param_files(environ, library) == actual
+    assert find_mca_param_files({"HOME": str(tmp_path)}, None) == []
 
 
 def test_hcoll_is_reported_when_it_takes_precedence(monkeypatch):
-    choice = choose(OPEN_MPI_5, {}, [])
-    assert what_runs(choice, {}) == choice.report
-    monkeypatch.setattr(openmpi_tuning, "loaded_library", lambda name: Path("/x/libhcoll.so.1"))
-    assert "hcoll" in what_runs(choice, {})
-    assert what_runs(choice, {"OMPI_MCA_coll_hcoll_enable": "0"}) == choice.report
+    choice = choose_tuning(OPEN_MPI_5, {}, [])
+    assert describe_allreduce(choice, {}) == choice.description
+    monkeypatch.setattr(
+        openmpi_tuning, "find_loaded_library", lambda name: Path("/x/libhcoll.so.1")
+    )
+    assert "hcoll" in describe_allreduce(choice, {})
+    assert describe_allreduce(choice, {"OMPI_MCA_coll_hcoll_enable": "0"}) == choice.description
 
 
 def test_shared_memory_lies_in_a_private_folder(tmp_path):
-    memory = openmpi_tuning.private_memory(tmp_path)
+    memory = openmpi_tuning.private_shm_dir(tmp_path)
     assert memory is not None
     assert memory.stat().st_mode & 0o777 == 0o700
     site = {"OMPI_MCA_osc_sm_backing_directory": "/mine"}
-    actual = choose(OPEN_MPI_5, site, [], [], memory).variables
+    actual = choose_tuning(OPEN_MPI_5, site, [], [], memory).variables
     assert actual["OMPI_MCA_btl_sm_backing_directory"] == str(memory)
     assert "OMPI_MCA_osc_sm_backing_directory" not in actual
-    actual = choose(OPEN_MPI_4, {}, [], [], memory).variables
+    actual = choose_tuning(OPEN_MPI_4, {}, [], [], memory).variables
     assert actual["OMPI_MCA_btl_vader_backing_directory"] == str(memory)
-    assert openmpi_tuning.private_memory(tmp_path / "none") is None
+    assert openmpi_tuning.private_shm_dir(tmp_path / "none") is None
 
 
 def test_a_launcher_in_a_folder_that_somebody_else_made_is_refused(tmp_path, monkeypatch):
     session = tmp_path / "ompi.node1.1000/pid.7"
     session.mkdir(parents=True)
     environ = {"PMIX_SYSTEM_TMPDIR": str(tmp_path), "PMIX_SERVER_TMPDIR": str(session)}
-    openmpi_tuning.check_session(environ)
-    openmpi_tuning.check_session({})
+    openmpi_tuning.check_session_dir(environ)
+    openmpi_tuning.check_session_dir({})
     if os.geteuid() == 0:
         os.chown(session.parent, 12345, -1)
     else:
         monkeypatch.setattr(os, "geteuid", lambda: 12345)
     with pytest.raises(BackendError, match=r"ompi.node1.1000.* made by another user \(uid \d+\)"):
-        openmpi_tuning.check_session(environ)
+        openmpi_tuning.check_session_dir(environ)

@@ -23,10 +23,12 @@ def pretend(monkeypatch):
         groups: tuple[str, ...] = ("", ""),
     ) -> None:
         monkeypatch.setattr(backend_selection, "_has_nccl", lambda: with_nccl)
-        monkeypatch.setattr(nccl_reducer, "standing", lambda comm: groups[comm.rank])
-        monkeypatch.setattr(horovod_reducer, "fits", lambda comm, *_: (comm.rank in horovod, fault))
+        monkeypatch.setattr(nccl_reducer, "process_group_status", lambda comm: groups[comm.rank])
         monkeypatch.setattr(
-            gpu_assignment, "identity", lambda index: ["GPU-a", "GPU-b", "MIG-c"][index]
+            horovod_reducer, "is_usable", lambda comm, *_: (comm.rank in horovod, fault)
+        )
+        monkeypatch.setattr(
+            gpu_assignment, "gpu_id", lambda index: ["GPU-a", "GPU-b", "MIG-c"][index]
         )
 
     return _pretend
@@ -70,7 +72,11 @@ def test_nccl_requires_a_full_gpu_per_rank(pretend):
 def test_every_model_has_nccl_unless_the_script_uses_torch_distributed(pretend):
     pretend(with_nccl=True, groups=("ours", "ours"))
     assert chosen(0, 1) == "nccl"
-    for groups in ((nccl_reducer.TAKEN, nccl_reducer.TAKEN), ("ours", "others"), ("", "ours")):
+    for groups in (
+        (nccl_reducer.FOREIGN_GROUP, nccl_reducer.FOREIGN_GROUP),
+        ("ours", "others"),
+        ("", "ours"),
+    ):
         pretend(with_nccl=True, groups=groups)
         assert chosen(0, 1) == "mpi: not by NCCL: torch.distributed runs already"
 

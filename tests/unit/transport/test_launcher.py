@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.launcher_env import Launch, check_launch, launch_from_environment
+from hpctrain.transport.launcher_env import LaunchInfo, check_launch, launch_from_environment
 
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "3",
@@ -43,7 +43,7 @@ def test_rank_and_size_are_read_for_each_launcher(
     environ: dict[str, str], expected: tuple[object, ...]
 ) -> None:
     launch = launch_from_environment(environ)
-    actual = (launch.family, launch.rank, launch.size, launch.local_rank, launch.under_batch)
+    actual = (launch.family, launch.rank, launch.size, launch.local_rank, launch.in_batch_job)
     assert actual == expected
 
 
@@ -81,4 +81,4 @@ def test_a_foreign_launcher_is_refused() -> None:
     ("size", "mpi_size"), [(1, 1), (4, 4), (None, 1), (4, 2)], ids=lambda value: str(value)
 )
 def test_fitting_launches_pass(size: int | None, mpi_size: int) -> None:
-    check_launch(Launch("openmpi", 0, size, 0, False), mpi_size, "any")
+    check_launch(LaunchInfo("openmpi", 0, size, 0, False), mpi_size, "any")

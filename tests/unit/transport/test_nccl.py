@@ -61,7 +61,7 @@ def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, 
         return reducer.algorithm
 
     monkeypatch.setattr(fake_gpu_nccl.Group, "connect", logged)
-    monkeypatch.setattr(nccl_network, "_taken", "")
+    monkeypatch.setattr(nccl_network, "_network", "")
     for name in [name for name in os.environ if name.startswith("NCCL_DEBUG")]:
         monkeypatch.delenv(name)
     if debug:
@@ -104,7 +104,7 @@ def test_a_bucket_still_in_flight_on_the_gpu_is_reported(gpu, monkeypatch):
 def test_collectives_complete_before_their_group_is_closed(gpu, monkeypatch):
     """torch 2.4 and 2.5 would abort them."""
     waited = []
-    monkeypatch.setattr(nccl_reducer, "_leave", lambda _: waited.append(gpu.waits))
+    monkeypatch.setattr(nccl_reducer, "_release_process_group", lambda _: waited.append(gpu.waits))
 
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"])
@@ -121,7 +121,7 @@ def test_uneven_shards_are_gathered_in_one_collective(gpu, monkeypatch):
         start, stop = shard_bounds(10, comm.rank, comm.size)
         vector = torch.zeros(10, device="cuda")
         vector[start:stop] = torch.arange(start, stop, device="cuda") + 0.5
-        NcclReducer(comm, names=["a"], scatter=True).spread([vector])
+        NcclReducer(comm, names=["a"], scatter=True).all_gather([vector])
         return vector.tolist()
 
     messages, gather = [], nccl_reducer._all_gather
@@ -141,7 +141,7 @@ def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
 
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"], timeout_s=7200.0)
-        reducer.between([[0], [1]])
+        reducer.make_collectives([[0], [1]])
         reducer.close()
 
     monkeypatch.setattr(nccl_reducer.dist, "new_group", recorded)

@@ -12,16 +12,16 @@ import threading
 
 import pytest
 
-from hpctrain.transport.node_heartbeat import NodeWatch
+from hpctrain.transport.node_heartbeat import NodeHeartbeat
 from hpctrain.transport.threads import run_threads
 
 NODES = [0, 0, 1, 1, 2]
 
 
-def watched(messages: queue.Queue[tuple[int, str]]) -> list[NodeWatch]:
+def watched(messages: queue.Queue[tuple[int, str]]) -> list[NodeHeartbeat]:
     return run_threads(
         len(NODES),
-        lambda comm: NodeWatch(
+        lambda comm: NodeHeartbeat(
             comm, lambda text: messages.put((comm.rank, text)), host="127.0.0.1"
         ),
         node_of=NODES,
@@ -62,8 +62,8 @@ def test_a_host_that_does_not_answer_is_named_once(monkeypatch):
 
     silent = Silent()
     watches[0]._peers[silent] = watches[0]._peers[lost]
-    assert not watches[0]._hear(silent)
-    assert not watches[0]._hear(silent)
+    assert not watches[0]._is_peer_alive(silent)
+    assert not watches[0]._is_peer_alive(silent)
     assert messages.get_nowait() == (0, "node2 does not answer any more (Connection timed out)")
     assert messages.empty()
     del watches[0]._peers[silent]

@@ -3,7 +3,7 @@
 import pytest
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.numa import numa_ranks, own_domain
+from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
 from hpctrain.transport.topology import Topology
 
 
@@ -19,14 +19,14 @@ def machine(tmp_path):
     ("cores", "domain"), [({1, 8}, 0), ({4, 5, 10}, 1), ({3, 4}, None), ({12}, None)]
 )
 def test_domain_that_holds_all_cores(machine, cores, domain):
-    assert own_domain(cores, machine) == domain
+    assert current_numa_domain(cores, machine) == domain
 
 
 def test_groups_are_of_node_and_domain():
     topology = Topology.from_labels([0, 1, 0, 1, 0])
-    assert numa_ranks([0, 0, 1, 0, 0], topology) == (0, 1, 2, 1, 0)
+    assert group_ranks_by_numa([0, 0, 1, 0, 0], topology) == (0, 1, 2, 1, 0)
 
 
 def test_an_unbound_rank_is_named():
     with pytest.raises(UsageError, match="rank 1 on node0 is not"):
-        numa_ranks([0, None], Topology.from_labels([0, 0]))
+        group_ranks_by_numa([0, None], Topology.from_labels([0, 0]))

@@ -67,7 +67,9 @@ def test_errors_that_would_recur_are_final(error):
 def test_the_status_keeps_the_cause_and_not_its_echo(order, ranks, tmp_path):
     """One rank raises an exception, and the others may notice that before it has aborted."""
     folder = RunFolder(tmp_path)
-    folder.running(5, 0, 0.0)
+    folder.update_status(5, 0, 0.0)
     for rank, code in zip(ranks, order, strict=True):
-        folder.cut_short(rank, code) if rank else folder.end("failed", 5, 0, 0.0, code)
+        folder.record_abort(rank, code) if rank else folder.write_final_status(
+            "failed", 5, 0, 0.0, code
+        )
     assert read_status(tmp_path).exit_code == 70

@@ -12,7 +12,7 @@ import pytest
 from hpctrain.launch import mpirun_session_dir
 from hpctrain.transport import compile_caches
 from hpctrain.transport import private_tmpdir as private_folder_
-from hpctrain.transport.private_tmpdir import private_folder
+from hpctrain.transport.private_tmpdir import make_private_dir
 
 
 @pytest.fixture
@@ -25,8 +25,8 @@ def shared(tmp_path):
 
 
 def test_it_is_the_same_folder_each_time(shared):
-    first = private_folder(shared, "x")
-    assert first == private_folder(shared, "x") == shared / "x"
+    first = make_private_dir(shared, "x")
+    assert first == make_private_dir(shared, "x") == shared / "x"
     assert first.stat().st_mode & 0o777 == 0o700
 
 
@@ -44,8 +44,8 @@ def test_names_that_others_took_are_skipped(plant, shared):
     names = ["x", *(f"x-{number}" for number in range(2, 150))]
     for name in names:
         plant(shared / name)
-    first = private_folder(shared, "x")
-    assert first == private_folder(shared, "x")
+    first = make_private_dir(shared, "x")
+    assert first == make_private_dir(shared, "x")
     assert first.name not in names
     assert first.stat().st_mode & 0o777 == 0o700
 
@@ -59,30 +59,31 @@ def test_files_of_an_mpirun_that_hpctrain_starts_lie_there_unless_the_site_chose
     program.touch(mode=0o755)
     start, home = ["env", "A=1", str(program), "-n", "4"], {"HOME": str(tmp_path)}
     place = str(shared / f"hpctrain-mpi-{os.getuid()}")
-    assert mpirun_session_dir.settings(start, home) == {
+    assert mpirun_session_dir.session_dir_env(start, home) == {
         "OMPI_MCA_orte_tmpdir_base": place,
         "PRTE_MCA_prte_tmpdir_base": place,
     }
-    assert mpirun_session_dir.settings(["srun", "-n", "4"], home) == {}
-    assert mpirun_session_dir.settings([*start, "--tmpdir", "/local"], home) == {}
+    assert mpirun_session_dir.session_dir_env(["srun", "-n", "4"], home) == {}
+    assert mpirun_session_dir.session_dir_env([*start, "--tmpdir", "/local"], home) == {}
     assert (
-        mpirun_session_dir.settings(start, home | {"OMPI_MCA_orte_local_tmpdir_base": "/l"}) == {}
+        mpirun_session_dir.session_dir_env(start, home | {"OMPI_MCA_orte_local_tmpdir_base": "/l"})
+        == {}
     )
     (tmp_path / "etc").mkdir()
     for text, chosen in (("# prte_tmpdir_base = /l\n", False), ("\nprte_tmpdir_base = /l", True)):
         (tmp_path / "etc/prte-mca-params.conf").write_text(text)
-        assert (mpirun_session_dir.settings(start, home) == {}) is chosen
+        assert (mpirun_session_dir.session_dir_env(start, home) == {}) is chosen
 
 
 def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkeypatch):
     monkeypatch.setattr(compile_caches.tempfile, "gettempdir", lambda: str(shared))
     at_a_desk = {}
-    compile_caches.keep_caches_private(at_a_desk)
+    compile_caches.use_private_cache_dirs(at_a_desk)
     (folder,) = shared.iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
     assert at_a_desk == {"TORCHINDUCTOR_CACHE_DIR": f"{folder}/inductor"}
-    job = {compile_caches.PLACE: str(shared), "TRITON_CACHE_DIR": "/mine"}
-    compile_caches.keep_caches_private(job)
+    job = {compile_caches.CACHE_DIR_ENV: str(shared), "TRITON_CACHE_DIR": "/mine"}
+    compile_caches.use_private_cache_dirs(job)
     assert job.pop("TRITON_CACHE_DIR") == "/mine"
     assert job.pop("XDG_CACHE_HOME") == str(folder)
     assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
@@ -95,18 +96,20 @@ def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
         paths.append(place)
         return place / name
 
-    monkeypatch.setattr(compile_caches, "private_folder", note)
+    monkeypatch.setattr(compile_caches, "make_private_dir", note)
     for mode in (0o1777, 0o777, 0o770):
         shared.chmod(mode)
-        compile_caches.keep_caches_private({compile_caches.PLACE: str(shared)})
-    compile_caches.keep_caches_private({compile_caches.PLACE: str(shared / "on another node")})
+        compile_caches.use_private_cache_dirs({compile_caches.CACHE_DIR_ENV: str(shared)})
+    compile_caches.use_private_cache_dirs(
+        {compile_caches.CACHE_DIR_ENV: str(shared / "on another node")}
+    )
     assert paths == [shared, *[Path("/tmp")] * 3]
 
 
 def test_a_file_system_without_permissions_is_refused(shared, monkeypatch):
-    monkeypatch.setattr(private_folder_, "is_private", lambda _: False)
+    monkeypatch.setattr(private_folder_, "is_private_dir", lambda _: False)
     with pytest.raises(PermissionError, match="others can write to every folder there"):
-        private_folder(shared, "x")
+        make_private_dir(shared, "x")
     assert len(list(shared.iterdir())) == 1
 
 
@@ -114,7 +117,7 @@ def test_a_user_program_inherits_the_cache_variables(shared):
     command = [sys.executable, "-c", "import os; print(os.environ['TRITON_CACHE_DIR'])"]
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "run", "--", *command],
-        env=os.environ | {compile_caches.PLACE: str(shared)},
+        env=os.environ | {compile_caches.CACHE_DIR_ENV: str(shared)},
         cwd=Path(__file__).parents[3],
         capture_output=True,
         text=True,

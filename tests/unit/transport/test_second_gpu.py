@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from hpctrain.custom_loop.resume import metrics
-from hpctrain.data.device_prefetch import ToDevice
+from hpctrain.data.device_prefetch import DeviceCopier
 from hpctrain.data.loader import Loader
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
 from hpctrain.transport import host_staging, nccl_reducer, pinned_memory
 from hpctrain.transport.nccl_reducer import NcclReducer
-from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 from hpctrain.transport.threads import run_threads
 
 SECOND = torch.device("cuda", 1)
@@ -39,9 +39,9 @@ def cuda(monkeypatch):
 
 def test_a_copy_completes_with_the_event_of_its_stream(monkeypatch):
     buffer = SimpleNamespace(copy_=lambda values, non_blocking: None)
-    monkeypatch.setattr(pinned_memory, "host_buffer", lambda shape, dtype, device: buffer)
+    monkeypatch.setattr(pinned_memory, "empty_host_buffer", lambda shape, dtype, device: buffer)
     values = SimpleNamespace(is_cuda=True, shape=(3,), dtype=torch.float32, device=SECOND)
-    assert HostCopy(values)._arrived.stream == ("stream of", SECOND)
+    assert AsyncHostCopy(values)._copied.stream == ("stream of", SECOND)
 
 
 def in_a_new_thread(call):
@@ -60,7 +60,7 @@ def in_a_new_thread(call):
 
 def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
     """The watchdog's thread does."""
-    monkeypatch.setattr(nccl_reducer, "_join", lambda *_: None)
+    monkeypatch.setattr(nccl_reducer, "_acquire_process_group", lambda *_: None)
     monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND)
     (reducer,) = run_threads(1, lambda comm: NcclReducer(comm, names=["a"]))
@@ -68,13 +68,13 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
 
 
 def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
-    way = ToDevice.__new__(ToDevice)
+    way = DeviceCopier.__new__(DeviceCopier)
     way._device = SECOND
     loader = SimpleNamespace(_way=way, _order=SimpleNamespace(slice=lambda _: None))
 
     def make():
         with pytest.raises(AttributeError):  # nothing to read
-            Loader._make(loader, None)
+            Loader._load_batch(loader, None)
 
     assert in_a_new_thread(make) == [("stream of", SECOND)]
 
@@ -103,10 +103,10 @@ def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
 
     monkeypatch.setattr(torch, "empty", unpinned)
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
-    monkeypatch.setattr(host_staging, "_FromCuda", lambda *args: None)
+    monkeypatch.setattr(host_staging, "_CudaBucket", lambda *args: None)
     bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
     with torch.device("meta"):
-        host_staging.Staging("native").leave(0, bucket)
+        host_staging.HostStager("native").stage(0, bucket)
     assert calls == [("cpu", True)]
 
 
@@ -121,13 +121,15 @@ def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
             return self
 
     def rank_program(comm):
-        logger = metrics.MetricLogger(comm, None, 1, dict, start, in_step=True, on_gpu=True)
-        logger.add({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
-        logger.step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
-        return logger._closed.gpu_totals
+        logger = metrics.MetricLogger(comm, None, 1, dict, start, synchronous=True, on_gpu=True)
+        logger.add_values({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
+        logger.end_step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
+        return logger._closed_window.gpu_totals
 
     start = SimpleNamespace(step=0, samples=0, epoch=0.0)
-    monkeypatch.setattr(pinned_memory, "host_buffer", lambda shape, dtype, _: torch.empty(shape))
+    monkeypatch.setattr(
+        pinned_memory, "empty_host_buffer", lambda shape, dtype, _: torch.empty(shape)
+    )
     (totals,) = run_threads(1, rank_program)
     assert totals._arrived.stream == ("stream of", SECOND)
     assert totals._host.tolist() == [2.0]

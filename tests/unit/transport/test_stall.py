@@ -8,37 +8,37 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import LastReport, RankPosition, Stall, classify
-from hpctrain.transport.thread_stacks import locate
+from hpctrain.transport.stall_diagnosis import LastHeartbeat, RankStatus, Stall, diagnose_stall
+from hpctrain.transport.thread_stacks import locate_thread
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
-WAITS = RankPosition(
+WAITS = RankStatus(
     step=12, phase="exchange", bucket=1, idle_s=64.0, waits=True, at="train.py:9 step"
 )
-BUSY = RankPosition(
+BUSY = RankStatus(
     step=12, phase="compute", bucket=-1, idle_s=65.0, waits=False, at="model.py:3 forward"
 )
 READS = replace(BUSY, step=-1, phase="reading the data", at="idx.py:9 read")
 
 
 def diagnose(
-    *places: RankPosition | None,
+    *places: RankStatus | None,
     silent_s: float = 1.0,
     own_pace: bool = False,
     **silences: float,
 ) -> Stall | None:
     heartbeats = [
-        LastReport(place, silences.get(f"rank{rank}", silent_s))
+        LastHeartbeat(place, silences.get(f"rank{rank}", silent_s))
         for rank, place in enumerate(places)
     ]
-    return classify(
+    return diagnose_stall(
         heartbeats,
         hosts=[f"host{rank}" for rank in range(len(places))],
         bucket_names=["fc", "conv.weight, conv.bias"],
         warn_s=60.0,
         heartbeat_s=5.0,
-        own_pace=own_pace,
+        asynchronous=own_pace,
     )
 
 
@@ -57,7 +57,7 @@ def test_waiting_and_missing_ranks_are_named() -> None:
         "for 65 s",
         "  missing: rank 1 (host1) in compute of step 12 for 66 s, at model.py:3 forward",
     ]
-    assert stall.longest_s == 65.0
+    assert stall.duration_s == 65.0
 
 
 def test_an_unresponsive_rank_is_missing_whatever_its_last_status() -> None:
@@ -141,7 +141,7 @@ def test_the_key_stays_while_nothing_moves() -> None:
 
 
 def test_a_status_survives_serialization() -> None:
-    assert RankPosition.decode(WAITS.encode()) == WAITS
+    assert RankStatus.decode(WAITS.encode()) == WAITS
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
@@ -156,7 +156,7 @@ def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool
     try:
         for _ in range(5000):
             assert thread.ident is not None
-            location = locate(thread.ident)
+            location = locate_thread(thread.ident)
             if location[1].endswith("step_of_the_loop"):
                 return location
             time.sleep(0.001)
@@ -173,13 +173,13 @@ def test_the_stack_shows_whether_a_thread_communicates() -> None:
     waits, at = stack_while_waiting(transport["wait"])  # type: ignore[arg-type]
     assert waits
     assert at.startswith("test_stall.py:")
-    assert locate(-1) == (False, "?")
+    assert locate_thread(-1) == (False, "?")
 
 
 def test_no_watchdog_where_threads_may_not_communicate() -> None:
     def body(comm: Communicator) -> str | None:
         dog = Watchdog(comm, [], 1.0, None, print, print)
-        dog.beat(1, "compute")
+        dog.mark_progress(1, "compute")
         dog.close()
         return dog.note
 

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.runs.io_timeout import doing, told
+from hpctrain.runs.io_timeout import current_activity, warn_if_slow
 from hpctrain.transport import io_activity, watchdog
-from hpctrain.transport.io_activity import Activity
+from hpctrain.transport.io_activity import ActivityMonitor
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -59,9 +59,9 @@ def compute_in_a_child():
     "work", [compute, read_metadata_slowly, lambda: np.ones(1 << 20), compute_in_a_child]
 )
 def test_work_counts_as_activity(work, other):
-    monitor = Activity()
+    monitor = ActivityMonitor()
     result = other.submit(work).result()
-    assert monitor.seen()
+    assert monitor.was_active()
     if isinstance(result, subprocess.Popen):
         result.communicate(b"\n")
 
@@ -77,14 +77,14 @@ def test_a_slow_read_is_activity_and_a_blocked_read_is_not(fifo, other):
     reading = other.submit(read)
     with open(fifo, "wb", buffering=0) as file:
         for _ in range(3):
-            monitor = Activity()
+            monitor = ActivityMonitor()
             file.write(b".")
             arrived.acquire()
-            assert monitor.seen()
+            assert monitor.was_active()
         still = []
         while len(still) < 50 and all(still):  # other threads of the test program may do something
             time.sleep(0.02)
-            still.append(monitor.seen())
+            still.append(monitor.was_active())
     assert not all(still)
     reading.result()
 
@@ -93,8 +93,8 @@ def test_a_process_counts_as_active_without_proc_counters(monkeypatch):
     def refuse(process):
         raise PermissionError
 
-    monkeypatch.setattr(io_activity, "_of", refuse)
-    assert Activity().seen()
+    monkeypatch.setattr(io_activity, "_read_process_tree", refuse)
+    assert ActivityMonitor().was_active()
 
 
 def start(body, abort_s=0.6, release=lambda: None):
@@ -106,8 +106,17 @@ def start(body, abort_s=0.6, release=lambda: None):
         release()
 
     def run(comm):
-        dog = Watchdog(comm, (), 0.3, abort_s, messages.append, end, heartbeat_s=0.05, start=doing)
-        with told("reading the data"):
+        dog = Watchdog(
+            comm,
+            (),
+            0.3,
+            abort_s,
+            messages.append,
+            end,
+            heartbeat_s=0.05,
+            startup_phase=current_activity,
+        )
+        with warn_if_slow("reading the data"):
             body()
         dog.close()
 
@@ -151,7 +160,7 @@ def test_a_rank_exits_even_if_its_abort_hangs(fifo):
 from threading import Event
 from hpctrain.transport import watchdog
 from hpctrain.transport.threads import run_threads
-watchdog._ABORT_S = 0.1
+watchdog._ABORT_TIMEOUT_S = 0.1
 def run(comm):
     ends = lambda code: Event().wait()
     watchdog.Watchdog(comm, (), 0.1, 0.2, print, ends, heartbeat_s=0.05, start=str)
@@ -173,7 +182,9 @@ def test_a_suspended_job_is_not_aborted(monkeypatch):
         return "reading the data"
 
     def run(comm):
-        dog = Watchdog(comm, (), 60.0, 1800.0, print, codes.append, heartbeat_s=0.05, start=phase)
+        dog = Watchdog(
+            comm, (), 60.0, 1800.0, print, codes.append, heartbeat_s=0.05, startup_phase=phase
+        )
         polls.acquire()
         ahead_s[0] = 7200.0
         for _ in range(3):

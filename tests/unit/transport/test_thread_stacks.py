@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.transport.thread_stacks import locate
+from hpctrain.transport.thread_stacks import locate_thread
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -19,7 +19,7 @@ PACKAGE = Path(__file__).resolve().parents[3] / "hpctrain"
 
 
 def start_watchdog(comm, phase):
-    return Watchdog(comm, (), 60.0, None, print, print, heartbeat_s=0.001, start=phase)
+    return Watchdog(comm, (), 60.0, None, print, print, heartbeat_s=0.001, startup_phase=phase)
 
 
 @pytest.mark.parametrize("enabled", [True, False])
@@ -64,7 +64,7 @@ def test_a_stopped_watchdog_has_no_thread_that_could_still_use_mpi():
     def run(comm):
         watchdog = start_watchdog(comm, slow_phase)
         inside.wait()
-        watchdog.silence()
+        watchdog.stop_locally()
         return threads[0].is_alive()
 
     assert run_threads(1, run) == [False]
@@ -75,7 +75,7 @@ def test_reading_a_stack_keeps_none_of_its_variables_alive():
 
     def step():
         gradient = threading.Event()
-        reader = threading.Thread(target=locate, args=[threading.get_ident()])
+        reader = threading.Thread(target=locate_thread, args=[threading.get_ident()])
         reader.start()
         reader.join()
         return weakref.ref(gradient)

@@ -49,10 +49,10 @@ REDUCER_CHECKS = [
     partial(reducers.half_precision_rounds_within_bounds, wire_dtype="float16", roundings=2),
     partial(reducers.half_precision_rounds_within_bounds, wire_dtype="bfloat16", roundings=2),
     partial(reducers.bytes_in_half_precision_are_counted, wire_dtype="bfloat16"),
-    reducers.a_rank_may_get_its_part_alone,
+    reducers.reduce_scatter_leaves_each_rank_its_shard,
     reducers.native_bytes_follow_the_ring,
     reducers.buckets_out_of_order_or_of_odd_shape_are_refused,
-    reducers.closing_with_buckets_under_way_does_not_hang,
+    reducers.closing_with_buckets_in_flight_does_not_hang,
 ]
 
 

@@ -56,20 +56,20 @@ def test_subset_renumbers_nodes() -> None:
 
 def test_ring_bytes_go_to_the_next_rank() -> None:
     topology = Topology.from_labels([0, 0, 1, 1])
-    assert topology.ring_bytes(0, 400) == (600, 0)
-    assert topology.ring_bytes(1, 400) == (0, 600)
-    assert topology.ring_bytes(3, 400) == (0, 600)
-    assert Topology.from_labels([0]).ring_bytes(0, 400) == (0, 0)
+    assert topology.ring_allreduce_bytes(0, 400) == (600, 0)
+    assert topology.ring_allreduce_bytes(1, 400) == (0, 600)
+    assert topology.ring_allreduce_bytes(3, 400) == (0, 600)
+    assert Topology.from_labels([0]).ring_allreduce_bytes(0, 400) == (0, 0)
 
 
 @given(layouts, st.integers(0, 1000))
 def test_totals_over_ranks(labels: list[int], nbytes: int) -> None:
     topology = Topology.from_labels(labels)
     size = topology.size
-    ring = sum(sum(topology.ring_bytes(rank, nbytes * size)) for rank in range(size))
+    ring = sum(sum(topology.ring_allreduce_bytes(rank, nbytes * size)) for rank in range(size))
     assert ring == 2 * (size - 1) * nbytes * size
     parts = [nbytes + rank for rank in range(size)]
-    gathered = sum(sum(topology.gather_bytes(rank, parts)) for rank in range(size))
+    gathered = sum(sum(topology.allgather_sent_bytes(rank, parts)) for rank in range(size))
     assert gathered == (size - 1) * sum(parts)
     exchanged = sum(sum(topology.alltoall_bytes(rank, nbytes)) for rank in range(size))
     assert exchanged == size * (size - 1) * nbytes

@@ -11,15 +11,15 @@ import pytest
 import torch
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.data.nested_batch import joined
+from hpctrain.data.nested_batch import concat_batches
 from hpctrain.launch import local_launch
 from hpctrain.verify import single_process
-from hpctrain.verify.check_gradient import Runs, gradient
-from hpctrain.verify.check_samples import samples
-from hpctrain.verify.compare_traces import compare
-from hpctrain.verify.diagnoses import CAUSES
-from hpctrain.verify.fingerprint import length, sketch
-from hpctrain.verify.trace import Epoch, Step, Trace, write
+from hpctrain.verify.check_gradient import TraceSet, check_gradient
+from hpctrain.verify.check_samples import check_samples
+from hpctrain.verify.compare_traces import compare_traces
+from hpctrain.verify.diagnoses import DIAGNOSES
+from hpctrain.verify.fingerprint import sketch_tensor, total_norm
+from hpctrain.verify.trace import EpochRecord, StepRecord, Trace, save_atomic
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def verify(capsys, monkeypatch):
     """Runs the command; its exit code, and what it has printed as an error."""
 
     def run(*argv: str) -> tuple[int, str]:
-        monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
         return run_command_line(["verify", *argv]), capsys.readouterr().err
 
     return run
@@ -63,22 +63,24 @@ def test_a_missing_mpirun_is_reported(verify, monkeypatch, tmp_path):
 def test_a_sketch_preserves_the_norm_of_a_difference():
     generator = torch.Generator().manual_seed(0)
     item, other = torch.randn(2, 300, 200, generator=generator)
-    result = length([sketch(item) - sketch(other)])
+    result = total_norm([sketch_tensor(item) - sketch_tensor(other)])
     assert result == pytest.approx(float((item - other).norm()), rel=0.15)
-    assert torch.allclose(sketch(item) + sketch(other), sketch(item + other), atol=1e-3)
+    assert torch.allclose(
+        sketch_tensor(item) + sketch_tensor(other), sketch_tensor(item + other), atol=1e-3
+    )
 
 
 def test_batches_are_joined_whatever_their_nesting():
     parts = [{"x": torch.full((n, 2), n), "names": ["a"] * n, "scale": 2} for n in (1, 2)]
-    full = joined(parts)
+    full = concat_batches(parts)
     assert full["x"].tolist() == [[1, 1], [2, 2], [2, 2]]
     assert (full["names"], full["scale"]) == (["a"] * 3, 2)
     with pytest.raises(ValueError, match="different shapes"):
-        joined([torch.ones(1, 2), torch.ones(1, 3)])
+        concat_batches([torch.ones(1, 2), torch.ones(1, 3)])
 
 
 def test_every_cause_names_a_line_that_steps_have():
-    assert {cause.at for cause in CAUSES.values()} == {*LINES}
+    assert {cause.line_key for cause in DIAGNOSES.values()} == {*LINES}
 
 
 def trace(rank: int = 0) -> Trace:
@@ -86,17 +88,19 @@ def trace(rank: int = 0) -> Trace:
     result = Trace(eps=1e-7)
     for number in range(2):
         weight, gradient = torch.full((4,), 1.0 - number), torch.full((4,), 0.5)
-        step = Step(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
-        step.inputs, step.rows, step.losses = [f"{rank} {number}"], 8, [0.3 + number]
-        step.draws, step.buffers = [[(f"{rank}", "later")]], {"0 mean": weight}
+        step = StepRecord(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
+        step.inputs, step.n_rows, step.losses = [f"{rank} {number}"], 8, [0.3 + number]
+        step.rng_hashes, step.buffers = [[(f"{rank}", "later")]], {"0 mean": weight}
         step.names, step.before, step.after = ["weight"], [weight], [weight - 1]
-        step.gradient, step.used, step.clipped = [gradient], [gradient], [True]
+        step.gradient, step.applied, step.clipped = [gradient], [gradient], [True]
         step.lr, step.threshold, step.state = [0.1], 1.0, [weight]
-        step.between, step.watched = [gradient], [0.3]
+        step.early_clipped, step.plateau_metrics = [gradient], [0.3]
         result.steps.append(step)
         order = [(place * 7 + number) % 20 * 2 + rank for place in range(20)]
-        epoch = Epoch("train.py:9", True, number, "data", [order[:8], order[8:16]], order[16:])
-        epoch.ended = epoch.learnt = epoch.reseeded = True
+        epoch = EpochRecord(
+            "train.py:9", True, number, "data", [order[:8], order[8:16]], order[16:]
+        )
+        epoch.ended = epoch.had_backward = epoch.has_set_epoch = True
         result.epochs.append(epoch)
     return result
 
@@ -110,20 +114,20 @@ def change(**values: Any) -> Callable[[Trace], None]:
     return lambda trace: trace.steps[1].__dict__.update(values)
 
 
-def epochs(alter: Callable[[Epoch], None]) -> Callable[[Trace], None]:
+def epochs(alter: Callable[[EpochRecord], None]) -> Callable[[Trace], None]:
     return lambda trace: [alter(item) for item in trace.epochs]
 
 
-def same_places(epoch: Epoch) -> None:
-    epoch.batches, epoch.rest = [[0, 2, 4, 6], [8, 10, 12, 14]], [*range(16, 40, 2)]
+def same_places(epoch: EpochRecord) -> None:
+    epoch.batches, epoch.remaining_indices = [[0, 2, 4, 6], [8, 10, 12, 14]], [*range(16, 40, 2)]
 
 
 def same_order(trace: Trace) -> None:
     trace.epochs[1] = replace(trace.epochs[0], step=1)
 
 
-def fewer(epoch: Epoch) -> None:
-    epoch.batches, epoch.rest = [[epoch.samples()[0]], []], []
+def fewer(epoch: EpochRecord) -> None:
+    epoch.batches, epoch.remaining_indices = [[epoch.sample_indices()[0]], []], []
 
 
 @pytest.mark.parametrize(
@@ -151,11 +155,15 @@ def test_each_mismatch_is_reported_with_its_cause(cause, who, alter):
     ranks = [trace(rank) for rank in range(2)]
     full = trace()
     for epoch in full.epochs:
-        epoch.rest = [place for place in range(40) if place not in sum(epoch.batches, [])]
-    assert {item.level for item in compare(Runs(ranks, [], trace(), full), [Trace()])} == {"ok"}
+        epoch.remaining_indices = [
+            place for place in range(40) if place not in sum(epoch.batches, [])
+        ]
+    assert {
+        item.level for item in compare_traces(TraceSet(ranks, [], trace(), full), [Trace()])
+    } == {"ok"}
     for rank in who:
         alter(ranks[rank])
-    last = compare(Runs(ranks, [], trace(), full), [Trace()])[-1]
+    last = compare_traces(TraceSet(ranks, [], trace(), full), [Trace()])[-1]
     assert last.values.get("cause") == cause, last
 
 
@@ -164,7 +172,9 @@ def test_parameters_that_are_not_averaged_are_named():
     for item, local in zip(ranks, (TWICE, NEW), strict=True):
         item.steps[0].names = ["weight", "bias", "scale"]
         item.steps[0].gradient = [TWICE, local, local]
-    result = gradient(Runs(ranks, [], trace(), trace()), [item.steps[0] for item in ranks])
+    result = check_gradient(
+        TraceSet(ranks, [], trace(), trace()), [item.steps[0] for item in ranks]
+    )
     assert result.values["missing"] == ["bias", "scale"]
     assert result.text.endswith("bias and scale")
 
@@ -175,8 +185,8 @@ def test_parameters_that_are_not_averaged_are_named():
 )
 def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, message, tmp_path):
     (tmp_path / "once").mkdir()
-    write(Trace(error=error), tmp_path / "once" / "rank-0")
-    write(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
+    save_atomic(Trace(error=error), tmp_path / "once" / "rank-0")
+    save_atomic(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
     single_process.main(tmp_path, 2, 1.0, [])
     assert message in (tmp_path / "found.json").read_text()
 
@@ -184,8 +194,8 @@ def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, mess
 def test_two_views_of_a_sample_are_one_sample():
     ranks = [trace(rank) for rank in range(2)]
     for item in ranks:
-        item.steps[0].rows, item.steps[0].given = 16, 8
-    assert samples(ranks, trace(), 0).text.startswith("16 at an update")
+        item.steps[0].n_rows, item.steps[0].n_loaded = 16, 8
+    assert check_samples(ranks, trace(), 0).text.startswith("16 at an update")
 
 
 @pytest.mark.parametrize(
@@ -199,10 +209,10 @@ def test_two_views_of_a_sample_are_one_sample():
 def test_state_that_a_resume_changes_is_reported(cause, where, value):
     ranks, again = ([trace(rank) for rank in range(2)] for _ in range(2))
     for item, other in zip(ranks, again, strict=True):
-        item.saved, other.loaded, other.steps = {"file": 1}, "file", other.steps[1:]
+        item.on_file_saved, other.on_file_loaded, other.steps = {"file": 1}, "file", other.steps[1:]
         other.steps[0].number = 0
-    runs = Runs(ranks, [], trace(), trace())
-    assert compare(runs, again)[-1].text == "started again, it goes on as without the stop"
+    runs = TraceSet(ranks, [], trace(), trace())
+    assert compare_traces(runs, again)[-1].text == "started again, it goes on as without the stop"
     for item in again:
         setattr(item.steps[0], where, value)
-    assert compare(runs, again)[-1].values.get("cause") == cause
+    assert compare_traces(runs, again)[-1].values.get("cause") == cause

@@ -13,13 +13,13 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader
 
 from hpctrain.verify import save_redirect, short_epochs
-from hpctrain.verify.check_gradient import Runs, gradient
-from hpctrain.verify.compare_resume import compare_jobs
-from hpctrain.verify.compare_traces import compare
-from hpctrain.verify.recorder import ScriptRecorder, _divisors
-from hpctrain.verify.resume_job import Job, Update
-from hpctrain.verify.resume_runner import stops
-from hpctrain.verify.state_snapshot import Walk, value_of
+from hpctrain.verify.check_gradient import TraceSet, check_gradient
+from hpctrain.verify.compare_resume import compare_resumed_run
+from hpctrain.verify.compare_traces import compare_traces
+from hpctrain.verify.recorder import ScriptRecorder, _find_loss_divisors
+from hpctrain.verify.resume_job import JobTrace, UpdateRecord
+from hpctrain.verify.resume_runner import choose_stop_points
+from hpctrain.verify.state_snapshot import SnapshotBuilder, summarize_value
 from hpctrain.verify.trace import Trace
 from tests.unit.verify.test_verify import trace
 
@@ -36,21 +36,23 @@ def jobs(variables, weight=lambda step, resumed: 1.0 + step):
     """Six updates straight, and stopped after three; `variables(n)` after n updates of a start."""
 
     def job(steps, resumed):
-        result = Job(at_start=Walk(variables(0).items(), {}).found)
+        result = JobTrace(at_start=SnapshotBuilder(variables(0).items(), {}).snapshot)
         for local, step in enumerate(steps, start=1):
-            update = Update(step / 2, "train.py:9", state=Walk(variables(local).items(), {}).found)
-            update.weights = [("weight", value_of(torch.full((3,), weight(step, resumed))))]
-            result.made.append(update)
+            update = UpdateRecord(
+                step / 2, "train.py:9", state=SnapshotBuilder(variables(local).items(), {}).snapshot
+            )
+            update.weights = [("weight", summarize_value(torch.full((3,), weight(step, resumed))))]
+            result.update_records.append(update)
         return result
 
     stopped = job([1, 2, 3], False)
-    stopped.at_stop = stopped.made[-1].state
+    stopped.at_stop = stopped.update_records[-1].state
     return job(range(1, 7), False), stopped, job([4, 5, 6], True)
 
 
 def findings(*options, ranks=1):
     straight, stopped, resumed = jobs(*options)
-    return compare_jobs([straight] * ranks, [[stopped] * ranks, [resumed] * ranks])
+    return compare_resumed_run([straight] * ranks, [[stopped] * ranks, [resumed] * ranks])
 
 
 @pytest.mark.parametrize(
@@ -96,10 +98,12 @@ def test_more_than_two_ranks_resume_to_rounding(ranks, off, level):
 
 def test_a_resume_that_fails_or_ends_early_is_a_fault():
     straight, stopped, resumed = jobs(lambda n: {})
-    resumed.made.pop()
-    assert "it ends after update 5" in compare_jobs([straight], [[stopped], [resumed]])[0].text
+    resumed.update_records.pop()
+    assert (
+        "it ends after update 5" in compare_resumed_run([straight], [[stopped], [resumed]])[0].text
+    )
     resumed.error = "it ends with KeyError"
-    [result] = compare_jobs([straight], [[stopped], [resumed]])
+    [result] = compare_resumed_run([straight], [[stopped], [resumed]])
     assert (result.level, result.text) == ("fault", "resumed after update 3, it ends with KeyError")
 
 
@@ -112,7 +116,7 @@ def test_a_resume_that_fails_or_ends_early_is_a_fault():
     ],
 )
 def test_stops_lie_inside_epochs(epochs, expected_stops):
-    assert stops([Update(epoch) for epoch in epochs]) == expected_stops
+    assert choose_stop_points([UpdateRecord(epoch) for epoch in epochs]) == expected_stops
 
 
 def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
@@ -128,7 +132,7 @@ def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
 
 
 def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monkeypatch):
-    patch = save_redirect.instead
+    patch = save_redirect.monkeypatch
 
     def patch_until_teardown(owner, name, wrapper):
         monkeypatch.setattr(owner, name, getattr(owner, name))
@@ -136,7 +140,9 @@ def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monk
 
     monkeypatch.setattr(save_redirect, patch.__name__, patch_until_teardown)
     monkeypatch.chdir(tmp_path)
-    save_redirect.divert_files(ScriptRecorder(1, 1, values=False, end=print), tmp_path / "aside")
+    save_redirect.redirect_saved_files(
+        ScriptRecorder(1, 1, keep_values=False, end=print), tmp_path / "aside"
+    )
     torch.save(7, "last.tmp")
     os.replace("last.tmp", "last.pt")
     shutil.copy("last.pt", "best.pt")
@@ -147,13 +153,13 @@ def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monk
 def test_missing_updates_are_not_passed():
     ranks = [trace(rank) for rank in range(2)]
     ranks[0].unfinished = "the script ends after 2 of 4 updates"
-    last = compare(Runs(ranks, [], trace(), trace()), [Trace()])[-1]
+    last = compare_traces(TraceSet(ranks, [], trace(), trace()), [Trace()])[-1]
     assert (last.level, last.text) == ("warning", ranks[0].unfinished)
 
 
 def test_the_count_of_a_mask_is_read_from_the_loss():
     loss = nn.Linear(2, 1)(torch.ones(3, 2)).sum() / torch.tensor(7.0) / 2
-    assert _divisors(loss.grad_fn) == [7.0, 2.0]
+    assert _find_loss_divisors(loss.grad_fn) == [7.0, 2.0]
 
 
 @pytest.mark.parametrize(("counts", "level"), [((1.0, 3.0), "fault"), ((2.0, 2.0), "note")])
@@ -161,6 +167,6 @@ def test_a_mean_of_the_ranks_gradients_is_not_ok_by_itself(counts, level):
     ranks, parts = ([trace(rank) for rank in range(2)] for _ in range(2))
     for part, count, local in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
         part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(local)]
-    runs = Runs(ranks, parts, parts[0], Trace(error="other noise"))
-    result = gradient(runs, [item.steps[0] for item in ranks])
+    runs = TraceSet(ranks, parts, parts[0], Trace(error="other noise"))
+    result = check_gradient(runs, [item.steps[0] for item in ranks])
     assert (result.level, result.values.get("targets", [*counts])) == (level, [*counts])
