@@ -68,6 +68,7 @@ _MOVED = {
     "hpctrain.exchange.topk.sparse": "hpctrain.exchange.topk.sparse_allgather",
     "hpctrain.forms": "hpctrain.noise.estimator_choice",
     "hpctrain.noise.whole_set": "hpctrain.noise.full_dataset_diversity",
+    "hpctrain.regularise.noise": "hpctrain.regularise.gradient_noise",
     "hpctrain.regularise.table": "hpctrain.regularise.config",
     "hpctrain.runs.record": "hpctrain.runs.metrics.metrics_file",
     "hpctrain.runs.signals": "hpctrain.trainer.stop_request",
@@ -77,6 +78,7 @@ _MOVED = {
     "hpctrain.stats.noise": "hpctrain.noise.estimate",
     "hpctrain.stats.per_sample": "hpctrain.noise.per_sample_gradients",
     "hpctrain.stats.skew": "hpctrain.noise.data_skew",
+    "hpctrain.sync.elastic": "hpctrain.sync.elastic_averaging",
     "hpctrain.sync.table": "hpctrain.sync.config",
     "hpctrain.table": "hpctrain.config_base",
 }
@@ -118,6 +120,6 @@ class _Moved(MetaPathFinder, Loader):
 sys.meta_path.insert(0, _Moved())
 
 # Schedulers ask a job to stop while its script still loads.
-importlib.import_module("hpctrain.trainer.stop_request").note_while_loading()
+importlib.import_module("hpctrain.trainer.stop_request").catch_sigusr1_during_import()
 # Notes the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.env_vars")

@@ -44,10 +44,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.convergence.peers import report, sittings
+from benchmarks.convergence.peers import plan_commands, report
 from benchmarks.convergence.peers.job import Job
 from benchmarks.convergence.peers.log import Log
-from benchmarks.convergence.peers.once import cluster_options, run_once
+from benchmarks.convergence.peers.run_and_log import cluster_options, run_once
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS
 from benchmarks.figures import BLUE, RED, create_panels, read_results
@@ -180,7 +180,7 @@ def main() -> None:
         "table": tabulate,
     }  # fmt: skip
     of_plans = {
-        "missing": sittings.list_missing, "rest": sittings.run_missing, "compare": sittings.compare,
+        "missing": plan_commands.list_missing, "rest": plan_commands.run_missing, "compare": plan_commands.compare,
     }  # fmt: skip
     parser.add_argument("command", choices=[*commands, *of_plans])
     parser.add_argument("--log", type=Path, required=True)

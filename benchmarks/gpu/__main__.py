@@ -40,7 +40,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.gpu.bench import GpuBenchmark
-from benchmarks.gpu.right import check_configured_runs, check_custom_loops
+from benchmarks.gpu.correctness import check_configured_runs, check_custom_loops
 from benchmarks.gpu.speed import (
     benchmark_step,
     benchmark_topk_selection,
@@ -59,7 +59,7 @@ def benchmark_all_gpus(bench: GpuBenchmark) -> None:
             "left out: together", "one GPU: no all-reduce between GPUs, no sharded model"
         )
         return
-    for name, value in bench.run_json_job(bench.n_gpus, "benchmarks.gpu.together"):
+    for name, value in bench.run_json_job(bench.n_gpus, "benchmarks.gpu.multi_gpu"):
         bench.record_result(name, value)
 
 

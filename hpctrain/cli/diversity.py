@@ -45,8 +45,8 @@ def diversity(
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
-    from hpctrain.analysis.diversity import measure_run_diversity
-    from hpctrain.analysis.diversity_report import print_diversity_report
+    from hpctrain.analysis.gradient_diversity import measure_run_diversity
+    from hpctrain.analysis.gradient_diversity_report import print_diversity_report
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
     from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic

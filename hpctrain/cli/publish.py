@@ -26,8 +26,8 @@ def publish(
     Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
     the new metrics. With --every it does so until the run ends.
     """
-    from hpctrain.analysis.publish import TRACKERS, connect_tracker, publish_until_done
-    from hpctrain.analysis.publish import publish_run as send
+    from hpctrain.analysis.experiment_trackers import TRACKERS, connect_tracker, publish_until_done
+    from hpctrain.analysis.experiment_trackers import publish_run as send
     from hpctrain.errors import UsageError
 
     if to not in TRACKERS:

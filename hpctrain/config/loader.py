@@ -19,13 +19,13 @@ from typing import Any
 from pydantic import ValidationError
 
 from hpctrain.config.aliases import add_aliases_to_schema, canonical_key, resolve_aliases
+from hpctrain.config.dict_conversion import to_toml_types
 from hpctrain.config.error_messages import (
     ConfigTree,
     KeyPath,
     format_validation_errors,
     resolve_error_location,
 )
-from hpctrain.config.from_python import to_toml_types
 from hpctrain.config.run_config import IS_SAVED_CONFIG, Run
 from hpctrain.config.schema_docs import add_field_descriptions
 from hpctrain.config.size_limits import (

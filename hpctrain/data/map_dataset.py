@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from hpctrain.data.labels import get_targets, to_class_indices, unwrap_subset
+from hpctrain.data.label_detection import get_targets, to_class_indices, unwrap_subset
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.data.sources.array_rows import ArrayPairDataset
 from hpctrain.data.spec import Spec

@@ -60,7 +60,7 @@ class Sam(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the sharpness-aware minimization regularizer for one model. Local."""
-        from hpctrain.regularise.sam import SamPerturbation
+        from hpctrain.regularise.sharpness_aware import SamPerturbation
 
         return SamPerturbation(self, flat, replica_seed)
 
@@ -81,7 +81,7 @@ class Spectral(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the spectral penalty for one model; `replica_seed` is not used. Local."""
-        from hpctrain.regularise.spectral import SpectralPenalty
+        from hpctrain.regularise.spectral_penalty import SpectralPenalty
 
         return SpectralPenalty(self, flat)
 
@@ -96,7 +96,7 @@ class Wasserstein(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the Wasserstein penalty, with the current parameters as its reference. Local."""
-        from hpctrain.regularise.wasserstein import WassersteinPenalty
+        from hpctrain.regularise.wasserstein_penalty import WassersteinPenalty
 
         return WassersteinPenalty(self, flat)
 
@@ -123,7 +123,7 @@ class Noise(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the gradient noise regularizer for one model. Local."""
-        from hpctrain.regularise.noise import GradientNoise
+        from hpctrain.regularise.gradient_noise import GradientNoise
 
         return GradientNoise(self, flat, replica_seed)
 

@@ -284,7 +284,7 @@ class Elastic(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous elastic averaging rule. Collective."""
-        from hpctrain.sync.elastic import AsyncElasticRule, ElasticRule
+        from hpctrain.sync.elastic_averaging import AsyncElasticRule, ElasticRule
 
         if self.asynchronous:
             return AsyncElasticRule(self.period, self.beta / context.members.size, context)

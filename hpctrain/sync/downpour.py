@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.state import State
-from hpctrain.sync.centre_variable import ParameterServerRule
+from hpctrain.sync.parameter_server import ParameterServerRule
 from hpctrain.sync.rule import RuleContext
 
 if TYPE_CHECKING:

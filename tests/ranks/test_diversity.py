@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.analysis.diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_run_diversity
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.builder import ProcessGroupInfo
 from hpctrain.transport.communicator import Communicator

@@ -417,7 +417,7 @@ def on_device(device, kind, mesh, comm, out, steps):
     """Resume from the run directory; return the steps taken and the final parameters."""
     from torch.distributed.fsdp import fully_shard
 
-    from tests.fake_gpu_spread import Linear
+    from tests.fake_gpu_dtensor import Linear
 
     torch.manual_seed(0)
     linear = Linear if device == "cuda" else nn.Linear
@@ -444,7 +444,7 @@ def on_device(device, kind, mesh, comm, out, steps):
 def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
     comm, mesh, kind, tmp_path_factory, monkeypatch
 ):
-    from tests.fake_gpu_spread import with_dtensors
+    from tests.fake_gpu_dtensor import with_dtensors
 
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)
     _, expected = on_device("cpu", kind, mesh, comm, f"{folder}/cpu", 9)

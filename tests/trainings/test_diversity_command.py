@@ -16,8 +16,8 @@ import torch
 from conftest import outside_any_launch
 from rich.console import Console
 
-from hpctrain.analysis.diversity import DiversityReport, measure_run_diversity
-from hpctrain.analysis.diversity_report import interpret_diversity, print_diversity_report
+from hpctrain.analysis.gradient_diversity import DiversityReport, measure_run_diversity
+from hpctrain.analysis.gradient_diversity_report import interpret_diversity, print_diversity_report
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec

@@ -15,7 +15,7 @@ import pytest
 
 from hpctrain.analysis.critical_batch_result import CalibrationRequest
 from hpctrain.analysis.critical_batch_search import find_critical_batch
-from hpctrain.analysis.diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_run_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions

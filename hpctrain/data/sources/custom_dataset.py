@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
 from hpctrain.config_base import load_function
-from hpctrain.data.dict_fields import DictPairDataset, infer_input_and_label
-from hpctrain.data.labels import (
+from hpctrain.data.dict_dataset import DictPairDataset, infer_input_and_label
+from hpctrain.data.label_detection import (
     get_targets,
     label_range,
     regression_target_hint,

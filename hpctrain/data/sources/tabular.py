@@ -12,7 +12,7 @@ import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.file_io import FileStream
-from hpctrain.data.labels import regression_target_hint
+from hpctrain.data.label_detection import regression_target_hint
 from hpctrain.data.partition import train_test_split
 from hpctrain.data.shared_memory import LoadPlan, load_shared
 from hpctrain.data.sources.categorical_columns import (

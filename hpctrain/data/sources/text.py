@@ -14,7 +14,7 @@ import numpy as np
 
 from hpctrain.data.file_io import FileStream, is_compressed, strip_bom
 from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.corpus import CharVocabulary, Corpus, TextSamples
+from hpctrain.data.sources.text_corpus import CharVocabulary, Corpus, TextSamples
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError

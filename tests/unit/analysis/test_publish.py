@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpctrain.analysis import publish as publishing
-from hpctrain.analysis.publish import (
+from hpctrain.analysis import experiment_trackers as publishing
+from hpctrain.analysis.experiment_trackers import (
     STATE_FILE,
     ExperimentTracker,
     connect_tracker,

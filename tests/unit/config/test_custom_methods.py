@@ -9,7 +9,7 @@ import types
 from pathlib import Path
 
 import pytest
-from contract.own import collect_checks
+from contract.custom_method import collect_checks
 
 from hpctrain.batch import CustomBatch
 from hpctrain.config.loader import config_json_schema, load_config, load_config_from_dict

@@ -30,8 +30,8 @@ from torch import nn
 from trained import trained
 
 import hpctrain
+from hpctrain.analysis.experiment_trackers import ExperimentTracker, publish_run
 from hpctrain.analysis.plan.cost_model import parse_link, read_doctor_report
-from hpctrain.analysis.publish import ExperimentTracker, publish_run
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.batch.replay_policy import read_plan

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.data import Text, file_io
-from hpctrain.data.sources.corpus import TextSamples
+from hpctrain.data.sources.text_corpus import TextSamples
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
 

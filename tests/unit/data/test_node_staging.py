@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.analysis.diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_run_diversity
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
 from hpctrain.data.node_staging import stage_data

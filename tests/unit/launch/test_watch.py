@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from hpctrain.analysis.publish import iter_new_metrics
+from hpctrain.analysis.experiment_trackers import iter_new_metrics
 from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.cli import main, output

@@ -13,8 +13,8 @@ from data_files import load as load_data
 from tiny_pretrained import WORDS, overrides_for, save_tiny_model
 
 from hpctrain.cli.main import run_command_line
+from hpctrain.config.dict_conversion import to_toml_types
 from hpctrain.config.example_configs import render_example
-from hpctrain.config.from_python import to_toml_types
 from hpctrain.config.loader import load_config
 from hpctrain.config_base import load_function
 from hpctrain.data import Text

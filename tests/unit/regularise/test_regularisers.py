@@ -19,8 +19,8 @@ from hpctrain.exchange.topk import exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regulariser, RegulariserChain
-from hpctrain.regularise.sam import SamPerturbation
-from hpctrain.regularise.spectral import power_iteration_step
+from hpctrain.regularise.sharpness_aware import SamPerturbation
+from hpctrain.regularise.spectral_penalty import power_iteration_step
 from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.transport.communicator import Communicator

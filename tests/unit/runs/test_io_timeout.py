@@ -32,7 +32,7 @@ WATCHED = {
     "data/worker_processes.py",  # in the worker: it lives as long as its rank
     "launch/sweep.py",  # a whole training
     "cli/watch.py",  # as long as a person looks on
-    "analysis/publish.py",  # likewise
+    "analysis/experiment_trackers.py",  # likewise
 }
 """Files whose waits have their end elsewhere."""
 PROGRAMS = {f"subprocess.{name}" for name in ("run", "check_output", "check_call", "call")}

@@ -55,7 +55,7 @@ LOSS_TOLERANCE = 0.01
 def check_configured_runs(bench: GpuBenchmark) -> None:
     """Compare the GPU's and the CPU's loss for each configuration in `CASES`."""
     with tempfile.TemporaryDirectory() as folder:
-        for name, losses in bench.run_json_job(2, "benchmarks.gpu.right", folder):
+        for name, losses in bench.run_json_job(2, "benchmarks.gpu.correctness", folder):
             _record_comparison(bench, f"2 ranks, {name}", losses)
 
 
@@ -67,7 +67,9 @@ def check_custom_loops(bench: GpuBenchmark) -> None:
         with tempfile.TemporaryDirectory() as folder:
             for number, parts in enumerate([["cpu"], [bench.device, "stop"], [bench.device]]):
                 command = ["-m", "hpctrain", "run", *option, "--out", f"{folder}/{number > 0}"]
-                lines = list(bench.run_job(ranks, *command, "benchmarks/gpu/loop.py", *parts))
+                lines = list(
+                    bench.run_job(ranks, *command, "benchmarks/gpu/custom_loop.py", *parts)
+                )
                 losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
         _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from contract.own import Check, collect_checks
+from contract.custom_method import Check, collect_checks
 from hpctrain.errors import ConfigError
 
 

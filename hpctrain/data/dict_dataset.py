@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from hpctrain.data.labels import unwrap_subset
+from hpctrain.data.label_detection import unwrap_subset
 from hpctrain.errors import ConfigError, DataError
 
 _KEYS = "data.inputs and data.targets"

@@ -1,7 +1,7 @@
 """Benchmark all GPUs of this machine in one job: their speed, all-reduce, and a sharded model.
 
-    tools/launch 4 -- python -m benchmarks.gpu.together          # as many ranks as GPUs
-    tools/launch 2 -- python -m benchmarks.gpu.together --tiny   # on the CPU: a dry run
+    tools/launch 4 -- python -m benchmarks.gpu.multi_gpu          # as many ranks as GPUs
+    tools/launch 2 -- python -m benchmarks.gpu.multi_gpu --tiny   # on the CPU: a dry run
 
 Rank 0 prints one line of JSON: [name, value].
 """

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from benchmarks.convergence.peers import common_loss
 from benchmarks.convergence.peers.log import Log
-from benchmarks.convergence.peers.once import cluster_options, run_once
 from benchmarks.convergence.peers.plan import PLANS, Progress, Run
+from benchmarks.convergence.peers.run_and_log import cluster_options, run_once
 
 
 def load_progress(args: argparse.Namespace) -> Progress:

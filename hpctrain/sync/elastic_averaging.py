@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.state import Placed, State
-from hpctrain.sync.centre_variable import ParameterServerRule
+from hpctrain.sync.parameter_server import ParameterServerRule
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
 
 if TYPE_CHECKING:

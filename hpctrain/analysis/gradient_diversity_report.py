@@ -9,7 +9,7 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from hpctrain.analysis.diversity import DiversityReport
+from hpctrain.analysis.gradient_diversity import DiversityReport
 from hpctrain.noise.diversity import GradientDiversity
 
 

@@ -1,6 +1,6 @@
 """Count the kernels that a training step would launch, on the CPU, for hpctrain and plain DDP.
 
-    python -m benchmarks.gpu.operations
+    python -m benchmarks.gpu.count_kernels
 
 The model is a GPT of 124 M parameters on short sequences, whose length changes no count, on one
 rank with AdamW and gradient clipping. Every torch operation of the forward pass, backward pass and
