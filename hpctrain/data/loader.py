@@ -97,7 +97,7 @@ class Batch:
 
 
 Key = TypeVar("Key")
-Result = TypeVar("Made")
+Result = TypeVar("Result")
 
 
 def prefetch_map(

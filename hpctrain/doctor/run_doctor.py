@@ -26,7 +26,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.launcher_env import LaunchInfo, launch_from_environment
 from hpctrain.transport.topology import Topology
 
-Result = TypeVar("Made")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)

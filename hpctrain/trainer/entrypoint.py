@@ -31,7 +31,7 @@ from hpctrain.trainer.step import accumulate_gradients
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.units import parse_duration_option
 
-Result = TypeVar("Made")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)

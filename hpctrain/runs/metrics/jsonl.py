@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 Line = dict[str, Any]
 EVAL_METRICS = ("loss", "rmse", "accuracy")
 """The built-in evaluation metrics: the loss, and rmse or accuracy depending on the task."""
-_Writer = TypeVar("Lines", bound="JsonLines")
+_Writer = TypeVar("_Writer", bound="JsonLines")
 
 _MAX_PENDING_LINES = 50_000
 
