@@ -48,13 +48,15 @@ class OptionInfo:
 class JobOptions:
     """Resources and restart limits of a batch job; a site profile can set their defaults."""
 
-    nodes: Annotated[int, OptionInfo("Number of nodes.", also="-N", least=1)] = 1
-    cpus_per_rank: Annotated[int, OptionInfo("CPU cores for each rank.", also="-c", least=1)] = 1
+    nodes: Annotated[int, OptionInfo("Number of nodes.", aliases="-N", minimum=1)] = 1
+    cpus_per_rank: Annotated[
+        int, OptionInfo("CPU cores for each rank.", aliases="-c", minimum=1)
+    ] = 1
     queue: Annotated[
         str,
         OptionInfo(
             "The SLURM partition or PBS queue.",
-            also="--partition -p",
+            aliases="--partition -p",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]*",
             allowed="letters, digits, and any of _ . , @ + -",
         ),
@@ -62,13 +64,16 @@ class JobOptions:
     account: Annotated[
         str,
         OptionInfo(
-            "The account to charge.", also="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS
+            "The account to charge.", aliases="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS
         ),
     ] = ""
     qos: Annotated[
         str,
         OptionInfo(
-            "Quality of service.", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS, only="slurm"
+            "Quality of service.",
+            pattern=_NAME_PATTERN,
+            allowed=_NAME_CHARACTERS,
+            scheduler="slurm",
         ),
     ] = ""
     constraint: Annotated[
@@ -78,30 +83,33 @@ class JobOptions:
             metavar="a100",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,=&|*()\[\]+-]*",
             allowed="features of nodes, such as a100, or gpu&ib",
-            only="slurm",
+            scheduler="slurm",
         ),
     ] = ""
-    exclusive: Annotated[bool, OptionInfo("Request whole or shared nodes.", also="--shared")] = (
+    exclusive: Annotated[bool, OptionInfo("Request whole or shared nodes.", aliases="--shared")] = (
         False
     )
     spare: Annotated[
-        int, OptionInfo("SLURM: spare nodes; one replaces a failed node within a minute.", least=0)
+        int,
+        OptionInfo("SLURM: spare nodes; one replaces a failed node within a minute.", minimum=0),
     ] = 0
     min_nodes: Annotated[
         int,
         OptionInfo(
-            "SLURM: fewest nodes to continue on after failures.", also="--at-least", least=0
+            "SLURM: fewest nodes to continue on after failures.", aliases="--at-least", minimum=0
         ),
     ] = 0
     at_once: Annotated[
-        int, OptionInfo("Limit on the array tasks that run at the same time; 0: none.", least=0)
+        int, OptionInfo("Limit on the array tasks that run at the same time; 0: none.", minimum=0)
     ] = 0
     max_attempts: Annotated[
-        int, OptionInfo("Limit on the attempts of a run, the first included.", least=1)
+        int, OptionInfo("Limit on the attempts of a run, the first included.", minimum=1)
     ] = 20
     max_failures: Annotated[
         int,
-        OptionInfo("Limit on retries after a lost rank or node without a new checkpoint.", least=0),
+        OptionInfo(
+            "Limit on retries after a lost rank or node without a new checkpoint.", minimum=0
+        ),
     ] = 2
 
     def check_options(self) -> None:
@@ -161,7 +169,7 @@ class SubmitRequest:
     out: Annotated[Path | None, OptionInfo("Run folder. Default: runs/NAME.")] = None
     name: Annotated[
         str | None,
-        OptionInfo("Job name. Default: from --out, else the configuration's.", also="-J"),
+        OptionInfo("Job name. Default: from --out, else the configuration's.", aliases="-J"),
     ] = None
     seeds: Annotated[str, OptionInfo("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
     grid: Annotated[
@@ -171,13 +179,14 @@ class SubmitRequest:
         ),
     ] = ()
     ranks_per_node: Annotated[
-        int | None, OptionInfo("Ranks per node. Default: one per GPU, or 1 without GPUs.", least=1)
+        int | None,
+        OptionInfo("Ranks per node. Default: one per GPU, or 1 without GPUs.", minimum=1),
     ] = None
     gpus_per_node: Annotated[
         str, OptionInfo("GPUs per node: 4, or a100:4 (SLURM).", "[KIND:]N")
     ] = "0"
     time: Annotated[
-        str, OptionInfo("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", also="-t")
+        str, OptionInfo("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", aliases="-t")
     ] = "1h"
     mem: Annotated[str | None, OptionInfo("Memory per node; 0: all (SLURM).", "64G")] = None
     container: Annotated[
