@@ -62,9 +62,8 @@ class AdamSecondMoment:
         (b1, b2), t_R = self._scaling.betas, self._updates_R + 1.0
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
         factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
-        self._factor_N, self._eps_N = map(
-            self._expand_to_elements, (factor_R, self._scaling.eps / first_R)
-        )
+        self._factor_N = self._expand_to_elements(factor_R)
+        self._eps_N = self._expand_to_elements(self._scaling.eps / first_R)
 
     def normalize_direction(
         self, direction_K: Tensor, grad_K: Tensor, region: slice, *, dry_run: bool = False
@@ -78,14 +77,11 @@ class AdamSecondMoment:
             dry_run: Do not store the updated v for the next `commit_step`.
         """
         b2 = self._scaling.betas[1]
-        moment_K = torch.mul(
-            self.exp_avg_sq_N[region], b2, out=None if dry_run else self._next_N[region]
-        )
+        out = None if dry_run else self._next_N[region]
+        moment_K = torch.mul(self.exp_avg_sq_N[region], b2, out=out)
         moment_K.addcmul_(grad_K, grad_K, value=(1.0 - b2) * self._scaling.n_groups)
-        factor, eps = (
-            part if isinstance(part, float) else part[region]
-            for part in (self._factor_N, self._eps_N)
-        )
+        parts = self._factor_N, self._eps_N
+        factor, eps = (part if isinstance(part, float) else part[region] for part in parts)
         root = moment_K.sqrt().mul_(factor).add_(eps)
         return torch.div(direction_K, root, out=root)
 

@@ -37,12 +37,13 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from hpctrain.compress.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
 from hpctrain.transport.communicator import Handle
 
-Vector = TypeVar("Vector", np.ndarray, torch.Tensor)
+Vector = TypeVar("Vector", np.ndarray, Tensor)
 
 
 @dataclass(frozen=True)
@@ -153,18 +154,14 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self.n = len(grad_N)
         has_residual = dense_N is None
         preallocated = residual_N is not None
-        self.residual_N = np.zeros(self.n if has_residual else 0, np.float32)
-        if residual_N is not None:
-            self.residual_N = residual_N
+        if residual_N is None:
+            residual_N = np.zeros(self.n if has_residual else 0, np.float32)
+        self.residual_N = residual_N
         self.velocity_N = np.zeros(self.n if rule.momentum else 0, np.float32)
         """The momentum buffer after the last committed step; empty without momentum."""
         self._residual_sq = 0.0
-        self._rule, self._has_residual, self._block, self.second_moment = (
-            rule,
-            has_residual,
-            block,
-            second_moment,
-        )
+        self._rule, self._has_residual, self._block = rule, has_residual, block
+        self.second_moment = second_moment
         self._grad_N, self._peer_grads, self._params_N = grad_N, peer_grads, params_N
         self._next_velocity_N = np.zeros_like(self.velocity_N)
         self._in_place = has_residual and (bool(rule.momentum) or preallocated)
@@ -174,14 +171,14 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._accumulated, self._finite = False, True
         self._check_finite = False
         """True if `accumulate_block` checks for inf and NaN."""
-        self._grads = self._split_into_blocks(self._grad_N)
-        self._accs = self._split_into_blocks(self.acc_N)
-        self._residuals = self._split_into_blocks(self.residual_N)
+        self._grads = self._split_blocks(self._grad_N)
+        self._accs = self._split_blocks(self.acc_N)
+        self._residuals = self._split_blocks(self.residual_N)
         """Blocks of the residual as it was at the start of the step."""
-        self._velocities = self._split_into_blocks(self.velocity_N)
-        self._next_velocities = self._split_into_blocks(self._next_velocity_N)
-        self._params = self._split_into_blocks(params_N)
-        parts = [self._split_into_blocks(peer_grad) for peer_grad in peer_grads]
+        self._velocities = self._split_blocks(self.velocity_N)
+        self._next_velocities = self._split_blocks(self._next_velocity_N)
+        self._params = self._split_blocks(params_N)
+        parts = [self._split_blocks(peer_grad) for peer_grad in peer_grads]
         self._peer_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
 
     def begin_step(
@@ -200,8 +197,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._accumulated, self._check_finite, self._finite = False, False, True
         if self._buffers:
             self.acc_N = self._next_free_buffer()
-            self._accs = self._split_into_blocks(self.acc_N)
-        self._residuals = self._split_into_blocks(self.residual_N)
+            self._accs = self._split_blocks(self.acc_N)
+        self._residuals = self._split_blocks(self.residual_N)
         if self.second_moment:
             self.second_moment.begin_step()
 
@@ -345,23 +342,18 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         else:
             self._residual_sq = self._compute_residual_sq() if self._track_norm else math.nan
 
-    def state_tensors(self) -> tuple[torch.Tensor, torch.Tensor]:
+    def state_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the residual (N,) and the velocity (N,) for a checkpoint.
 
         The residual is the one that `undo` would restore. The velocity is empty without momentum.
         Both may alias live memory.
         """
-        residual_N = (
-            self.saved_residual_N if len(self.saved_residual_N) else np.zeros(self.n, np.float32)
-        )
+        saved_N = self.saved_residual_N
+        residual_N = saved_N if len(saved_N) else np.zeros(self.n, np.float32)
         return torch.from_numpy(residual_N), torch.from_numpy(self.velocity_N)
 
     def load_state_tensors(
-        self,
-        residual_N: torch.Tensor,
-        velocity_N: torch.Tensor | None,
-        *,
-        norm_tracked: bool = True,
+        self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
         """Restore the residual and the velocity from a checkpoint.
 
@@ -378,14 +370,12 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
     def _compute_residual_sq(self) -> float:
         """Compute the squared norm of the residual, block by block."""
-        return sum(
-            float(torch.dot(part, part)) for part in self._split_into_blocks(self.residual_N)
-        )
+        return sum(float(torch.dot(part, part)) for part in self._split_blocks(self.residual_N))
 
     @property
     def _uses_residual(self) -> bool:
         """True if error feedback is enabled and there is a residual to add."""
         return self._rule.feedback and len(self.residual_N) > 0
 
-    def _split_into_blocks(self, vector: np.ndarray) -> Sequence[torch.Tensor]:
+    def _split_blocks(self, vector: np.ndarray) -> Sequence[Tensor]:
         return torch.from_numpy(vector).split(self._block) if len(vector) else ()

@@ -109,9 +109,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         # Pack everything into one copy, so that the host waits for the device only once.
         indices, finite = selected.indices_K.to(torch.int32), selected.finite.to(torch.uint8)
         parts = [indices, selected.values_K, finite]
-        return self._start_host_copy(
-            torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
-        )
+        message = torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
+        return self._start_host_copy(message)
 
     def select_topk(
         self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
@@ -182,18 +181,14 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
     def _measure_residual(self) -> None:
         """Start copying the residual's squared norm to the host; NaN if it is not tracked."""
-        self._residual_sq = AsyncHostCopy(
-            _squared_norm(self.residual_N)
-            if self._track_norm
-            else torch.tensor(math.nan, device="cpu")
-        )
+        nan = torch.tensor(math.nan, device="cpu")
+        norm_sq = _squared_norm(self.residual_N) if self._track_norm else nan
+        self._residual_sq = AsyncHostCopy(norm_sq)
 
     def state_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the residual and the velocity for a checkpoint; they may alias live memory."""
-        residual_N = (
-            self.saved_residual_N if len(self.saved_residual_N) else torch.zeros_like(self._grad_N)
-        )
-        return residual_N, self.velocity_N
+        saved_N = self.saved_residual_N
+        return saved_N if len(saved_N) else torch.zeros_like(self._grad_N), self.velocity_N
 
     def load_state_tensors(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
@@ -203,9 +198,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
         unknown = not norm_tracked and bool(self.residual_N.any())
-        self._residual_sq = AsyncHostCopy(
-            torch.tensor(math.nan) if unknown else _squared_norm(self.residual_N)
-        )
+        norm_sq = torch.tensor(math.nan) if unknown else _squared_norm(self.residual_N)
+        self._residual_sq = AsyncHostCopy(norm_sq)
         if velocity_N is not None:
             self.velocity_N.copy_(velocity_N)
 

@@ -46,10 +46,8 @@ class Int4Codec:
         if self.kernel == "numba":
             from hpctrain.compress import int4_numba
 
-            self._encode_kernel, self._decode_kernel = (
-                int4_numba.encode_chunks,
-                int4_numba.decode_add_chunks,
-            )
+            self._encode_kernel = int4_numba.encode_chunks
+            self._decode_kernel = int4_numba.decode_add_chunks
 
     def message_bytes(self, n: int) -> int:
         """Return the size in bytes of the message for n elements; always an even number."""
@@ -105,6 +103,10 @@ class Bfloat16Codec:
 
     def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
+
+
+Codec = Int4Codec | Bfloat16Codec
+"""The codec of a quantized all-reduce: 4 or 16 bits per element."""
 
 
 def _check_buffers(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:

@@ -10,19 +10,13 @@ from __future__ import annotations
 import numpy as np
 from numba import boolean, float32, int16, njit, uint8, void
 
-from hpctrain.compress.int4_levels import (
-    CHUNK,
-    CODE_BYTES,
-    MIN_SCALE_RATIO,
-    THRESHOLDS,
-    ZERO_CODE,
-    A,
-    B,
-)
+from hpctrain.compress import int4_levels as levels
+from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, A, B
 
-_THRESHOLDS, _MIN_RATIO = np.array(THRESHOLDS, np.float32), np.float32(MIN_SCALE_RATIO)
+_THRESHOLDS = np.array(levels.THRESHOLDS, np.float32)
+_MIN_RATIO = np.float32(levels.MIN_SCALE_RATIO)
 _MISMATCH = "the vector, the scales and the codes must have the same number of whole chunks"
-_ZERO_CODE, _A, _B = np.float32(ZERO_CODE), np.float32(A), np.float32(B)
+_ZERO_CODE, _A, _B = np.float32(levels.ZERO_CODE), np.float32(A), np.float32(B)
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
@@ -31,11 +25,8 @@ def encode_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
     if len(x_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)
     x_bits = x_N.view(np.int32)
-    sums, size, cuts = (
-        np.empty(CHUNK, np.float32),
-        np.empty(CODE_BYTES, np.float32),
-        _THRESHOLDS.copy(),
-    )
+    sums, size = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32)
+    cuts = _THRESHOLDS.copy()
     sum_bits, scale_1 = sums.view(np.int32), np.empty(1, np.float32)
     scale_bits = scale_1.view(np.int32)
     for chunk in range(len(scales_C)):

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from torch import Tensor
 
-from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
+from hpctrain.compress.int4 import Codec
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
 
@@ -23,9 +23,7 @@ _SCATTER_TAG, _GATHER_TAG = range(2)
 """Message tags of the two phases."""
 
 
-def quantized_allreduce(
-    comm: Communicator, codec: Int4Codec | Bfloat16Codec, vector_N: Tensor
-) -> None:
+def quantized_allreduce(comm: Communicator, codec: Codec, vector_N: Tensor) -> None:
     """All-reduce a host vector in place in quantized form, without error feedback. Collective.
 
     An inf or NaN on any rank reaches all ranks.
@@ -41,9 +39,7 @@ def quantized_allreduce(
         codec.decode_add(message, part, overwrite=True)
 
 
-def reduce_scatter(
-    comm: Communicator, codec: Int4Codec | Bfloat16Codec, slices: Sequence[Tensor]
-) -> Iterator[Handle]:
+def reduce_scatter(comm: Communicator, codec: Codec, slices: Sequence[Tensor]) -> Iterator[Handle]:
     """Send each slice to its owner in quantized form, and sum this rank's slice. Collective.
 
     Yields a handle to wait on. The other slices are left holding their rounding errors.
@@ -61,10 +57,7 @@ def reduce_scatter(
 
 
 def all_gather(
-    comm: Communicator,
-    codec: Int4Codec | Bfloat16Codec,
-    slices: Sequence[Tensor],
-    messages: Sequence[np.ndarray],
+    comm: Communicator, codec: Codec, slices: Sequence[Tensor], messages: Sequence[np.ndarray]
 ) -> Handle:
     """Quantize this rank's slice, and start all-gathering it into `messages`. Collective.
 

@@ -52,9 +52,7 @@ class SparseEncoding:
 
     def slot_bytes(self, n: int, capacity: int) -> int:
         """Return the message size for up to `capacity` of `n` elements, a multiple of 8 bytes."""
-        return HEADER_BYTES + sum(
-            _pad_to_8_bytes(part) for part in self._section_bytes(n, capacity)
-        )
+        return HEADER_BYTES + sum(map(_pad_to_8_bytes, self._section_bytes(n, capacity)))
 
     @property
     def index_bytes(self) -> int:
@@ -162,11 +160,8 @@ class MessageSlot:
                 f"the message of step {step}, bucket {bucket} is damaged (count {count} of at most "
                 f"{self.capacity}, checksum {int(self._header_ints[_CHECKSUM])})"
             )
-        return MessageHeader(
-            bool(self._header_ints[_FINITE]),
-            float(self._header_floats[_NORM]),
-            int(self._header_ints[_PROPOSED_K]),
-        )
+        finite, proposed_k = bool(self._header_ints[_FINITE]), int(self._header_ints[_PROPOSED_K])
+        return MessageHeader(finite, float(self._header_floats[_NORM]), proposed_k)
 
     def decode(self, step: int, bucket: int) -> tuple[MessageHeader, np.ndarray, np.ndarray]:
         """Validate the message; return its header, int64 indices and float32 values. Local.
@@ -229,6 +224,14 @@ class MessageSlot:
         """Sum all 32-bit words of the message except the checksum field, modulo 2^32."""
         header_sum = int(self._header_ints.sum(dtype=np.uint64)) - int(self._header_ints[_CHECKSUM])
         return (header_sum + int(self._body.sum(dtype=np.uint32))) & 0xFFFFFFFF
+
+
+def split_into_slots(
+    memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
+) -> list[MessageSlot]:
+    """Split a byte buffer into `size` consecutive message slots. Local."""
+    nbytes = coding.slot_bytes(n, capacity)
+    return [MessageSlot(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
 
 
 def _count_index_blocks(n: int) -> int:

@@ -38,8 +38,13 @@ class SparseEntries:
     """(K,) uint32 indices, ascending."""
     values_K: np.ndarray
     """(K,) float32 values."""
-    finite: bool
+    finite: bool = True
     """False if the vector contains inf or NaN; the selection is then meaningless."""
+
+    def subset(self, positions: np.ndarray) -> SparseEntries:
+        """Return the (index, value) pairs at the given positions of this selection."""
+        indices_K, values_K = self.indices_K.take(positions), self.values_K.take(positions)
+        return SparseEntries(indices_K, values_K, self.finite)
 
 
 NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
@@ -95,18 +100,14 @@ class TopkSelector:
             magnitudes = np.abs(x_N[region] if sample is None else sample(region))
         hits = k / stride
         hits += 3.0 * hits**0.5 + 1.0
-        indices, values = self._collect_candidates(
-            x_N, _estimate_threshold(magnitudes, hits), prepare
-        )
-        while len(indices) < k and _estimate_threshold(magnitudes, hits) > 0.0:
+        threshold = _estimate_threshold(magnitudes, hits)
+        indices, values = self._collect_candidates(x_N, threshold, prepare)
+        while len(indices) < k and threshold > 0.0:
             hits *= 2.0
-            indices, values = self._collect_candidates(
-                x_N, _estimate_threshold(magnitudes, hits), _skip_prepare
-            )
-        candidates = SparseEntries(
-            indices.astype(np.uint32), values, bool(np.isfinite(values).all())
-        )
-        return trim_to_topk(candidates, k) if candidates.finite else candidates
+            threshold = _estimate_threshold(magnitudes, hits)
+            indices, values = self._collect_candidates(x_N, threshold, _skip_prepare)
+        entries = SparseEntries(indices.astype(np.uint32), values, bool(np.isfinite(values).all()))
+        return trim_to_topk(entries, k) if entries.finite else entries
 
     def _collect_candidates(
         self, x_N: np.ndarray, threshold: float, prepare: Callable[[int, int], None]
@@ -154,10 +155,7 @@ def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
     keep = magnitudes > cutoff
     (ties,) = np.nonzero(magnitudes == cutoff)
     keep[ties[: k - np.count_nonzero(keep)]] = True
-    (chosen,) = np.nonzero(keep)
-    return SparseEntries(
-        entries.indices_K.take(chosen), entries.values_K.take(chosen), entries.finite
-    )
+    return entries.subset(np.nonzero(keep)[0])
 
 
 class ThresholdScan(Protocol):

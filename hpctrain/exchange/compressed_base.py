@@ -81,9 +81,7 @@ class FlatSegments:
                 piece = slice(self._slices.pop().start, piece.stop)
             self._slices.append(piece)
         self.n = sum(piece.stop - piece.start for piece in self._slices)
-        self.spans = tuple(
-            StridedRange.contiguous(piece.start, piece.stop) for piece in self._slices
-        )
+        self.spans = tuple(StridedRange.contiguous(s.start, s.stop) for s in self._slices)
 
     def pack(self, vector_P: Tensor, out_N: Tensor) -> None:
         """Copy the segments of a flat vector into `out_N`, which may be on another device."""

@@ -33,17 +33,15 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 
-_ScopeLevel = Literal["world", "switch", "group", "node", "numa"]
-_SCOPE_SIZE_PATTERN = r"^size:[1-9]\d{0,8}$"
+_Scope = Literal["world", "switch", "group", "node", "numa"]
+_SIZE_REGEX = r"^size:[1-9]\d{0,8}$"
 
 
 def _validate_scope(scope: object) -> object:
     """Validate `exchange.scope`, with one error that lists both of its forms. Local."""
-    if scope in get_args(_ScopeLevel) or (
-        isinstance(scope, str) and re.fullmatch(_SCOPE_SIZE_PATTERN, scope)
-    ):
+    if scope in get_args(_Scope) or (isinstance(scope, str) and re.fullmatch(_SIZE_REGEX, scope)):
         return scope
-    expected = ", ".join([*get_args(_ScopeLevel), "size:N"])
+    expected = ", ".join([*get_args(_Scope), "size:N"])
     raise PydanticKnownError("literal_error", {"expected": expected})
 
 
@@ -92,8 +90,7 @@ class Scoped(ExchangeSettings):
     """Base configuration of the exchanges that communicate; it adds the key `scope`."""
 
     scope: Annotated[
-        _ScopeLevel | Annotated[str, Field(pattern=_SCOPE_SIZE_PATTERN)],
-        BeforeValidator(_validate_scope),
+        _Scope | Annotated[str, Field(pattern=_SIZE_REGEX)], BeforeValidator(_validate_scope)
     ] = "world"
     """The ranks over which gradients are summed: all, those under one switch, a group of
     [topology], a node, a NUMA domain, or "size:N" for N consecutive ranks. With a scope narrower
@@ -280,8 +277,8 @@ class TopkSettings(Scoped):
     def _check_key_combinations(self) -> TopkSettings:
         if self.warmup_steps and self.density >= WARMUP_STAGE_RATIO:
             raise ValueError(
-                f"warmup_steps = {self.warmup_steps} starts at {WARMUP_STAGE_RATIO:.0%}, but density "
-                f"is {self.density:g}; set warmup_steps = 0"
+                f"warmup_steps = {self.warmup_steps} starts at {WARMUP_STAGE_RATIO:.0%}, but "
+                f"density is {self.density:g}; set warmup_steps = 0"
             )
         if not self.feedback and self.values != "float32":
             raise ValueError(

@@ -47,7 +47,7 @@ class DelayedExchange(Exchange):
         self._flat, self._comm, self._delay = flat, comm, delay
         self._in_flight: deque[tuple[Tensor, Handle | None]] = deque()
         self._unused: deque[Sequence[int]] = deque()
-        """For each in-flight sum, the indices of the parameters that received no gradient."""
+        """Indices of the parameters that received no gradient, for each in-flight sum."""
         self._free_buffers: list[Tensor] = []
         self._sum_is_due = False
         """True if an earlier step's sum is applied in this step."""
@@ -86,11 +86,10 @@ class DelayedExchange(Exchange):
             return ()
         grads_P = self._flat.grads_P
         arrived = self._in_flight.popleft()[0] if self._sum_is_due else None
-        if not self._free_buffers:
-            self._free_buffers.append(
-                empty_host_buffer(grads_P.shape, grads_P.dtype, grads_P.device)
-            )
-        sum_P = self._free_buffers.pop()
+        if self._free_buffers:
+            sum_P = self._free_buffers.pop()
+        else:
+            sum_P = empty_host_buffer(grads_P.shape, grads_P.dtype, grads_P.device)
         sum_P.copy_(grads_P)
         self._in_flight.append((sum_P, self._comm.iallreduce(sum_P.numpy())))
         self._unused.append(unreached)

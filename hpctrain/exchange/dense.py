@@ -29,18 +29,14 @@ from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import State, shard_bounds
-from hpctrain.transport.communicator import (
-    Communicator,
-    DenseReducer,
-    GpuReducer,
-    ReduceScatterReducer,
-)
+from hpctrain.transport.communicator import Communicator, DenseReducer
 from hpctrain.transport.dense_reducer import reducer_metrics
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Dense
     from hpctrain.exchange.int4_allreduce import QuantizationResidual, QuantizedReducer
     from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
+    from hpctrain.transport.communicator import GpuReducer, ReduceScatterReducer
 
 
 def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
@@ -63,7 +59,7 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
         nccl.averages = averages = context.divisor is not None and not scatter
         nccl.warm_up([flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
     if scatter:
-        scattering = cast("ScatteringReducer | None", reducer)
+        scattering = cast("ReduceScatterReducer | None", reducer)
         return ShardedExchange(flat, buckets, scattering, context.comm, check_finite, residual)
     exchange = DenseExchange(flat, buckets, reducer, check_finite, residual)
     if averages:
@@ -91,9 +87,8 @@ def _build_quantized_reducer(
         if reducer and reducer.name == "nccl":
             from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
-            return GpuQuantizedReducer(
-                formats, buckets, context, cast("GpuReducer", reducer), nodes
-            )
+            nccl = cast("GpuReducer", reducer)
+            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes)
         if reducer:
             reducer.close()
     return QuantizedReducer(formats, buckets, context, scatter=scatter)

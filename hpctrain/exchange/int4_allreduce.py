@@ -30,14 +30,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress import quantised_allreduce as quantised
 from hpctrain.compress.error_feedback import ResidualBuffers
 from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
-from hpctrain.compress.quantised_allreduce import (
-    HandleGroup,
-    all_gather,
-    reduce_scatter,
-    split_by_owner,
-)
+from hpctrain.compress.quantised_allreduce import HandleGroup, split_by_owner
 from hpctrain.exchange.buckets import Bucket
 from hpctrain.exchange.compressed_base import check_float32_model, copy_state_into
 from hpctrain.exchange.context import ExchangeContext
@@ -121,9 +117,7 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
 
         The sum of the residuals is conserved on a resume with another number of groups.
         """
-        spans = tuple(
-            StridedRange.contiguous(where.start, where.stop) for where, _ in self._regions
-        )
+        spans = tuple(StridedRange.contiguous(s.start, s.stop) for s, _ in self._regions)
         residual_N = torch.cat([self.saved_residual_N[packed] for _, packed in self._regions])
         placed = Placed(residual_N, "pieces", "sum", PieceLayout(*self._group, spans))
         bits = self._tuner.chosen_bits if self._tuner else self._bits
@@ -183,17 +177,13 @@ class QuantizedReducer(QuantizationResidual):
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
         group = self._groups.index, self._groups.count
         super().__init__(formats, self._comm, regions, size, group)
-        quantized = flat.n_params if self._groups.count > 1 else 0
-        self._codecs = {
-            bits: Bfloat16Codec() if bits == 16 else Int4Codec(quantized) for bits in formats
-        }
+        n = flat.n_params if self._groups.count > 1 else 0  # a single group quantizes nothing
+        self._codecs = {bits: Bfloat16Codec() if bits == 16 else Int4Codec(n) for bits in formats}
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
         self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         self._pending_copies: list[tuple[Tensor, Tensor]] = []
-        """For a GPU gradient: pairs of a bucket's device view and its sum on the host."""
-        description = " or ".join(
-            f"{bits} ({codec.kernel})" for bits, codec in self._codecs.items()
-        )
+        """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
+        description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} an entry, to owners, and their sums to all"
 
     @property
@@ -255,12 +245,12 @@ class QuantizedReducer(QuantizationResidual):
             slices = split_by_owner(acc_N, groups.count)
             rank = groups.inter_comm.rank
             if groups.count > 1:
-                yield from reduce_scatter(groups.inter_comm, self._codec, slices)
+                yield from quantised.reduce_scatter(groups.inter_comm, self._codec, slices)
             if self._scatter or groups.count == 1:
                 split_by_owner(parts[shard], groups.count)[rank].copy_(slices[rank])
                 slices[rank].zero_()
                 return
-            yield all_gather(groups.inter_comm, self._codec, slices, messages[shard][1])
+            yield quantised.all_gather(groups.inter_comm, self._codec, slices, messages[shard][1])
         if groups.intra_comm.size > 1:
             yield self._allgather_in_node([buffer for buffer, _ in messages])
         for part, (_, by_owner) in zip(parts, messages, strict=True):

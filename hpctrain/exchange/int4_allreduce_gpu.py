@@ -63,9 +63,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         for bucket in buckets:
             n = bucket.stop - bucket.start
             part = -(-n // (links.group_size * links.n_groups * CHUNK)) * links.n_groups * CHUNK
-            start, stop = (
-                min(n, place * part) for place in (links.local_rank, links.local_rank + 1)
-            )
+            start, stop = min(n, links.local_rank * part), min(n, (links.local_rank + 1) * part)
             packed = slice(size, size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
             self._padded_slices.append(slice(size, size := size + part))

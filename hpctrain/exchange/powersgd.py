@@ -110,9 +110,8 @@ class PowerSgdExchange(CompressedExchange):
         """
         if not keep:
             return unreached
-        with self._factors.preserve_matrices(
-            [self._matrix_index[p] for p in unreached if p in self._matrix_index]
-        ):
+        unused = [self._matrix_index[p] for p in unreached if p in self._matrix_index]
+        with self._factors.preserve_matrices(unused):
             if self._is_dense_step:
                 self._factors.residual_N.zero_()
             else:

@@ -64,10 +64,8 @@ class WireDtypeTuner:
         known = bits in self._formats
         if known:
             self.chosen_bits = bits
-        self._schedule, self._step_start = (
-            self._generate_schedule(_MIN_TRIAL_GAP if known else _SETTLING_STEPS),
-            None,
-        )
+        self._schedule = self._generate_schedule(_MIN_TRIAL_GAP if known else _SETTLING_STEPS)
+        self._step_start = None
 
     def next_step_bits(self) -> int:
         """Time the step that just ended, and return the next step's bits per element.
@@ -86,9 +84,8 @@ class WireDtypeTuner:
                 yield self.chosen_bits
             seconds, steps = yield from self._run_trial()
             fastest_s = min(seconds.values())
-            self.chosen_bits = next(
-                bits for bits in seconds if seconds[bits] <= _MAX_SLOWDOWN * fastest_s
-            )
+            limit_s = _MAX_SLOWDOWN * fastest_s
+            self.chosen_bits = next(bits for bits in seconds if seconds[bits] <= limit_s)
             lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
             wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
 
@@ -103,9 +100,7 @@ class WireDtypeTuner:
             self._comm.allreduce(medians, "max")
             seconds.update(zip(active, medians.tolist(), strict=True))
             fastest_s = medians.min()
-            active = tuple(
-                bits for bits in active if done * (seconds[bits] - fastest_s) < fastest_s
-            )
+            active = tuple(b for b in active if done * (seconds[b] - fastest_s) < fastest_s)
             if len(active) == 1:
                 break
         return seconds, {bits: len(timings[bits]) for bits in timings}

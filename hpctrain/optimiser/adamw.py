@@ -88,14 +88,11 @@ class AdamWOptimiser(Optimiser):
     def _build_kernel_groups(self) -> None:
         """Group the parameters that have the same weight decay and number of updates."""
         flat, self._grouped_missed = self._flat, self._missed.copy()
-        runs = _merge_adjacent_params(
-            flat, list(zip(self._decays, *self._missed.tolist(), strict=True))
-        )
+        keys = list(zip(self._decays, *self._missed.tolist(), strict=True))
+        runs = _merge_adjacent_params(flat, keys)
         self._groups = []
         for key in sorted({key for _, key in runs}):
-            owned = [
-                pair for run, other in runs if other == key for pair in self._local_slices(run)
-            ]
+            owned = [pair for run, k in runs if k == key for pair in self._local_slices(run)]
             if not owned:
                 continue
             pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]

@@ -72,7 +72,7 @@ class MuonOptimiser(Optimiser):
             for _, in_state in shard.intersect(flat.slices[i])
         ]
         self._owners = [0] * len(positions)
-        """For each matrix, the rank in the node that updates it."""
+        """The rank within the node that updates each matrix."""
         self._node_comm: Communicator | None = None
         """Communicator of the ranks that split the matrices; None if this rank updates all."""
 

@@ -23,13 +23,13 @@ def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) ->
         ConfigError: an optimizer class cannot be used, or a group matches no parameter.
     """
     rest = {name: position for position, name in enumerate(flat.names)}
-    param_groups: list[dict[str, Any]] = []
+    groups: list[dict[str, Any]] = []
     others: dict[str, Optimiser] = {}
     for number, group in enumerate(config.group):
         positions = [rest.pop(name) for name in _match_parameter_names(group, list(rest))]
         if isinstance(group, SameGroup):
             params = [flat.parameters[i] for i in positions]
-            param_groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
+            groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
         else:
             name = f"{group.kind.rpartition(':')[2]} {number}"
             others[name] = group.build(flat, positions)
@@ -41,11 +41,9 @@ def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) ->
         return GroupedOptimiser(flat, first | others, config.clip_norm, config.half_life_batch)
     if rest:
         params = [flat.parameters[i] for i in rest.values()]
-        param_groups.append({"params": params, "lr_scale": 1.0})
-    if param_groups:
-        main = build_torch_optimiser(
-            "optimiser", config.kind, config.args, param_groups, flat, clip_norm
-        )
+        groups.append({"params": params, "lr_scale": 1.0})
+    if groups:
+        main = build_torch_optimiser("optimiser", config.kind, config.args, groups, flat, clip_norm)
         if not others:
             return main
         others = {"rest": main} | others
@@ -104,9 +102,7 @@ class GroupedOptimiser(Optimiser):
 
     def state(self) -> State:
         """Return all optimizers' states for a checkpoint, keyed "<optimizer>.<name>". Local."""
-        return State.nested(
-            {name: optimizer.state() for name, optimizer in self._optimizers.items()}
-        )
+        return State.nested({name: part.state() for name, part in self._optimizers.items()})
 
     def load_state(self, state: State) -> None:
         """Restore the state of every group's optimizer from a checkpoint. Local.
@@ -118,8 +114,8 @@ class GroupedOptimiser(Optimiser):
         if unknown := sorted(stored - self._optimizers.keys()):
             raise ConfigError(
                 f"the stored optimiser state has {unknown[0]}, and this run has "
-                f"{', '.join(self._optimizers)}; resume with the [optimiser] and [[optimiser.group]] "
-                "tables the run was started with"
+                f"{', '.join(self._optimizers)}; resume with the [optimiser] and "
+                "[[optimiser.group]] tables the run was started with"
             )
         for name, optimizer in self._optimizers.items():
             optimizer.load_state(state.below(name))

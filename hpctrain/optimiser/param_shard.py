@@ -40,9 +40,8 @@ class ParameterShard:
         """Return the shard's spans for a checkpoint; None if all ranks have the same shard."""
         if self._comm is None:
             return None
-        return PieceLayout(
-            0, 1, tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
-        )
+        spans = tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
+        return PieceLayout(0, 1, spans)
 
     def intersect(self, region: slice) -> Iterator[tuple[slice, slice]]:
         """Yield the overlap of `region` with the shard, as flat-vector and shard slices."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-for name in ("rig", "exchanges", "rules", "policies", "regularisers", "own"):
+for name in ("rig", "exchanges", "rules", "policies", "regularisers", "custom_method"):
     pytest.register_assert_rewrite(f"contract.{name}")  # so that a failure shows its numbers
 
 

@@ -227,7 +227,7 @@ def gather_is_the_textbook_algorithm(comm: Communicator, row: ExchangeCase) -> N
 
 
 def exactly_k_elements_are_sent(comm: Communicator, row: ExchangeCase) -> None:
-    """With float32 values, the residual is zero exactly at the sent elements."""
+    """Assert that the residual is zero exactly at the k sent elements (float32 values)."""
     config = row.config.model_copy(update={"bucket_mib": 1e-6, "xi_every": 0})
     rig = ExchangeRig(comm, replace(row, config=config))
     groups, places = compression_groups(comm, config)

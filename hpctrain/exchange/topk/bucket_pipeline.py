@@ -72,7 +72,7 @@ class BucketPipeline:
         self._thread: threading.Thread | None = None
         if threaded:
             self._thread = threading.Thread(
-                target=self._run_worker_thread, name="top-k buckets", daemon=True
+                target=self._run_worker, name="top-k buckets", daemon=True
             )
             self._thread.start()
 
@@ -111,7 +111,7 @@ class BucketPipeline:
                 self._thread.join()
             self._thread = None
 
-    def _run_worker_thread(self) -> None:
+    def _run_worker(self) -> None:
         """Start queued tasks and poll the running ones; True means drain, and False exit."""
         if self._device is not None and self._device.type == "cuda":
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0

@@ -14,12 +14,7 @@ import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.sparse_codec import SparseEncoding
-from hpctrain.exchange.topk.compression_groups import (
-    KINDS,
-    CompressionGroups,
-    ShardedGradient,
-    make_density_warmup,
-)
+from hpctrain.exchange.topk.compression_groups import KINDS, ShardedGradient
 from hpctrain.exchange.topk.dense_fallback import DenseFallback
 from hpctrain.exchange.topk.density_cost import Compressor, TimeCost
 from hpctrain.exchange.topk.density_schedule import DensityTuner
@@ -81,24 +76,16 @@ class BucketPolicy:
     Args:
         config: The [exchange] section.
         shards: The gradient shards, whose k this object sets.
-        groups: The compression groups.
-        comm: All ranks; no other object may use this communicator.
     """
 
-    def __init__(
-        self,
-        config: TopkSettings,
-        shards: ShardedGradient,
-        groups: CompressionGroups,
-        comm: Communicator,
-    ) -> None:
+    def __init__(self, config: TopkSettings, shards: ShardedGradient) -> None:
         self._always_dense = [shards_[0].sparse is None for shards_ in shards.by_bucket]
         self.is_dense = list(self._always_dense)
-        """For each bucket, True if it is all-reduced densely in this step."""
-        self._counts = TopkCounts(config, shards, groups)
+        """True for each bucket that is all-reduced densely in this step."""
+        self._counts = TopkCounts(config, shards)
         self._fallback: DenseFallback | None = None
         if not all(self._always_dense):
-            self._fallback = config.make_switch(len(self._always_dense), comm)
+            self._fallback = config.make_switch(len(self._always_dense), shards.groups.world_comm)
         self._step, self._warmup_steps = 0, config.warmup_steps
         self._step_start = time.perf_counter()
 
@@ -117,9 +104,7 @@ class BucketPolicy:
         self._step = step
         warming = self._counts.begin_step(step)
         modes = self._fallback.is_dense if self._fallback else [False] * len(self._always_dense)
-        self.is_dense = [
-            warming or any(flags) for flags in zip(self._always_dense, modes, strict=True)
-        ]
+        self.is_dense = [warming or a or b for a, b in zip(self._always_dense, modes, strict=True)]
 
     def propose_k(self, feedback: AnyErrorFeedback) -> Generator[Handle, None, int]:
         """Return the k that this group proposes for a shard, yielding GPU handles. Local."""
@@ -156,9 +141,8 @@ class BucketPolicy:
 
     def state_counters(self) -> dict[str, Counter]:
         """Return the tuned k and the sparse or dense modes for a checkpoint. Local."""
-        return self._counts.state_counters() | (
-            self._fallback.state_counters() if self._fallback else {}
-        )
+        modes = self._fallback.state_counters() if self._fallback else {}
+        return self._counts.state_counters() | modes
 
     def roll_back_k(self, counters: Mapping[str, Counter]) -> None:
         """Restore the tuned k from a snapshot, but keep the measured timings. Local."""
@@ -179,14 +163,11 @@ class TopkCounts:
     Args:
         config: The [exchange] section.
         shards: All gradient shards.
-        groups: The compression groups.
     """
 
-    def __init__(
-        self, config: TopkSettings, shards: ShardedGradient, groups: CompressionGroups
-    ) -> None:
-        self._config, self._shards, self._groups = config, shards, groups
-        self._warmup = make_density_warmup(config, shards.kind, groups.count)
+    def __init__(self, config: TopkSettings, shards: ShardedGradient) -> None:
+        self._config, self._shards = config, shards
+        self._warmup = shards.warmup
         self._compute_s: list[float] = []
         self._tuner: DensityTuner | None = None
         if config.tune is not None and config.tune.cost != "seconds":
@@ -270,7 +251,7 @@ class TopkCounts:
         assert tune is not None
         seconds = TimeCost(0.0, 0.0)
         if tune.cost == "seconds":
-            comm = self._groups.phase_comms[0]
+            comm = self._shards.groups.phase_comms[0]
             seconds = measure_time_cost(comm, self._shards.kind, config.coding, compute_s)
         compressor: Compressor = "sign" if config.values == "sign" else "top"
         index_bits = 8 * config.coding.index_bytes

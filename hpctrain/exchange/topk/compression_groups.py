@@ -193,6 +193,7 @@ def _align_up(nbytes: int) -> int:
 def plan_shard_layouts(
     config: TopkSettings,
     kind: str,
+    density: float,
     buckets: Sequence[Bucket],
     small: Sequence[bool],
     groups: CompressionGroups,
@@ -204,6 +205,7 @@ def plan_shard_layouts(
     Args:
         config: The [exchange] section.
         kind: The sparse collective.
+        density: The highest density of any sparse step, which sizes the message buffers.
         buckets: The buckets in index order.
         small: For each bucket, True if it is always all-reduced densely.
         groups: The compression groups.
@@ -214,20 +216,18 @@ def plan_shard_layouts(
         The layouts by bucket, then by shard index.
     """
     plans, size = [], groups.count
-    density = max_sparse_density(config, kind, size)
     for bucket, is_dense in zip(buckets, small, strict=True):
         shards, end = [], offset
         for shard_id in range(groups.n_shards):
-            start, stop = shard_bounds(bucket.stop - bucket.start, shard_id, groups.n_shards)
+            bounds = shard_bounds(bucket.stop - bucket.start, shard_id, groups.n_shards)
+            start, stop = bucket.start + bounds[0], bucket.start + bounds[1]
             n = stop - start
             k = 0 if is_dense or size == 1 or config.sends_all else config.count(n, density)
             nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n
             inbox = slice(offset, offset + nbytes)
             at = _align_up(inbox.stop)
             residual = slice(at, at + 4 * n * bool(share_residuals and k))
-            shards.append(
-                ShardLayout(bucket.start + start, bucket.start + stop, k, inbox, residual)
-            )
+            shards.append(ShardLayout(start, stop, k, inbox, residual))
             end = max(end, _align_up(residual.stop))
         plans.append(shards)
         offset = end
@@ -242,17 +242,6 @@ def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> Density
         return density * sent / (8e6 * (groups - 1) / groups) if groups > 1 else 0.0
 
     return DensityWarmup(config.density, config.warmup_steps, volume)
-
-
-def max_sparse_density(config: TopkSettings, kind: str, groups: int) -> float:
-    """Return the highest density of any sparse step, which sizes the message buffers. Local."""
-    stages = [
-        density
-        for density in make_density_warmup(config, kind, groups).stage_densities
-        if density < 1.0
-    ]
-    highest = config.tune.highest if config.tune else 0.0
-    return max(config.density, highest, *stages)
 
 
 @dataclass(frozen=True)
@@ -287,7 +276,7 @@ class ShardedGradient:
         buckets: Sequence[Bucket],
         groups: CompressionGroups,
     ) -> None:
-        self._config, self._groups, self._flat = config, groups, context.flat
+        self._config, self.groups, self._flat = config, groups, context.flat
         self._coding = config.coding
         self.kind = config.algorithm
         if self.kind == "auto":
@@ -302,34 +291,29 @@ class ShardedGradient:
             b1, b2 = before_selection.betas
             self._scaling = AdamScaling((b1, b2), before_selection.eps, groups.count)
         self._updates = np.zeros(len(context.flat.parameters))
-        """For each parameter, the number of updates in which it received a gradient."""
+        """The number of updates in which each parameter received a gradient."""
         self._on_host = context.on_host
         grad_bytes = 4 * context.flat.n_params if self._on_host else 0
         report_start = _align_up(grad_bytes)
-        report_bytes = 8 * _REPORT_COLUMNS * len(buckets)
+        report_end = report_start + 8 * _REPORT_COLUMNS * len(buckets)
         small = [config.comes_last(context.flat.shapes[bucket.parameters[0]]) for bucket in buckets]
-        offset = _align_up(report_start + report_bytes)
+        offset = _align_up(report_end)
         shared = self._scaling is not None and self._on_host
-        plans = plan_shard_layouts(config, self.kind, buckets, small, groups, offset, shared)
+        self.warmup = make_density_warmup(config, self.kind, groups.count)
+        """The warm-up schedule of the density."""
+        stages = [density for density in self.warmup.stage_densities if density < 1.0]
+        top = max(config.density, config.tune.highest if config.tune else 0.0, *stages)
+        plans = plan_shard_layouts(config, self.kind, top, buckets, small, groups, offset, shared)
         nbytes = max((plan.residual.stop for shards in plans for plan in shards), default=0)
-        self.memory = GroupSharedMemory(groups.intra_comm, max(nbytes, report_start + report_bytes))
+        self.memory = GroupSharedMemory(groups.intra_comm, max(nbytes, report_end))
         self._gradients = [part[:grad_bytes].view(np.float32) for part in self.memory.slices]
-        self._reports = [
-            part[report_start : report_start + report_bytes]
-            .view(np.float64)
-            .reshape(-1, _REPORT_COLUMNS)
-            for part in self.memory.slices[: groups.n_shards]
-        ]
+        reports = (part[report_start:report_end] for part in self.memory.slices[: groups.n_shards])
+        self._reports = [part.view(np.float64).reshape(-1, _REPORT_COLUMNS) for part in reports]
         if self._on_host:
             context.flat.place_gradients(torch.from_numpy(self._gradients[groups.intra_comm.rank]))
-        self.by_bucket = [
-            [self._build_shard(plan, shard_id) for shard_id, plan in enumerate(shards)]
-            for shards in plans
-        ]
-        self.local = [
-            None if groups.shard_id is None else shards[groups.shard_id]
-            for shards in self.by_bucket
-        ]
+        self.by_bucket = [[self._build_shard(p, i) for i, p in enumerate(row)] for row in plans]
+        index = groups.shard_id
+        self.local = [None if index is None else shards[index] for shards in self.by_bucket]
         """This rank's shard of each bucket; None on a rank without a shard."""
         self.max_numel = max((plan.numel for shards in plans for plan in shards), default=0)
 
@@ -367,7 +351,7 @@ class ShardedGradient:
                 values, where = shard.sparse.pending(shard.layout.start)
                 pending.append(torch.from_numpy(values).to(residual.device))
                 owner_spans.extend(where)
-        group, groups = self._groups.index, self._groups.count
+        group, groups = self.groups.index, self.groups.count
         pieces = PieceLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
         parts = [*residuals, *pending]
         joined = torch.cat(parts) if parts else torch.empty(0, device="cpu")
@@ -440,13 +424,13 @@ class ShardedGradient:
         if self._clip_norm is None:
             return 1.0
         norm = self._group_grad_norm() if self._on_host else self._flat.grad_norm()
-        limit = self._clip_norm / math.sqrt(self._groups.count)
+        limit = self._clip_norm / math.sqrt(self.groups.count)
         return limit / norm if norm > limit else 1.0
 
     def _group_grad_norm(self) -> float:
         """Return the norm of the sum of the group's gradients. Collective over the group."""
         self.memory.fence()
-        shard_id = self._groups.shard_id
+        shard_id = self.groups.shard_id
         if shard_id is not None:
             for bucket, shard in enumerate(self.local):
                 if shard is not None and isinstance(shard.feedback, ErrorFeedback):
@@ -462,7 +446,7 @@ class ShardedGradient:
             outcome: The combined headers of the shard's messages.
             xi: The squares of xi's numerator and denominator.
         """
-        shard_id = self._groups.shard_id
+        shard_id = self.groups.shard_id
         assert shard_id is not None
         row = (outcome.finite, outcome.residual_sq, outcome.proposed_k, *xi)
         self._reports[shard_id][bucket, :_GRAD_SQ_COLUMN] = row
@@ -483,14 +467,12 @@ class ShardedGradient:
             report: The result of `read_report`.
         """
         entries, nbytes = 0, 0.0
-        size, coding, kind = self._groups.count, self._coding, KINDS[self.kind]
+        size, coding, kind = self.groups.count, self._coding, KINDS[self.kind]
         for shards, dense in zip(self.by_bucket, is_dense, strict=True):
             for shard in shards:
                 entries += shard.layout.numel if dense else shard.k
-                if dense:
-                    nbytes += (
-                        8 * shard.layout.numel * (size - 1) / size
-                    )  # ring all-reduce of float32
+                if dense:  # a ring all-reduce of float32
+                    nbytes += 8 * shard.layout.numel * (size - 1) / size
                 else:
                     nbytes += kind.sent_bytes(size, coding, shard.k)
         metrics = {"density": entries / self._flat.n_params, "bytes_formula": nbytes}
@@ -503,7 +485,7 @@ class ShardedGradient:
     def describe_algorithm(self) -> str:
         """Return a one-line description of the collective and wire format for the log. Local."""
         config, by_node = self._config, self._config.hierarchy and self._on_host
-        if self._groups.count == 1:
+        if self.groups.count == 1:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
             return f"one node: everything is summed {shared}"
         return (
@@ -520,7 +502,7 @@ class ShardedGradient:
         self.memory.close()
 
     def _build_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
-        groups, where = self._groups, slice(plan.start, plan.stop)
+        groups, where = self.groups, slice(plan.start, plan.stop)
         is_local = shard_id == groups.shard_id
         inbox = self.memory.slices[shard_id][plan.inbox]
         if not plan.max_k:
@@ -540,24 +522,20 @@ class ShardedGradient:
     def _build_error_feedback(
         self, plan: ShardLayout, shard_id: int, sum_N: np.ndarray
     ) -> AnyErrorFeedback:
-        flat, where, has_residual = self._flat, slice(plan.start, plan.stop), plan.max_k > 0
+        flat, where, sparse = self._flat, slice(plan.start, plan.stop), plan.max_k > 0
         params_N, grads = flat.params_P[where], self._gradients
-        second_moment = self._build_second_moment(plan)
+        rule, moment = self._rule, self._build_second_moment(plan)
         if not self._on_host:
             grad_N = flat.grads_P[where]
-            return GpuErrorFeedback(
-                self._rule, grad_N, params_N, sum_N, second_moment, has_residual=has_residual
-            )
+            return GpuErrorFeedback(rule, grad_N, params_N, sum_N, moment, has_residual=sparse)
         summed = self._config.dense_backend == "horovod"  # then every rank holds the node's sum
         others = [] if summed else [g[where] for rank, g in enumerate(grads) if rank != shard_id]
-        dense_N = None if has_residual else sum_N
+        dense_N = None if sparse else sum_N
         residual_N = None
         if plan.residual.stop > plan.residual.start:
             residual_N = self.memory.slices[shard_id][plan.residual].view(np.float32)
         local_N = grads[shard_id][where]
-        return ErrorFeedback(
-            self._rule, local_N, others, params_N.numpy(), dense_N, second_moment, residual_N
-        )
+        return ErrorFeedback(rule, local_N, others, params_N.numpy(), dense_N, moment, residual_N)
 
     def _build_second_moment(self, plan: ShardLayout) -> AdamSecondMoment | None:
         """Create AdamW's second moment for one of this rank's shards; None without AdamW."""

@@ -45,7 +45,7 @@ class DenseFallback:
     ) -> None:
         self._hysteresis, self._retry_share, self._comm = hysteresis, retry_share, comm
         self.is_dense = [False] * n_buckets
-        """For each bucket, True if it is all-reduced densely in the next step."""
+        """True for each bucket that is all-reduced densely in the next step."""
         self.is_timing = False
         """True if the next step's buckets run sequentially, so that each can be timed."""
         self.retry_s = 0.0
@@ -130,6 +130,5 @@ class DenseFallback:
         self._has_chosen, self.is_timing = True, False
         # A round costs at most one step in each mode; compute time only lowers its share.
         trial_s = rounds * float(sparse.sum() + dense.sum())
-        self._steps_to_trial = math.ceil(
-            trial_s / float(np.minimum(sparse, dense).sum()) / self._retry_share
-        )
+        step_s = float(np.minimum(sparse, dense).sum())
+        self._steps_to_trial = math.ceil(trial_s / step_s / self._retry_share)

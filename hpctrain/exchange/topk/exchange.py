@@ -22,11 +22,7 @@ from hpctrain.exchange.buckets import make_topk_buckets
 from hpctrain.exchange.context import ExchangeContext
 from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.topk.bucket_policy import BucketPolicy
-from hpctrain.exchange.topk.compression_groups import (
-    CompressionGroups,
-    GradientShard,
-    ShardedGradient,
-)
+from hpctrain.exchange.topk.compression_groups import CompressionGroups, ShardedGradient
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_xi
 from hpctrain.optimiser import AdamW
 from hpctrain.state import Counter, State
@@ -77,7 +73,7 @@ class TopkExchange(Exchange):
             node = self._groups.intra_comm
             self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
         self._shards = ShardedGradient(config, context, self._buckets, self._groups)
-        self._policy = BucketPolicy(config, self._shards, self._groups, self._groups.world_comm)
+        self._policy = BucketPolicy(config, self._shards)
         # With GPU gradients, the CPU selector is only needed for the owners' residuals.
         selects = self._groups.count > 1 and (context.on_host or self._shards.kind == "owner")
         kernel = config.kernel if selects else "numpy"
@@ -96,13 +92,10 @@ class TopkExchange(Exchange):
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `undo` restores."""
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
-        self.starts_early = not (
-            self._shards.clips_gradient or (context.moved and self.gives == "update")
-        )
-        self._fingerprint: dict[str, Counter] = {
-            "gives": self.gives,
-            "layout": ",".join(flat.names),
-        }
+        shifted = context.moved and self.gives == "update"
+        self.starts_early = not (self._shards.clips_gradient or shifted)
+        layout = ",".join(flat.names)
+        self._fingerprint: dict[str, Counter] = {"gives": self.gives, "layout": layout}
         """Counters that identify the settings with which a checkpointed state was saved."""
         if isinstance(optimiser, AdamW):
             self._fingerprint["optimiser"] = optimiser.kind
@@ -195,16 +188,13 @@ class TopkExchange(Exchange):
             self._shards.increment_update_counts(unreached)
             self._apply_weight_decay()
             target = UpdateTarget(flat.params_P if updates else flat.grads_P, self.gives)
-            apply_s = apply_exchanged_sums(
-                target, self._shards.by_bucket, self._policy.is_dense, self._step
-            )
+            apply_s = self._apply_sums(target)
             for region, values in zip(unused, before, strict=True):
                 flat.params_P[region] = values
             self._metrics = self._shards.metrics(self._policy.is_dense, self._report)
             self._metrics |= self._policy.metrics() | reducer_metrics(self._reducer)
-            self._policy.end_step(
-                self._report.proposed_k, self._exposed_s, self._pipeline.task_seconds, apply_s
-            )
+            exchange_s = self._pipeline.task_seconds
+            self._policy.end_step(self._report.proposed_k, self._exposed_s, exchange_s, apply_s)
         if self._policy.sums_in_gradients:
             # Another rank may still be reading a sum from memory that the next backward overwrites.
             self._shards.memory.fence()
@@ -300,14 +290,12 @@ class TopkExchange(Exchange):
             return
         feedback, phases, every = shard.feedback, self._groups.phase_comms, self._config.xi_every
         xi = [0.0, 0.0]
-        feedback.begin_step(
-            lr, self._clip, track_norm=_tracks_residual_norm(self._step), step=self._step
-        )
+        step, selector = self._step, self._selector
+        feedback.begin_step(lr, self._clip, track_norm=_tracks_residual_norm(step), step=step)
         if self._policy.is_dense[bucket] or shard.sparse is None:
             yield from feedback.prefetch_dense()
             outcome = shard.dense_allreduce(feedback, phases[-1])
         else:
-            step, selector = self._step, self._selector
             proposed_k = yield from self._policy.propose_k(feedback)
             exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phases)
             if every and step % every == 0:
@@ -317,6 +305,26 @@ class TopkExchange(Exchange):
             else:
                 outcome = yield from exchange
         self._shards.write_report(bucket, outcome, xi)
+
+    def _apply_sums(self, target: UpdateTarget) -> list[float]:
+        """Apply every shard's dense or sparse sum, and return each bucket's seconds. Local.
+
+        Subtracting an update costs one addition per sent element, not per parameter.
+        """
+        seconds = []
+        for bucket, shards in enumerate(self._shards.by_bucket):
+            began = time.perf_counter()
+            for shard in shards:
+                start, stop = shard.layout.start, shard.layout.stop
+                if self._policy.is_dense[bucket] or shard.sparse is None:
+                    target.apply_dense(start, stop, shard.sum_N)
+                    continue
+                target.zero_gradient_range(start, stop)
+                for indices, values in shard.sparse.results(self._step, bucket):
+                    target.apply_sparse(start, indices, values)
+            seconds.append(time.perf_counter() - began)
+        target.flush()
+        return seconds
 
     def _apply_weight_decay(self) -> None:
         """Apply AdamW's decoupled weight decay to the parameters before the update. Local.
@@ -387,38 +395,3 @@ class UpdateTarget:
         for region, values in zip(indices_N.split(lengths), values_N.split(lengths), strict=True):
             self._vector_P.index_add_(0, region, values, alpha=sign)
         self._pending.clear()
-
-
-def apply_exchanged_sums(
-    target: UpdateTarget,
-    by_bucket: Sequence[Sequence[GradientShard]],
-    is_dense: Sequence[bool],
-    step: int,
-) -> list[float]:
-    """Apply every shard's dense or sparse sum to the parameters or the gradient. Local.
-
-    Subtracting an update costs one addition per sent element, not per parameter.
-
-    Args:
-        target: The parameters or the gradient.
-        by_bucket: All shards, by bucket.
-        is_dense: For each bucket, True if it was all-reduced densely.
-        step: The step number of the exchange.
-
-    Returns:
-        The seconds spent on each bucket.
-    """
-    seconds = []
-    for bucket, shards in enumerate(by_bucket):
-        began = time.perf_counter()
-        for shard in shards:
-            start, stop = shard.layout.start, shard.layout.stop
-            if is_dense[bucket] or shard.sparse is None:
-                target.apply_dense(start, stop, shard.sum_N)
-                continue
-            target.zero_gradient_range(start, stop)
-            for indices, values in shard.sparse.results(step, bucket):
-                target.apply_sparse(start, indices, values)
-        seconds.append(time.perf_counter() - began)
-    target.flush()
-    return seconds

@@ -26,14 +26,9 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import MessageHeader, SparseEncoding
+from hpctrain.compress.sparse_codec import MessageHeader, SparseEncoding, split_into_slots
 from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
-from hpctrain.exchange.topk.sparse_allgather import (
-    ReducedHeader,
-    SparseCollective,
-    reduce_headers,
-    split_into_slots,
-)
+from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseCollective
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
 
@@ -99,29 +94,25 @@ class ExclusivePartitionCollective(SparseCollective):
         out_slot.encode(step, bucket, picked, header)
         yield phases[0].iallgather(self._local_indices, self._all_indices)
         decoded = [slot.decode(step, bucket) for slot in self._index_slots]
-        outcome = reduce_headers([header for header, _, _ in decoded])
+        outcome = ReducedHeader.combine([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
-        chosen = [
-            self._partition_start(group, step) + indices
-            for group, (_, indices, _) in enumerate(decoded)
-        ]
+        starts = [self._partition_start(group, step) for group in range(size)]
+        chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
         all_indices = np.concatenate(chosen)
         yield from feedback.prefetch_values(all_indices)
         ends = np.cumsum([len(indices) for indices in chosen])
         values = np.split(feedback.gather_values(all_indices), ends[:-1])
         slots = split_into_slots(self._values, size, n, k_part, self._value_coding)
         for slot, indices, values_K in zip(slots, chosen, values, strict=True):
-            entries = SparseEntries(indices, values_K, finite=True)
+            entries = SparseEntries(indices, values_K)
             feedback.subtract_sent(indices, slot.encode(step, bucket, entries, header))
         yield phases[1].ialltoall(self._values, self._received)
         total = np.zeros(len(chosen[self._rank]), np.float32)
         for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
             total += slot.decode(step, bucket)[2]
         (out_slot,) = split_into_slots(self._local_sums, 1, n, k_part, self._value_coding)
-        rounded = out_slot.encode(
-            step, bucket, SparseEntries(chosen[self._rank], total, finite=True), header
-        )
+        rounded = out_slot.encode(step, bucket, SparseEntries(chosen[self._rank], total), header)
         feedback.subtract_sent(chosen[self._rank], rounded - total)
         yield phases[2].iallgather(self._local_sums, self._sums)
         return outcome

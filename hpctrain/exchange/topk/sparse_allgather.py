@@ -20,7 +20,12 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import MessageHeader, MessageSlot, SparseEncoding
+from hpctrain.compress.sparse_codec import (
+    MessageHeader,
+    MessageSlot,
+    SparseEncoding,
+    split_into_slots,
+)
 from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import Communicator, Handle
@@ -35,6 +40,12 @@ class ReducedHeader:
     """Sum over groups of their residuals' squared norms."""
     proposed_k: float = 0.0
     """Mean over groups of the k that they propose for the next step; 0 without tuning."""
+
+    @classmethod
+    def combine(cls, headers: Sequence[MessageHeader]) -> ReducedHeader:
+        """Combine the message headers of all groups into one summary. Local."""
+        finite, residual_sq = all(h.finite for h in headers), sum(h.residual_sq for h in headers)
+        return cls(finite, residual_sq, sum(h.proposed_k for h in headers) / len(headers))
 
 
 class SparseCollective(ABC):
@@ -163,13 +174,12 @@ class SparseAllgather(SparseCollective):
         entries = feedback.select_topk(selector, self._k)
         header = MessageHeader(entries.finite, feedback.residual_sq, wanted)
         if entries.finite:
-            feedback.subtract_sent(
-                entries.indices_K, self._out_slot.encode(step, bucket, entries, header)
-            )
+            sent_K = self._out_slot.encode(step, bucket, entries, header)
+            feedback.subtract_sent(entries.indices_K, sent_K)
         else:
             self._out_slot.encode(step, bucket, NO_ENTRIES, header)
         yield phases[0].iallgather(self._outbox, self._received)
-        return reduce_headers([slot.decode_header(step, bucket) for slot in self._slots])
+        return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._slots])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield each group's int64 indices in the shard and the values to subtract. Local."""
@@ -177,20 +187,5 @@ class SparseAllgather(SparseCollective):
             yield slot.decode(step, bucket)[1:]
 
 
-def split_into_slots(
-    memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
-) -> list[MessageSlot]:
-    """Split a byte buffer into `size` consecutive message slots. Local."""
-    nbytes = coding.slot_bytes(n, capacity)
-    return [
-        MessageSlot(memory[i * nbytes : (i + 1) * nbytes], n, capacity, coding) for i in range(size)
-    ]
-
-
-def reduce_headers(headers: Sequence[MessageHeader]) -> ReducedHeader:
-    """Combine the message headers of all groups into one summary. Local."""
-    return ReducedHeader(
-        all(header.finite for header in headers),
-        sum(header.residual_sq for header in headers),
-        sum(header.proposed_k for header in headers) / len(headers),
-    )
+Sparse = SparseCollective
+"""The name under which earlier releases documented `SparseCollective`."""

@@ -23,14 +23,14 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import MessageHeader, MessageSlot, SparseEncoding
-from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
-from hpctrain.exchange.topk.sparse_allgather import (
-    ReducedHeader,
-    SparseCollective,
-    reduce_headers,
+from hpctrain.compress.sparse_codec import (
+    MessageHeader,
+    MessageSlot,
+    SparseEncoding,
     split_into_slots,
 )
+from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseCollective
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import Communicator, Handle
 
@@ -92,7 +92,7 @@ class SparseReduceScatter(SparseCollective):
         self._encode_for_owners(step, bucket, feedback, entries, wanted)
         yield phases[0].ialltoall(self._to_owners, self._from_all)
         received = [slot.decode(step, bucket) for slot in self._recv_slots]
-        all_finite = reduce_headers([header for header, _, _ in received]).finite
+        all_finite = ReducedHeader.combine([header for header, _, _ in received]).finite
         sent = NO_ENTRIES
         if all_finite:
             for _, positions, values in received:
@@ -104,7 +104,7 @@ class SparseReduceScatter(SparseCollective):
         if all_finite:
             self._add_to_residual(sent.indices_K, -written)
         yield phases[1].iallgather(self._outbox, self._received)
-        return reduce_headers([slot.decode_header(step, bucket) for slot in self._results])
+        return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._results])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield each owner's int64 indices in the shard and the values to subtract. Local."""
@@ -125,9 +125,8 @@ class SparseReduceScatter(SparseCollective):
             _revert_changes(pending_N, self._undo_log)
         parts, stop = self.partition, start + self.partition.n
         stride = parts.block * parts.parts
-        return pending_N, (
-            StridedRange(start + self._rank * parts.block, stop, parts.block, stride),
-        )
+        span = StridedRange(start + self._rank * parts.block, stop, parts.block, stride)
+        return pending_N, (span,)
 
     def release(self, total_N: np.ndarray) -> None:
         """Move the owner's residual into `total_N` before a dense all-reduce. Local."""
@@ -177,32 +176,20 @@ class SparseReduceScatter(SparseCollective):
         self.owner_residual_N[positions] = before + values
 
     def _encode_for_owners(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        picked: SparseEntries,
-        proposed_k: int,
+        self, step: int, bucket: int, feedback: AnyErrorFeedback, picked: SparseEntries, next_k: int
     ) -> None:
         """Encode each owner's message, and subtract the elements that fit from the residual."""
-        header = MessageHeader(picked.finite, feedback.residual_sq, proposed_k)
+        header = MessageHeader(picked.finite, feedback.residual_sq, next_k)
         if not picked.finite:
             picked = NO_ENTRIES
         for part, chosen in enumerate(self.partition.group_by_part(picked.indices_K)):
-            owned = SparseEntries(
-                picked.indices_K.take(chosen), picked.values_K.take(chosen), finite=True
-            )
-            owned = trim_to_topk(owned, self._capacity)
-            entries = SparseEntries(
-                self.partition.to_local(owned.indices_K), owned.values_K, finite=True
-            )
+            owned = trim_to_topk(picked.subset(chosen), self._capacity)
+            entries = SparseEntries(self.partition.to_local(owned.indices_K), owned.values_K)
             written = self._send_slots[part].encode(step, bucket, entries, header)
             feedback.subtract_sent(owned.indices_K, written)
 
 
-def _revert_changes(
-    pending_N: np.ndarray, changes: Sequence[tuple[np.ndarray, np.ndarray]]
-) -> None:
+def _revert_changes(pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]) -> None:
     for positions, values in reversed(changes):
         pending_N[positions] = values
 

@@ -35,7 +35,7 @@ def test_nothing_is_lost_and_the_error_is_half_a_level(n):
         assert rest.abs().max() <= chunk.abs().max() / 6 * 1.0001
 
 
-def test_zeros_and_empty_vectors_are_preserved():
+def test_zeros_stay_zero():
     x = torch.zeros(2 * CHUNK)
     x[0] = 3.0
     read = read_back(x)
@@ -59,8 +59,8 @@ def test_compiled_code_gives_the_same_bits(to_zero):
     for form in (int4, int4_numba):
         left, out = x.copy(), np.ones_like(x)
         scales, codes = np.empty(200, np.int16), np.empty((200, CODE_BYTES), np.uint8)
-        form.write(left, scales, codes)
-        form.add(out, scales, codes, to_zero)
+        form.encode_chunks(left, scales, codes)
+        form.decode_add_chunks(out, scales, codes, to_zero)
         results.append([part.tobytes() for part in (left, scales, codes, out)])
     assert results[0] == results[1]
 
@@ -83,9 +83,9 @@ def test_a_message_that_does_not_fit_its_vector_is_refused(code, flaw):
     message = np.full(2 * nbytes, 63, np.int8 if flaw == "int8" else np.uint8)
     message = message[::2] if flaw == "strided message" else message[:nbytes]
     with pytest.raises(ValueError, match="contiguous"):
-        code.add(message, vector)
+        code.decode_add(message, vector)
     with pytest.raises(ValueError, match="contiguous"):
-        code.write(vector, message)
+        code.encode(vector, message)
     assert (memory == 1).all()
     assert (message == 63).all()
 

@@ -22,10 +22,10 @@ def padded(levels, x):
 def round_trip(levels, x, seed=0):
     """Encode and decode a vector; return the decoded values and the message."""
     message = np.zeros(levels.message_bytes, np.uint8)
-    levels.write(padded(levels, x), message, random_for(seed))
+    levels.encode(padded(levels, x), message, random_for(seed))
     read = np.full(levels.padded_length, np.nan, np.float32)
-    for chunks in levels.blocks():
-        levels.read(message, chunks, read[levels.entries(chunks)])
+    for chunks in levels.chunk_blocks():
+        levels.decode_block(message, chunks, read[levels.element_slice(chunks)])
     assert not read[levels.n :].any()
     return read[: levels.n], message
 

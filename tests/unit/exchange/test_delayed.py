@@ -71,11 +71,11 @@ def test_an_attached_loop_waits_for_the_first_sum():
         moved = []
         with attach(model, optimizer, Delayed(delay=2), comm) as sync:
             for step in range(4):
-                before_P = sync.flat.params_P.clone()
+                before_P = sync.model.flat.params_P.clone()
                 model(torch.full((1, 3), 1.0 + comm.rank + step)).sum().backward()
                 sync.step()
-                moved.append(not before_P.equal(sync.flat.params_P))
-            return moved, sync.flat.params_P.tolist()
+                moved.append(not before_P.equal(sync.model.flat.params_P))
+            return moved, sync.model.flat.params_P.tolist()
 
     first, second = run_threads(2, rank_program)
     assert first == second

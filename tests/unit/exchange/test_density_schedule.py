@@ -19,7 +19,7 @@ def densities(config, steps, ranks=3, dense_steps=()):
         history = []
         for step in range(steps):
             if dense_steps:
-                rig.exchange._choice._fallback.whole = [step in dense_steps]
+                rig.exchange._policy._fallback.is_dense = [step in dense_steps]
             assert rig.step([gradient(comm.rank, step, rig.n)], 0.1)
             history.append(rig.exchange.tally()["density"])
         rig.exchange.close()

@@ -112,8 +112,8 @@ class WithResidual(Exchange):
 
 def factor_of_residual(clipping, norm):
     clipping.exchange.residual.fill_(1.0)
-    clipping.observe(norm, 1.0)
-    clipping.apply()
+    clipping.record_clipping(norm, 1.0)
+    clipping.scale_if_outlier()
     return float(clipping.exchange.residual)
 
 

@@ -49,8 +49,8 @@ def simulate_bits(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
     ],
 )
 def test_the_most_bits_without_a_slowdown_are_chosen(seconds, chosen):
-    history, kept = simulate_bits(seconds, 100)
-    assert kept == chosen
+    history, expected_bits = simulate_bits(seconds, 100)
+    assert expected_bits == chosen
     assert set(history[65:]) == {chosen}
 
 
