@@ -39,15 +39,9 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.gpu import speed
 from benchmarks.gpu.bench import GpuBenchmark
 from benchmarks.gpu.correctness import check_configured_runs, check_custom_loops
-from benchmarks.gpu.speed import (
-    benchmark_step,
-    benchmark_topk_selection,
-    gpt_workload,
-    measure_hardware_limits,
-    resnet_workload,
-)
 from benchmarks.machine import describe_machine
 from hpctrain.doctor.tested_platforms import INVITATION, format_platform_row
 
@@ -55,9 +49,7 @@ from hpctrain.doctor.tested_platforms import INVITATION, format_platform_row
 def benchmark_all_gpus(bench: GpuBenchmark) -> None:
     """Run the multi-GPU benchmark as one job on all GPUs, and record its results."""
     if bench.n_gpus < 2:
-        bench.record_result(
-            "left out: together", "one GPU: no all-reduce between GPUs, no sharded model"
-        )
+        bench.record_result("left out: together", "one GPU: no all-reduce, no sharded model")
         return
     for name, value in bench.run_json_job(bench.n_gpus, "benchmarks.gpu.multi_gpu"):
         bench.record_result(name, value)
@@ -66,10 +58,10 @@ def benchmark_all_gpus(bench: GpuBenchmark) -> None:
 PARTS: dict[str, tuple[float, Callable[[GpuBenchmark], None]]] = {
     "right": (120, check_configured_runs),
     "loops": (60, check_custom_loops),
-    "limits": (10, measure_hardware_limits),
-    "a step of a GPT": (120, partial(benchmark_step, gpt_workload)),
-    "a step of ResNet-50": (120, partial(benchmark_step, resnet_workload)),
-    "select": (10, benchmark_topk_selection),
+    "limits": (10, speed.measure_hardware_limits),
+    "a step of a GPT": (120, partial(speed.benchmark_step, speed.gpt_workload)),
+    "a step of ResNet-50": (120, partial(speed.benchmark_step, speed.resnet_workload)),
+    "select": (10, speed.benchmark_topk_selection),
     "together": (40, benchmark_all_gpus),
 }
 """The minimum time in seconds and the function of each part, by name."""
@@ -88,9 +80,8 @@ def main() -> None:
     bench.record_result("machine", machine | {"gpu": gpu}, gpu)
     for name, (min_s, part) in PARTS.items():
         if bench.left_s < min_s:
-            bench.record_result(
-                f"left out: {name}", f"{bench.left_s:.0f} s left, it needs {min_s:.0f}"
-            )
+            reason = f"{bench.left_s:.0f} s left, it needs {min_s:.0f}"
+            bench.record_result(f"left out: {name}", reason)
             continue
         try:
             part(bench)
@@ -102,9 +93,8 @@ def main() -> None:
         bench.record_result(name, value, f"{value:.3g}")
     if not bench.tiny:
         gpus, ranks = f"{bench.n_gpus} {gpu}", str(max(2, bench.n_gpus))
-        print(
-            f"\n{INVITATION}\n{format_platform_row(machine['cpu'], gpus, 'mpirun, Open MPI', ranks)}"
-        )
+        row = format_platform_row(machine["cpu"], gpus, "mpirun, Open MPI", ranks)
+        print(f"\n{INVITATION}\n{row}")
     if bench.failures:
         sys.exit(f"failed or wrong: {', '.join(bench.failures)}")
 

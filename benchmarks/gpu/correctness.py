@@ -67,18 +67,14 @@ def check_custom_loops(bench: GpuBenchmark) -> None:
         with tempfile.TemporaryDirectory() as folder:
             for number, parts in enumerate([["cpu"], [bench.device, "stop"], [bench.device]]):
                 command = ["-m", "hpctrain", "run", *option, "--out", f"{folder}/{number > 0}"]
-                lines = list(
-                    bench.run_job(ranks, *command, "benchmarks/gpu/custom_loop.py", *parts)
-                )
+                lines = bench.run_job(ranks, *command, "benchmarks/gpu/custom_loop.py", *parts)
                 losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
         _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 
 
 def _record_comparison(bench: GpuBenchmark, name: str, losses: Sequence[float]) -> None:
     cpu, device, *resumed = losses
-    good = abs(cpu - device) < LOSS_TOLERANCE and all(
-        abs(device - loss) < LOSS_TOLERANCE for loss in resumed
-    )
+    good = all(abs(device - loss) < LOSS_TOLERANCE for loss in (cpu, *resumed))
     text = f"{'ok' if good else 'WRONG'}: {device:.4f}, CPU {cpu:.4f}"
     for loss in resumed:
         text += ", resumed " + ("bitwise" if loss == device else f"to {abs(loss - device):.1e}")

@@ -89,7 +89,7 @@ def count_hpctrain_ops(steps: int) -> Counter[str]:
             load_config_from_dict(tree),
             StartOptions(out=Path(folder) / "run"),
         )
-    return count.found
+    return count.counts
 
 
 def count_ddp_ops(steps: int) -> Counter[str]:
@@ -105,7 +105,7 @@ def count_ddp_ops(steps: int) -> Counter[str]:
             F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten()).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
-    return count.found
+    return count.counts
 
 
 def count_ops_per_step(count_ops: Callable[[int], Counter[str]]) -> Counter[str]:

@@ -1,8 +1,9 @@
 """A typical custom training loop, with `hpctrain.attach`, or with DDP if torch's variables are set.
 
-    tools/launch 2 -- python -m hpctrain run [--ddp] --out FOLDER benchmarks/gpu/custom_loop.py cuda [stop]
+    tools/launch 2 -- python -m hpctrain run [--ddp] --out FOLDER SCRIPT cuda [stop]
 
-With "stop" it signals itself to stop in mid-training; without, it runs or resumes to the end.
+SCRIPT is this file. With "stop" it signals itself to stop in mid-training; without, it runs or
+resumes to the end.
 """
 
 from __future__ import annotations

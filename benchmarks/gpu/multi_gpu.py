@@ -67,7 +67,7 @@ def main() -> None:
     if comm.rank == 0:
         rates = [round(speed.tflops, 3) for speed in speeds]
         steps = [round(speed.step_ms, 2) for speed in speeds]
-        gb_per_s = min(speed.allreduce_gb_per_s["node"] for speed in speeds)
+        gb_per_s = min(speed.bus_gb_per_s["node"] for speed in speeds)
         verdict = "ok" if error < FLOAT64_TOLERANCE else "WRONG"
         for line in (
             (f"{comm.size} ranks, bfloat16 matrix product of each, TFLOP/s", rates),

@@ -69,9 +69,8 @@ def _probe_clock(comm: Communicator, peer: int) -> ClockOffset:
         arrived_s = time.time()
         half_trip_s = (arrived_s - sent_s) / 2
         if half_trip_s < best.uncertainty_s:
-            best = ClockOffset(
-                best.host, float(peer_time[0]) - (sent_s + arrived_s) / 2, half_trip_s
-            )
+            ahead_s = float(peer_time[0]) - (sent_s + arrived_s) / 2
+            best = ClockOffset(best.host, ahead_s, half_trip_s)
     return best
 
 

@@ -152,11 +152,9 @@ def _collect_gpu_info(environment: Mapping[str, str]) -> GpuInfo:
     visible = f"{names[0]}={environment[names[0]]}" if names else None
     if not devices:
         return GpuInfo(devices=[], visible=visible)
-    gpu_ids = gpu_assignment.visible_gpu_ids()
-    near = [gpu_assignment.cores_near_gpu(index) for index in range(len(gpu_ids))]
-    return GpuInfo(
-        devices=devices, visible=visible, torch_count=len(gpu_ids), seen=gpu_ids, near=near
-    )
+    ids = gpu_assignment.visible_gpu_ids()
+    near = [gpu_assignment.cores_near_gpu(index) for index in range(len(ids))]
+    return GpuInfo(devices=devices, visible=visible, torch_count=len(ids), seen=ids, near=near)
 
 
 def _list_fabric_devices() -> list[str]:

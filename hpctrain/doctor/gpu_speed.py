@@ -38,7 +38,7 @@ class GpuSpeed:
     """Throughput of a matrix product in bfloat16, in TFLOP/s."""
     step_ms: float
     """Forward, backward and AdamW of one transformer layer in bfloat16."""
-    allreduce_gb_per_s: dict[str, float]
+    bus_gb_per_s: dict[str, float]
     """All-reduce bus bandwidth in GB/s for each scope, "node" or "cross"."""
     network: str = ""
     """The network that NCCL uses between nodes, or "" if unknown."""
@@ -63,9 +63,8 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
             return []
     except BackendError:
         return []  # another check reports it
-    return benchmark_device(
-        comm, device, "nccl", torch.cuda.get_device_name(device), 8192, 64 << 20
-    )
+    model = torch.cuda.get_device_name(device)
+    return benchmark_device(comm, device, "nccl", model, 8192, 64 << 20)
 
 
 def benchmark_device(
@@ -88,9 +87,7 @@ def benchmark_device(
     from hpctrain.transport.nccl_reducer import init_distributed
 
     target = torch.device(str(device))
-    synchronize: Callable[[], None] = (
-        torch.cuda.synchronize if target.type == "cuda" else lambda: None
-    )
+    synchronize = torch.cuda.synchronize if target.type == "cuda" else torch.cpu.synchronize
 
     def time_call(run: Callable[[], object]) -> float:
         for _ in range(_WARM_UP):
@@ -132,10 +129,8 @@ def benchmark_device(
     finally:
         dist.destroy_process_group()
         del store
-    host = topology.hosts[comm.rank]
-    speed = GpuSpeed(
-        comm.rank, host, model, tflops, step_ms, rates, nccl_network.detected_network()
-    )
+    host, network = topology.hosts[comm.rank], nccl_network.detected_network()
+    speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, network)
     return [GpuSpeed(**fields) for fields in comm.allgather_json(vars(speed))]
 
 
@@ -144,11 +139,8 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     if not speeds:
         return
     rate, step = median(gpu.tflops for gpu in speeds), median(gpu.step_ms for gpu in speeds)
-    slow = [
-        gpu
-        for gpu in speeds
-        if gpu.tflops < SLOW_FRACTION * rate or SLOW_FRACTION * gpu.step_ms > step
-    ]
+    min_rate = SLOW_FRACTION * rate
+    slow = [gpu for gpu in speeds if gpu.tflops < min_rate or SLOW_FRACTION * gpu.step_ms > step]
     models = join_truncated(sorted({gpu.model for gpu in speeds}), 3)
     values = {
         "tflops": {str(gpu.rank): round(gpu.tflops, 1) for gpu in speeds},
@@ -178,20 +170,19 @@ def _check_gpu_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> 
     """Report the slowest GPU all-reduce of each scope, and note if NCCL uses TCP between nodes."""
     network, parts = speeds[0].network, []
     for scope, title in _TITLES.items():
-        in_scope = [gpu for gpu in speeds if scope in gpu.allreduce_gb_per_s]
+        in_scope = [gpu for gpu in speeds if scope in gpu.bus_gb_per_s]
         if in_scope:
-            least = min(in_scope, key=lambda gpu: gpu.allreduce_gb_per_s[scope])
+            least = min(in_scope, key=lambda gpu: gpu.bus_gb_per_s[scope])
             over = f" over {network}" if network and scope == "cross" else ""
-            parts.append(
-                f"{title}{over} {least.allreduce_gb_per_s[scope]:.3g} GB/s (slowest: {least.host})"
-            )
+            rate = least.bus_gb_per_s[scope]
+            parts.append(f"{title}{over} {rate:.3g} GB/s (slowest: {least.host})")
     if parts:
         settings = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
         variables = join_truncated([f"{name}={value}" for name, value in settings.items()], 6)
         text = f"{'; '.join(parts)}; {variables or 'no NCCL variable is set'}"
         slowest = {
-            s: min(o.allreduce_gb_per_s[s] for o in speeds if s in o.allreduce_gb_per_s)
-            for s in speeds[0].allreduce_gb_per_s
+            s: min(o.bus_gb_per_s[s] for o in speeds if s in o.bus_gb_per_s)
+            for s in speeds[0].bus_gb_per_s
         }
         values = {"gb_per_s": slowest, "network": network, "settings": settings}
         if network == nccl_network.TCP:

@@ -43,10 +43,8 @@ def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
             check=False,
         )
         output, code, errors = result.stdout, result.returncode, result.stderr
-    except subprocess.TimeoutExpired as timeout:
-        output = (
-            timeout.stdout.decode() if isinstance(timeout.stdout, bytes) else timeout.stdout or ""
-        )
+    except subprocess.TimeoutExpired as error:
+        output = error.stdout.decode() if isinstance(error.stdout, bytes) else error.stdout or ""
         code, errors = None, ""
     except OSError as error:
         return ImportProbeResult(problems={stage: str(error) for stage in stages})
@@ -127,12 +125,7 @@ def _probe_numba() -> dict[str, str]:
 
 
 def _main(stages: Sequence[str]) -> None:
-    probes = {
-        "torch": _probe_torch,
-        "horovod": _probe_horovod,
-        "mpi": _probe_mpi,
-        "numba": _probe_numba,
-    }
+    probes = dict(torch=_probe_torch, horovod=_probe_horovod, mpi=_probe_mpi, numba=_probe_numba)
     for stage in stages:
         content, problem = None, None
         try:

@@ -20,20 +20,15 @@ def detect_job_allocation(environment: Mapping[str, str]) -> JobAllocation | Non
     Only rank 0 calls it.
     """
     if job := environment.get("SLURM_JOB_ID"):
-        left, source = _time_left_from_env(
-            environment.get("SLURM_JOB_END_TIME", "")
-        ) or _query_time_left("slurm", job)
-        nodes = environment.get("SLURM_JOB_NUM_NODES") or environment.get("SLURM_NNODES") or ""
-        count = int(nodes) if nodes.isdigit() else None
-        return JobAllocation(
-            scheduler="SLURM", job=job, nodes=count, seconds_left=left, source=source
-        )
+        end = environment.get("SLURM_JOB_END_TIME", "")
+        left, how = _time_left_from_env(end) or _query_time_left("slurm", job)
+        text = environment.get("SLURM_JOB_NUM_NODES") or environment.get("SLURM_NNODES") or ""
+        count = int(text) if text.isdigit() else None
+        return JobAllocation(scheduler="SLURM", job=job, nodes=count, seconds_left=left, source=how)
     if job := environment.get("PBS_JOBID"):
-        left, source = _query_time_left("pbs", job)
+        left, how = _query_time_left("pbs", job)
         count = _count_nodefile_hosts(environment.get("PBS_NODEFILE", ""))
-        return JobAllocation(
-            scheduler="PBS", job=job, nodes=count, seconds_left=left, source=source
-        )
+        return JobAllocation(scheduler="PBS", job=job, nodes=count, seconds_left=left, source=how)
     return None
 
 

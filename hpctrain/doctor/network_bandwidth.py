@@ -117,18 +117,14 @@ def report_mpi_transport(
     if first.mpi is None:
         return
     big = [sample for sample in samples if sample.n_bytes == SIZES_BYTES[-1]]
-    paths = []
+    parts = []
     for scope in ("node", "cross"):
         in_scope = [sample for sample in big if sample.scope == scope]
         if in_scope:
-            paths.append(f"{_TITLES[scope]} {_describe_transport(scope, in_scope[0])}")
+            parts.append(f"{_TITLES[scope]} {_describe_transport(scope, in_scope[0])}")
     settings = [f"{name}={value}" for name, value in first.settings.items()]
-    parts = [
-        *paths,
-        f"set: {join_truncated(settings, 6)}"
-        if settings
-        else "no transport set in the environment",
-    ]
+    unset = "no transport set in the environment"
+    parts.append(f"set: {join_truncated(settings, 6)}" if settings else unset)
     libraries = first.mpi.transports
     if libraries:
         parts.append(f"in memory: {', '.join(libraries)}")
@@ -164,12 +160,9 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
             for name in after
             if name in before and after[name] - before[name] > 0.05 * sent
         }
-        host = comm.topology.hosts[0]
-        samples.append(
-            BandwidthSample(
-                scope, host, comm.size, n_bytes, float(median_s[0]), comm.algorithm, shares
-            )
-        )
+        host, seconds = comm.topology.hosts[0], float(median_s[0])
+        sample = BandwidthSample(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
+        samples.append(sample)
     return samples
 
 

@@ -7,12 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from hpctrain.doctor.facts import Facts, FilesystemInfo
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
 from hpctrain.doctor.finding import Finding, join_truncated
-from hpctrain.transport.gpu_assignment import (
-    CPU_HINT,
-    INTEL_UNSUPPORTED,
-    are_intel_devices,
-    assign_gpus,
-)
+from hpctrain.transport import gpu_assignment
 from hpctrain.transport.topology import Topology, format_ranges, format_ranks
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
@@ -34,9 +29,7 @@ def check_rank_placement(ranks: Sequence[Facts], topology: Topology) -> Iterator
     by_node = topology.ranks_by_node
     hosts = [topology.hosts[members[0]] for members in by_node]
     sizes = [len(members) for members in by_node]
-    shown = join_truncated(
-        [f"{host} ({len(members)})" for host, members in zip(hosts, by_node, strict=True)], 6
-    )
+    shown = join_truncated([f"{host} ({n})" for host, n in zip(hosts, sizes, strict=True)], 6)
     values = {"hosts": hosts, "ranks_per_node": sizes}
     yield Finding("nodes", "ok", f"{topology.describe()}: {shown}", values=values)
     if len(set(sizes)) > 1:
@@ -68,9 +61,7 @@ def check_cpu_cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Find
     """Check that the threads of each node's ranks do not oversubscribe the cores they may use."""
     crowded = []
     for members in topology.ranks_by_node:
-        if finding := _find_oversubscription(
-            [ranks[rank] for rank in members if ranks[rank].cores]
-        ):
+        if finding := _find_oversubscription([ranks[r] for r in members if ranks[r].cores]):
             crowded.append(finding)
     yield from crowded[:4]
     if len(crowded) > 4:
@@ -101,10 +92,8 @@ def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
             names = format_ranks([member.rank for member in sharing])
             if threads > len(mask):
                 prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
-                text = (
-                    f"{names} on {host}: {prefix}bound to core{'s' * (len(mask) > 1)} {format_ranges(mask)} "
-                    f"with {threads} threads in all"
-                )
+                bound = f"bound to core{'s' * (len(mask) > 1)} {format_ranges(mask)}"
+                text = f"{names} on {host}: {prefix}{bound} with {threads} threads in all"
                 values = {"host": host, "cores": list(mask), "threads": threads}
                 return Finding("cores", "warning", text, _BINDING_HINT, values)
     threads = sum(member.omp_threads or 1 for member in members)
@@ -122,19 +111,17 @@ def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
 def _has_intel_gpus(rank: Facts) -> bool:
     """Return whether a rank's GPUs are Intel's, by its device files or else by its torch."""
     if rank.gpus and rank.gpus.devices:
-        return are_intel_devices(rank.gpus.devices)
+        return gpu_assignment.are_intel_devices(rank.gpus.devices)
     return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
 
 
 def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that every rank can use a GPU of its own, attached near its CPU cores."""
-    with_gpus = [
-        rank for rank in ranks if rank.gpus and rank.gpus.devices and not _has_intel_gpus(rank)
-    ]
+    with_gpus = [r for r in ranks if r.gpus and r.gpus.devices and not _has_intel_gpus(r)]
     if not with_gpus:
         if intel := list(dict.fromkeys(rank.host for rank in ranks if _has_intel_gpus(rank))):
-            text = f"{', '.join(intel)}: {INTEL_UNSUPPORTED}"
-            yield Finding("gpus", "warning", text, CPU_HINT, {"hosts": intel})
+            text = f"{', '.join(intel)}: {gpu_assignment.INTEL_UNSUPPORTED}"
+            yield Finding("gpus", "warning", text, gpu_assignment.CPU_HINT, {"hosts": intel})
             return
         if any(rank.gpus is None for rank in ranks):
             return
@@ -143,14 +130,10 @@ def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         return
     unusable = [r for r in with_gpus if r.gpus and not r.gpus.torch_count]
     if unusable:
-        in_apptainer = any(
-            rank.container and rank.container.kind == "apptainer" for rank in unusable
-        )
-        text = (
-            f"{format_ranks([r.rank for r in unusable])}: device files are there, torch sees no GPU"
-        )
+        names = format_ranks([r.rank for r in unusable])
+        text = f"{names}: device files are there, torch sees no GPU"
         fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
-        if in_apptainer:
+        if any(r.container and r.container.kind == "apptainer" for r in unusable):
             fix = "use apptainer exec --nv (or --rocm)"
         yield Finding("gpus", "warning", text, fix)
         return
@@ -162,7 +145,9 @@ def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     gpuless = [
         member
         for members in topology.ranks_by_node
-        for member, index in zip(members, assign_gpus([visible[m] for m in members]), strict=True)
+        for member, index in zip(
+            members, gpu_assignment.assign_gpus([visible[m] for m in members]), strict=True
+        )
         if index is None and member not in lacking
     ]
     if gpuless:
@@ -191,7 +176,7 @@ def _check_gpu_affinity(
     """Warn about ranks whose GPU is attached to CPU cores that the rank may not use."""
     far = []
     for members in topology.ranks_by_node:
-        assigned = assign_gpus([visible[member] for member in members])
+        assigned = gpu_assignment.assign_gpus([visible[member] for member in members])
         for member, index in zip(members, assigned, strict=True):
             rank = ranks[member]
             if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
@@ -204,8 +189,8 @@ def _check_gpu_affinity(
         yield Finding(
             "gpus",
             "warning",
-            f"{format_ranks([member for member, _ in far])}: the GPU is attached to other cores than "
-            f"the rank may use (rank {first} on {ranks[first].host}: cores "
+            f"{format_ranks([member for member, _ in far])}: the GPU is attached to other cores "
+            f"than the rank may use (rank {first} on {ranks[first].host}: cores "
             f"{format_ranges(ranks[first].cores or [])}, GPU at {format_ranges(near)})",
             "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none",
             {"ranks": [member for member, _ in far]},
@@ -283,12 +268,10 @@ def check_shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 def _format_free_space(spaces: Sequence[FilesystemInfo]) -> str:
     least = min(spaces, key=lambda space: space.free_bytes)
-    memory = (
-        " (in memory)" if least.type in MEMORY_FILESYSTEMS and least.folder != "/dev/shm" else ""
-    )
+    in_memory = least.type in MEMORY_FILESYSTEMS and least.folder != "/dev/shm"
     at_least = "at least " if len(spaces) > 1 else ""
     return (
-        f"{least.folder}: {least.type or 'unknown type'}{memory}, {at_least}"
+        f"{least.folder}: {least.type or 'unknown type'}{' (in memory)' * in_memory}, {at_least}"
         f"{format_memory(least.free_bytes)} free"
     )
 

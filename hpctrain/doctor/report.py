@@ -58,10 +58,8 @@ class DoctorReport:
         console.print()
         console.print(Text(_format_summary(self.findings)))
         if started and self.exit_code == EXIT_COMPLETE:
-            console.print(
-                Text(f"\n{tested_platforms.INVITATION}\n{self._format_platform_row()}"),
-                soft_wrap=True,
-            )
+            row = self._format_platform_row()
+            console.print(Text(f"\n{tested_platforms.INVITATION}\n{row}"), soft_wrap=True)
 
     def _format_platform_row(self) -> str:
         """Describe this machine as a row for the table of tested platforms."""

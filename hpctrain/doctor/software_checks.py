@@ -58,7 +58,8 @@ def check_mpi_library(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("mpi", "ok", text, values={"library": first.mpi.library})
     elif first.probe and first.probe.mpi:
         library = first.probe.mpi["library"] or ""
-        text = f"{format_mpi_version(library)} by mpi4py {first.probe.mpi['mpi4py']}; loaded, not started"
+        title = format_mpi_version(library)
+        text = f"{title} by mpi4py {first.probe.mpi['mpi4py']}; loaded, not started"
         yield Finding("mpi", "ok", text, values={"library": library})
     elif first.probe and "mpi" in first.probe.problems:
         text = f"cannot be loaded here: {first.probe.problems['mpi']}"
@@ -118,9 +119,8 @@ def check_horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
     library = ranks[0].mpi.library if ranks[0].mpi else (probe.mpi or {}).get("library")
     family = detect_mpi_family(str(info["mpi_library"]))
     if family and detect_mpi_family(library or "") not in (family, None):
-        text = (
-            f"built for {info['mpi_library']}, but mpi4py loads {format_mpi_version(library or '')}"
-        )
+        title = format_mpi_version(library or "")
+        text = f"built for {info['mpi_library']}, but mpi4py loads {title}"
         fix = "build Horovod with the mpicxx of that MPI: hpctrain horovod"
         yield Finding("horovod", "fault", text, fix, dict(info))
     else:
@@ -145,10 +145,7 @@ def check_numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
 def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that package versions, the MPI library and the CPU model match on all ranks."""
     differing = 0
-    rows = [
-        (name, {r.rank: r.versions[name] for r in ranks if name in r.versions})
-        for name in _MUST_AGREE
-    ]
+    rows = [(n, {r.rank: r.versions[n] for r in ranks if n in r.versions}) for n in _MUST_AGREE]
     rows.append(("MPI library", {r.rank: r.mpi.library for r in ranks if r.mpi}))
     for name, by_rank in rows:
         if len(set(by_rank.values())) > 1:

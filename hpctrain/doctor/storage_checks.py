@@ -76,9 +76,8 @@ def check_storage(storage: StorageFacts) -> Iterator[Finding]:
     """Check that the file system is writable, shared, persistent, large and fast enough."""
     values = asdict(storage)
     if storage.problem:
-        yield Finding(
-            "run_folder", "fault", f"{storage.folder}: {storage.problem}", _OUT_HINT, values
-        )
+        text = f"{storage.folder}: {storage.problem}"
+        yield Finding("run_folder", "fault", text, _OUT_HINT, values)
         return
     shared = ""
     if storage.n_nodes > 1 and not storage.blind:

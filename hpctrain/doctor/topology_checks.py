@@ -33,7 +33,8 @@ def check_topology(ranks: Sequence[Facts], topology: Topology) -> Iterator[Findi
         yield Finding("switches", "note", info.reason, values={"above": []})
     else:
         leaves = list(dict.fromkeys(info.paths))
-        text = f"{len(leaves)} next to the nodes: {join_truncated(['.'.join(leaf) for leaf in leaves], 8)}"
+        shown = join_truncated([".".join(leaf) for leaf in leaves], 8)
+        text = f"{len(leaves)} next to the nodes: {shown}"
         yield Finding("switches", "ok", text, values={"above": [list(a) for a in info.paths]})
 
 
@@ -58,13 +59,8 @@ def build_topology_tree(hierarchy: Hierarchy, groups: Sequence[int], *, full: bo
         for depth in range(1, len(switch_path) + 1):
             path = switch_path[:depth]
             if path not in branches:
-                below = [
-                    n
-                    for other, attached in by_switch.items()
-                    if other[:depth] == path
-                    for n in attached
-                ]
-                label = f"switch {path[-1]}  {format_count(len(below), 'node')}"
+                count = sum(len(by_switch[other]) for other in by_switch if other[:depth] == path)
+                label = f"switch {path[-1]}  {format_count(count, 'node')}"
                 branches[path] = branches[path[:-1]].add(label)
         _add_node_branches(branches[switch_path], nodes, hierarchy, groups, full)
     return tree
@@ -98,12 +94,10 @@ def _add_node_branches(
             inside = nodes[_EDGE_NODES:-_EDGE_NODES]
             ranks = sorted(rank for hidden in inside for rank in topology.ranks_on(hidden))
             tree.add(f"... {n_hidden} more nodes, {format_ranks(ranks)} (--full draws them)")
-        in_groups = _format_group_membership(topology.ranks_on(node), groups)
+        in_groups = _format_groups(topology.ranks_on(node), groups)
         branch = tree.add(f"{hosts[node]:<{width}}  {labels[node]:<{ranks_width}}  {in_groups}")
         for domain, ranks in _ranks_by_numa_domain(node, hierarchy).items():
-            branch.add(
-                f"numa {domain}  {format_ranks(ranks)}  {_format_group_membership(ranks, groups)}"
-            )
+            branch.add(f"numa {domain}  {format_ranks(ranks)}  {_format_groups(ranks, groups)}")
 
 
 def _ranks_by_numa_domain(node: int, hierarchy: Hierarchy) -> dict[int, list[int]]:
@@ -117,13 +111,11 @@ def _ranks_by_numa_domain(node: int, hierarchy: Hierarchy) -> dict[int, list[int
     return by_domain if len(by_domain) > 1 else {}
 
 
-def _format_group_membership(ranks: Sequence[int], groups: Sequence[int]) -> str:
+def _format_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
     """Format the groups of some ranks, as "group 0" or "0-1 in group 0; 2 in group 1". Local."""
     by_group: dict[int, list[int]] = {}
     for rank in ranks:
         by_group.setdefault(groups[rank], []).append(rank)
     if len(by_group) == 1:
         return f"group {groups[ranks[0]]}"
-    return "; ".join(
-        f"{format_ranges(members)} in group {number}" for number, members in by_group.items()
-    )
+    return "; ".join(f"{format_ranges(part)} in group {group}" for group, part in by_group.items())

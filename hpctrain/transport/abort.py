@@ -16,15 +16,7 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import NoReturn
 
-from hpctrain.errors import (
-    EXIT_INTERNAL,
-    EXIT_PROCESS_LOST,
-    ConfigError,
-    DataError,
-    HpctrainError,
-    UsageError,
-    escape_controls,
-)
+from hpctrain import errors
 from hpctrain.transport.peer_failure import is_peer_failure
 
 log = logging.getLogger(__name__)
@@ -42,7 +34,7 @@ _PEER_LOSS_DELAY_S = 3.0
 exception, it aborts first, and the job gets its exit code.
 """
 
-_USER_ERRORS = (UsageError, ConfigError, DataError)
+_USER_ERRORS = (errors.UsageError, errors.ConfigError, errors.DataError)
 """Errors on which the ranks exit normally if all raise the same one, because the output of
 MPI_Abort would bury the message.
 """
@@ -54,11 +46,11 @@ def exit_code_of(error: BaseException) -> int:
         if error.code is None or isinstance(error.code, int):
             return error.code or 0
         return 1
-    if isinstance(error, HpctrainError):
+    if isinstance(error, errors.HpctrainError):
         return error.exit_code
     if isinstance(error, KeyboardInterrupt):
         return _EXIT_INTERRUPTED
-    return EXIT_PROCESS_LOST if is_peer_failure(error) else EXIT_INTERNAL
+    return errors.EXIT_PROCESS_LOST if is_peer_failure(error) else errors.EXIT_INTERNAL
 
 
 def _format_error(error: BaseException) -> str:
@@ -116,15 +108,15 @@ class AbortGuard:
             delay_s = min(_DELAY_PER_RANK_S * self._rank, _MAX_DELAY_S)
         time.sleep(delay_s)
         self._print_and_flush(message, code)
-        self._abort_all(code or EXIT_INTERNAL)
-        raise SystemExit(code or EXIT_INTERNAL)
+        self._abort_all(code or errors.EXIT_INTERNAL)
+        raise SystemExit(code or errors.EXIT_INTERNAL)
 
     def _print_and_flush(self, message: str | None, code: int) -> None:
         """Print the final message, run the `before_abort` callbacks, and flush all output."""
         if message:
             lines = message.rstrip("\n").split("\n")
             labelled = "\n".join(f"[{self._label}] {line}" for line in lines)
-            print(escape_controls(labelled), file=sys.stderr)
+            print(errors.escape_controls(labelled), file=sys.stderr)
             log.info("%s", message.rstrip())  # a warning would be printed a second time
         for callback in self.before_abort:
             with contextlib.suppress(Exception):
@@ -162,10 +154,10 @@ class AbortGuard:
     def abort_with_exception(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
         code = exit_code_of(error)
-        if isinstance(error, HpctrainError):
+        if isinstance(error, errors.HpctrainError):
             self.abort(code, _format_error(error), _NONZERO_RANK_DELAY_S if self._rank else 0.0)
         text = "".join(traceback.format_exception(error))
-        if code == EXIT_PROCESS_LOST:
+        if code == errors.EXIT_PROCESS_LOST:
             time.sleep(_PEER_LOSS_DELAY_S)
             text += (
                 "another process of this run died or did not answer: ending all ranks; the run can "
@@ -176,9 +168,8 @@ class AbortGuard:
     def _exit_or_abort(self, error: BaseException) -> NoReturn:
         """Exit normally if all ranks raised the same user error; otherwise abort all ranks."""
         if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
-            self._print_and_flush(
-                _format_error(error) if self._rank == 0 else None, error.exit_code
-            )
+            message = _format_error(error) if self._rank == 0 else None
+            self._print_and_flush(message, error.exit_code)
             raise SystemExit(error.exit_code)
         self.abort_with_exception(error)
 
@@ -188,7 +179,7 @@ class AbortGuard:
         if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
             message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
-            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort, (EXIT_INTERNAL, message))
+            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort, (errors.EXIT_INTERNAL, message))
             timer.daemon = True
             timer.start()
             raise SystemExit(0)

@@ -44,12 +44,11 @@ def choose_backend(
     from hpctrain.transport import horovod_reducer, nccl_reducer
 
     gpu = gpu_assignment.gpu_id(device.index or 0) if device.type == "cuda" else ""
-    horovod = (
-        (False, "") if choice == "nccl" else horovod_reducer.is_usable(comm, device, wire_dtype)
-    )
-    gathered = comm.allgather_json(
-        (gpu, _has_nccl(), nccl_reducer.process_group_status(comm), *horovod)
-    )
+    horovod = (False, "")
+    if choice != "nccl":
+        horovod = horovod_reducer.is_usable(comm, device, wire_dtype)
+    status = nccl_reducer.process_group_status(comm)
+    gathered = comm.allgather_json((gpu, _has_nccl(), status, *horovod))
     gpus, has_nccl, groups, has_horovod, problems = zip(*gathered, strict=True)
     used = {(node, uuid) for node, uuid in zip(comm.topology.node_of, gpus, strict=True) if uuid}
     exclusive = len(used) == comm.size and all(map(gpu_assignment.is_full_gpu, gpus))

@@ -54,8 +54,8 @@ def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
         raise ValueError(f'a reduction is "sum", "max" or "min"; got "{op}"')
     if buffer.dtype not in _NUMPY_DTYPES:
         raise TypeError(
-            f"reductions take {', '.join(REDUCIBLE_DTYPES)}; got {buffer.dtype}; half precision is sent "
-            "as bytes (exchange.wire_dtype) because MPI libraries add it wrongly"
+            f"reductions take {', '.join(REDUCIBLE_DTYPES)}; got {buffer.dtype}; half precision "
+            "is sent as bytes (exchange.wire_dtype) because MPI libraries add it wrongly"
         )
 
 
@@ -97,8 +97,8 @@ def time_communication(ledger: TrafficCounter) -> Iterator[None]:
 class CommunicatorBase(ABC):
     """Base class that builds broadcasts, JSON collectives and sub-communicators on primitives.
 
-    A subclass provides `send_segment` and `recv_segment`: point-to-point messages that are counted but
-    not timed, and that cannot be confused with the caller's `isend` and `irecv`.
+    A subclass provides `send_segment` and `recv_segment`: point-to-point messages that are
+    counted but not timed, and that cannot be confused with the caller's `isend` and `irecv`.
     """
 
     rank: int

@@ -54,9 +54,8 @@ def make_reducer(
     if chosen == "nccl":
         from hpctrain.transport.nccl_reducer import NcclReducer
 
-        return NcclReducer(
-            comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=abort_s or _NO_TIMEOUT_S
-        )
+        limit_s = abort_s or _NO_TIMEOUT_S
+        return NcclReducer(comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=limit_s)
     if chosen == "horovod" and not scatter:
         from hpctrain.transport.horovod_reducer import HorovodReducer
 

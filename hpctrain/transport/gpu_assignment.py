@@ -42,16 +42,16 @@ def gpu_id(index: int) -> str:
     from hpctrain.torch_compat import gpu_uuid_from_nvml
 
     visible = [
-        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _split_env_list(name)) > index
+        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _env_list(name)) > index
     ]
-    in_container = _split_env_list(_CONTAINER_ENV)[index : index + 1]
+    in_container = _env_list(_CONTAINER_ENV)[index : index + 1]
     for text in visible[:1] + in_container:
         if text.startswith(_MIG_PREFIX):
             return text  # MIG instances of one GPU may share its UUID
-    properties = torch.cuda.get_device_properties(index)
-    uuid = getattr(properties, "uuid", None) or gpu_uuid_from_nvml(index)
+    props = torch.cuda.get_device_properties(index)
+    uuid = getattr(props, "uuid", None) or gpu_uuid_from_nvml(index)
     name = str(uuid) if uuid else "/".join(visible) or str(index)
-    return _MIG_PREFIX + name if "MIG" in getattr(properties, "name", "") else name
+    return _MIG_PREFIX + name if "MIG" in getattr(props, "name", "") else name
 
 
 def visible_gpu_ids() -> list[str]:
@@ -111,11 +111,9 @@ def cores_near_gpu(index: int) -> list[int]:
     """Return the logical CPUs local to a GPU's PCI slot, or [] if they are unknown. Local."""
     import torch
 
-    properties = torch.cuda.get_device_properties(index)
+    props = torch.cuda.get_device_properties(index)
     # Releases of torch before 2.6 do not report the PCI address.
-    domain, bus, device = (
-        getattr(properties, f"pci_{p}_id", -1) for p in ("domain", "bus", "device")
-    )
+    domain, bus, device = (getattr(props, f"pci_{p}_id", -1) for p in ("domain", "bus", "device"))
     address = f"{domain:04x}:{bus:02x}:{device:02x}.0"
     try:
         text = Path(f"/sys/bus/pci/devices/{address}/local_cpulist").read_text()
@@ -168,10 +166,8 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
     """
     if comm.size == 1:
         return
-    on_gpu = device.type == "cuda"
-    gpus = comm.allgather_json(
-        (gpu_id(device.index or 0), visible_gpu_ids()) if on_gpu else ("", [])
-    )
+    local = (gpu_id(device.index or 0), visible_gpu_ids()) if device.type == "cuda" else ("", [])
+    gpus = comm.allgather_json(local)
     topology = comm.topology
     for ranks in topology.ranks_by_node:
         users = Counter(gpus[rank][0] for rank in ranks if gpus[rank][0])
@@ -186,5 +182,5 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
             )
 
 
-def _split_env_list(variable: str) -> list[str]:
+def _env_list(variable: str) -> list[str]:
     return [text.strip() for text in os.environ.get(variable, "").split(",") if text.strip()]

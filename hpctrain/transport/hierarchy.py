@@ -92,9 +92,8 @@ def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology)
             return SwitchPaths(None, f"rank {rank} on {address.host}: {error}")
         first = topology.ranks_on(topology.node_of[rank])[0]
         if first < rank and paths[first] != switches:
-            return SwitchPaths(
-                None, f"ranks {first} and {rank} share a node and name other switches"
-            )
+            reason = f"ranks {first} and {rank} share a node and name other switches"
+            return SwitchPaths(None, reason)
         if nodes.setdefault(name, topology.node_of[rank]) != topology.node_of[rank]:
             return SwitchPaths(
                 None,
@@ -162,13 +161,11 @@ class Hierarchy:
         """
         topology = comm.topology
         address = SlurmTopologyAddress.from_env(topology.hosts[comm.rank], environment)
-        gathered = comm.allgather_json(
-            {"address": asdict(address), "domain": current_numa_domain()}
-        )
+        gathered = comm.allgather_json((asdict(address), current_numa_domain()))
         switches = find_switches(
-            [SlurmTopologyAddress(**entry["address"]) for entry in gathered], topology
+            [SlurmTopologyAddress(**fields) for fields, _ in gathered], topology
         )
-        return Hierarchy(topology, switches, tuple(entry["domain"] for entry in gathered))
+        return Hierarchy(topology, switches, tuple(domain for _, domain in gathered))
 
     @staticmethod
     def from_job_shape(nodes: int, ranks_per_node: int) -> Hierarchy:

@@ -138,9 +138,8 @@ class HorovodReducer:
         self._order.check(index, bucket)
         wire = cast_bucket(self._wires, index, bucket, torch.float16) if self._half else bucket
         name = f"{self._id}.{index}:{self._order.names[index]}"
-        handle = self._hvd.allreduce_async_(
-            wire, name=name, op=self._hvd.Sum, process_set=self._set
-        )
+        hvd = self._hvd
+        handle = hvd.allreduce_async_(wire, name=name, op=hvd.Sum, process_set=self._set)
         self._started.append((handle, bucket, wire))
         nbytes = wire.numel() * wire.element_size()
         intra, inter = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)

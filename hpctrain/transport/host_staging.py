@@ -48,10 +48,8 @@ class HostStager:
         buffers = self._buffers.get(index)
         if buffers is None or buffers[1].shape != bucket.shape or buffers[1].dtype != wire:
             cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
-            buffers = self._buffers[index] = (
-                cast,
-                empty_host_buffer(bucket.shape, wire, bucket.device),
-            )
+            host = empty_host_buffer(bucket.shape, wire, bucket.device)
+            buffers = self._buffers[index] = cast, host
         return _CudaBucket(bucket, *buffers, self._stream)
 
 

@@ -76,16 +76,13 @@ def launch_from_environment(environ: Mapping[str, str] | None = None) -> LaunchI
     env = os.environ if environ is None else environ
     in_job = any(name in env for name in _JOB_ID_ENVS)
     for row in _LAUNCHERS:
-        rank, size = _get_env_int(env, row.rank), _get_env_int(env, row.size)
+        rank, size = _env_int(env, row.rank), _env_int(env, row.size)
         if rank is None or (row.size and size is None):
             continue
-        local_ranks = (_get_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
+        local_ranks = (_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
         local_rank = next((value for value in local_ranks if value is not None), None)
         title = row.title
-        if (_get_env_int(env, "SLURM_PROCID"), _get_env_int(env, "SLURM_STEP_NUM_TASKS")) == (
-            rank,
-            size,
-        ):
+        if (_env_int(env, "SLURM_PROCID"), _env_int(env, "SLURM_STEP_NUM_TASKS")) == (rank, size):
             title = "srun"  # whose PMI plugins set the variables of MPICH and PALS
         elif "FLUX_TASK_RANK" in env:
             title = "flux run"
@@ -155,6 +152,6 @@ def _mpi_mismatch_hint(family: LauncherFamily) -> str:
     )
 
 
-def _get_env_int(env: Mapping[str, str], name: str) -> int | None:
+def _env_int(env: Mapping[str, str], name: str) -> int | None:
     text = env.get(name, "")
     return int(text) if text.isdigit() else None

@@ -122,9 +122,8 @@ class NcclReducer:
         algorithm at its first use, and blocks until all ranks have arrived.
         """
         for bucket in {bucket.numel(): bucket for bucket in buckets}.values():
-            self._enqueue_reduction(
-                bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)
-            ).wait()
+            zeros = bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)
+            self._enqueue_reduction(zeros).wait()
 
     def finish(self) -> None:
         with time_communication(self._comm.ledger):
@@ -190,10 +189,9 @@ class NcclReducer:
     def _count_bytes(self, buffer: torch.Tensor, phases: int) -> None:
         """Count the bytes of a ring reduce-scatter or all-gather (1 phase) or all-reduce (2)."""
         nbytes = buffer.numel() * buffer.element_size()
-        intra, inter = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
-        self._comm.ledger.add(
-            intra=intra * phases // 2, inter=inter * phases // 2, source="formula"
-        )
+        ring = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
+        intra, inter = (sent * phases // 2 for sent in ring)
+        self._comm.ledger.add(intra=intra, inter=inter, source="formula")
 
 
 class NcclCollectives:
@@ -238,9 +236,8 @@ class NcclCollectives:
         return recv_PN
 
     def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        group, size = (
-            (self._intra_group, self.group_size) if inside else (self._inter_group, self.n_groups)
-        )
+        group = self._intra_group if inside else self._inter_group
+        size = self.group_size if inside else self.n_groups
         if size == 1:
             return rows_PN
         gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
@@ -255,9 +252,8 @@ def _create_subgroups(
 
     torch requires every rank to take part in creating every group.
     """
-    created = [
-        dist.new_group(list(ranks), timeout=timedelta(seconds=timeout_s)) for ranks in groups
-    ]
+    timeout = timedelta(seconds=timeout_s)
+    created = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups]
     subgroup = next(group for group, ranks in zip(created, groups, strict=True) if rank in ranks)
     assert isinstance(subgroup, dist.ProcessGroup)
     _warm_up_group(subgroup)
@@ -278,12 +274,9 @@ def init_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPS
     store = _create_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
     with nccl_network.detect_network() if detect else nullcontext():
+        timeout = timedelta(seconds=timeout_s)
         dist.init_process_group(
-            backend,
-            store=store,
-            rank=comm.rank,
-            world_size=comm.size,
-            timeout=timedelta(seconds=timeout_s),
+            backend, store=store, rank=comm.rank, world_size=comm.size, timeout=timeout
         )
         _warm_up_group(dist.group.WORLD)
     return store
@@ -361,8 +354,9 @@ def _create_store(comm: Communicator, timeout_s: float) -> TCPStore:
     host, problem = find_rank0_address(comm)
     if problem:
         raise BackendError(
-            f"{problem}, and NCCL starts there. Name the network between the nodes: {HOST_ENV}=ib0, or "
-            'an address of the first one; or set exchange.dense_backend = "mpi"'
+            f"{problem}, and NCCL starts there. Name the network between the nodes: "
+            f"{HOST_ENV}=ib0, or an address of the first one; or set "
+            'exchange.dense_backend = "mpi"'
         )
     if comm.rank == 0:
         # Port 0: the system picks a free one; nobody has joined yet, so do not wait for them.

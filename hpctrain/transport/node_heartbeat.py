@@ -70,9 +70,8 @@ class NodeHeartbeat:
         problems = comm.allgather_json(problem)
         if server:
             with server:
-                self._accept_peers(
-                    server, token, sum(not problems[rank] for rank in leaders), hosts
-                )
+                count = sum(not problems[rank] for rank in leaders)
+                self._accept_peers(server, token, count, hosts)
         self.note = next(filter(None, problems), self.note)
         if self._peers:
             threading.Thread(target=self._monitor_peers, name="node watch", daemon=True).start()
@@ -111,12 +110,9 @@ class NodeHeartbeat:
         """Enable TCP keepalive on a connection, and add it to the monitored ones."""
         peer.settimeout(None)
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in (
-            ("TCP_KEEPIDLE", _KEEPALIVE_S),
-            ("TCP_KEEPINTVL", _KEEPALIVE_S),
-            ("TCP_KEEPCNT", NODE_TIMEOUT_S // _KEEPALIVE_S - 1),
-        ):
-            peer.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, NODE_TIMEOUT_S // _KEEPALIVE_S - 1)
         self._peers[peer] = host
 
     def _monitor_peers(self) -> None:

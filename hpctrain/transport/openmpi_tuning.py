@@ -120,9 +120,8 @@ def choose_tuning(
     title = f"Open MPI {version[1]}.{version[2]}"
     if int(version[1]) not in (4, 5):
         return OpenMpiTuning({}, {}, f"library default ({title})")
-    others = _eager_limit_params(environ, conf_files) | _exclude_bridges_params(
-        bridges, environ, conf_files
-    )
+    others = _eager_limit_params(environ, conf_files)
+    others |= _exclude_bridges_params(bridges, environ, conf_files)
     if memory:
         others |= _shm_dir_params(memory, version[1], environ, conf_files)
     if version[1] == "5":
@@ -141,11 +140,8 @@ def choose_tuning(
     elif version[1] == "5":
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = han_rules()
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
-    return OpenMpiTuning(
-        files,
-        variables,
-        f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below ({title} tuned)",
-    )
+    description = f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below ({title} tuned)"
+    return OpenMpiTuning(files, variables, description)
 
 
 @contextmanager
@@ -184,11 +180,8 @@ def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) 
     for prefix in prefixes:
         for name in ("openmpi-mca-params", "openmpi-mca-params-override", "prte-mca-params"):
             paths += [prefix / "etc" / subdir / f"{name}.conf" for subdir in ("", "openmpi")]
-    for variable in (
-        "OMPI_MCA_mca_base_param_files",
-        "OMPI_MCA_mca_param_files",
-        "OMPI_MCA_mca_base_override_param_file",
-    ):
+    for name in ("base_param_files", "param_files", "base_override_param_file"):
+        variable = f"OMPI_MCA_mca_{name}"
         paths += [Path(part) for part in re.split("[,:]", environ.get(variable, "")) if part]
     return [path for path in dict.fromkeys(paths) if path.is_file()]
 

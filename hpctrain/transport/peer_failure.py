@@ -54,7 +54,5 @@ def _matches_peer_failure(error: BaseException) -> bool:
         return any(frame.f_globals.get("__name__") == _WORKER_IPC_MODULE for frame in frames)
     if not isinstance(error, RuntimeError) or _MISUSE_PATTERN.search(str(error)):
         return False
-    classes = (f"{kind.__module__}.{kind.__name__}" for kind in type(error).__mro__)
-    return any(name in _LIBRARY_ERRORS for name in classes) or bool(
-        _LOSS_PATTERN.search(str(error))
-    )
+    classes = {f"{kind.__module__}.{kind.__name__}" for kind in type(error).__mro__}
+    return bool(classes.intersection(_LIBRARY_ERRORS) or _LOSS_PATTERN.search(str(error)))

@@ -102,9 +102,7 @@ def diagnose_stall(
         if beat.status is not None and beat.status.waits and not silent[rank]
     }
     stalled_s = min(beat.idle_s for beat in heartbeats)
-    if asynchronous and any(
-        beat.status is not None and beat.status.step >= 0 for beat in heartbeats
-    ):
+    if asynchronous and any(beat.status and beat.status.step >= 0 for beat in heartbeats):
         busy = [beat.idle_s for rank, beat in enumerate(heartbeats) if rank not in waits]
         stalled_s = max([stalled_s, *busy])
     if stalled_s < warn_s:
@@ -129,10 +127,8 @@ def diagnose_stall(
         lines.append(f"  waiting: {format_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
         lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
-    lines += [
-        f"  {_describe_missing_rank(rank, heartbeats[rank], silent[rank], hosts)}"
-        for rank in missing
-    ]
+    for rank in missing:
+        lines.append(f"  {_describe_missing_rank(rank, heartbeats[rank], silent[rank], hosts)}")
     if not missing:
         lines.append("  no rank is missing: the network or the communication library has stalled")
     elif not waiting and len(heartbeats) > 1:

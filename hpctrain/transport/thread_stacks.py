@@ -26,15 +26,13 @@ _DISK_IO_MODULE = "hpctrain.transport.private_tmpdir"
 _BACKWARD_MODULE = "torch.autograd.graph"
 _DDP_MODULES = (_BACKWARD_MODULE, "torch.nn.parallel.distributed")
 """Modules from which DistributedDataParallel enters its collectives, which run in C++."""
-_SKIPPED_PACKAGES = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
+_SKIPPED = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
 _LOOP_WRAPPERS = "hpctrain.custom_loop."
 
-_STACK_LOCK = threading.Lock()
+_LOCK = threading.Lock()
 # A child that is forked during a read, such as a DataLoader worker, would never collect garbage.
 os.register_at_fork(
-    before=_STACK_LOCK.acquire,
-    after_in_parent=_STACK_LOCK.release,
-    after_in_child=_STACK_LOCK.release,
+    before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
 )
 
 
@@ -44,7 +42,7 @@ def thread_stacks() -> dict[int, list[FrameType]]:
     The caller's stack starts above the caller's own frame. That frame would form a reference cycle
     with the result, and keep a step's gradients alive until the next garbage collection.
     """
-    with _STACK_LOCK:
+    with _LOCK:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
@@ -78,9 +76,7 @@ def locate_thread(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
         return True, line
     if any(_module_name(frame) == _BACKWARD_MODULE for frame in stack):
         python_threads = {
-            known.ident
-            for known in threading.enumerate()
-            if not isinstance(known, threading._DummyThread)
+            t.ident for t in threading.enumerate() if not isinstance(t, threading._DummyThread)
         }
         for ident in stacks.keys() - python_threads:
             if (hook := _describe_stack(stacks[ident]))[0]:
@@ -104,9 +100,7 @@ def _describe_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
         module = _module_name(frame)
         if module.startswith(_COMM_MODULES) and module != _DISK_IO_MODULE:
             waits, callers = True, []
-        elif not (
-            module.partition(".")[0] in _SKIPPED_PACKAGES or module.startswith(_LOOP_WRAPPERS)
-        ):
+        elif not (module.partition(".")[0] in _SKIPPED or module.startswith(_LOOP_WRAPPERS)):
             callers.append(frame)
     if not callers:
         return waits, "?"

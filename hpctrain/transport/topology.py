@@ -82,18 +82,15 @@ class Topology:
 
     def subset(self, ranks: Sequence[int]) -> Topology:
         """Return the topology of the given ranks, renumbered 0, 1, ... in that order."""
-        return Topology.from_labels(
-            [self.node_of[rank] for rank in ranks], [self.hosts[rank] for rank in ranks]
-        )
+        hosts = [self.hosts[rank] for rank in ranks]
+        return Topology.from_labels([self.node_of[rank] for rank in ranks], hosts)
 
     def describe(self) -> str:
         """Return a human-readable summary, such as "4 ranks on 2 nodes (2+2)"."""
         counts = [str(len(ranks)) for ranks in self.ranks_by_node]
         shown = counts if len(counts) <= 8 else [*counts[:7], "..."]
-        per_node = f" ({'+'.join(shown)})" if self.n_nodes > 1 else ""
-        return (
-            f"{format_count(self.size, 'rank')} on {format_count(self.n_nodes, 'node')}{per_node}"
-        )
+        detail = f" ({'+'.join(shown)})" if self.n_nodes > 1 else ""
+        return f"{format_count(self.size, 'rank')} on {format_count(self.n_nodes, 'node')}{detail}"
 
     def broadcast_route(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
         """Return the rank that `rank` receives a broadcast from, and the ranks it forwards it to.

@@ -146,11 +146,8 @@ class Watchdog:
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:
         """Set the bucket names, bucket callback and training mode before the first step. Local."""
-        self._bucket_names, self._bucket, self._asynchronous = (
-            tuple(bucket_names),
-            bucket,
-            asynchronous,
-        )
+        self._bucket_names, self._bucket = tuple(bucket_names), bucket
+        self._asynchronous = asynchronous
 
     def mark_progress(self, step: int, phase: str, bucket_index: int = -1) -> None:
         """Note that the training loop has reached a step and phase; this is very cheap. Local.
@@ -210,12 +207,10 @@ class Watchdog:
                 self._receive_heartbeats()
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
                 self._report_and_abort(EXIT_PROCESS_LOST, lost)
+            elif self._comm.rank == 0:
+                self._handle_stall(self._diagnose_all_ranks())
             else:
-                self._handle_stall(
-                    self._diagnose_all_ranks()
-                    if self._comm.rank == 0
-                    else self._diagnose_local_stall(status)
-                )
+                self._handle_stall(self._diagnose_local_stall(status))
 
     def _find_unresponsive_ranks(self) -> str | None:
         """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
@@ -308,14 +303,8 @@ class Watchdog:
             if self._activity.was_active() and not waits:  # waiting in MPI may spin on a CPU
                 self._progress_at_s = time.monotonic()
         bucket = self._bucket()
-        return RankStatus(
-            step=step,
-            phase=phase,
-            bucket=self._bucket_index if bucket < 0 else bucket,
-            idle_s=time.monotonic() - self._progress_at_s,
-            waits=waits,
-            at=at,
-        )
+        bucket = self._bucket_index if bucket < 0 else bucket
+        return RankStatus(step, phase, bucket, time.monotonic() - self._progress_at_s, waits, at)
 
     def _send_message(self, rank: int, payload: bytes) -> None:
         self._mailbox.post(rank, np.frombuffer(payload, np.uint8))

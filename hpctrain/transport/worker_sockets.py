@@ -31,5 +31,6 @@ def check_tmpdir_length() -> None:
     if (length := tmpdir_length()) > MAX_TMPDIR_LENGTH:
         raise BackendError(
             f"TMPDIR has {length} characters, but the sockets of DataLoader workers allow at "
-            f"most {MAX_TMPDIR_LENGTH}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without workers"
+            f"most {MAX_TMPDIR_LENGTH}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without "
+            "workers"
         )

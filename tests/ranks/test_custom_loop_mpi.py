@@ -8,6 +8,7 @@ from contract.custom_loops import LOOPS, assert_matches_single_process
 
 from benchmarks.correctness.example_scripts import SCRIPTS, relative_weight_distance
 from hpctrain.exchange import Dense
+from tests.needs import needs_horovod
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
 
@@ -23,6 +24,7 @@ def test_ranks_reach_the_weights_of_a_single_process(comm):
     check_all(comm, "mpi")
 
 
+@needs_horovod
 @pytest.mark.ranks(2)
 def test_ranks_reach_the_weights_of_a_single_process_with_horovod(comm):
     check_all(comm, "horovod")

@@ -44,6 +44,4 @@ def test_gpu_benchmark_runs_on_cpus_over_gloo(comm: Communicator) -> None:
         comm, "cpu", "gloo", "a processor", width=64, n_bytes=1 << 16
     )
     assert [entry.rank for entry in speeds] == [0, 1]
-    assert all(
-        min(entry.tflops, entry.step_ms, entry.allreduce_gb_per_s["node"]) > 0 for entry in speeds
-    )
+    assert all(min(entry.tflops, entry.step_ms, entry.bus_gb_per_s["node"]) > 0 for entry in speeds)

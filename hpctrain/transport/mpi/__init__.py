@@ -89,17 +89,15 @@ def start() -> MpiCommunicator:
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     node_leader = node.bcast(comm.Get_rank())
     node.Free()
-    placements = comm.allgather((node_leader, socket.gethostname()))
-    topology = Topology.from_labels(
-        [entry[0] for entry in placements], [entry[1] for entry in placements]
-    )
+    leaders, hosts = zip(*comm.allgather((node_leader, socket.gethostname())), strict=True)
+    topology = Topology.from_labels(leaders, hosts)
     world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce)
     exit_comm = comm.Dup()
     _MpiState.world, _MpiState.comm = world, comm
     _MpiState.guard = AbortGuard(
         label=f"rank {world.rank}/{world.size} {topology.hosts[world.rank]}",
         rank=world.rank,
-        abort_all=MPI.COMM_WORLD.Abort if launch.family != "none" else os._exit,
+        abort_all=os._exit if launch.family == "none" else lambda code: MPI.COMM_WORLD.Abort(code),
         all_ranks_exit=lambda text: _all_ranks_exit(exit_comm, text),
     )
     _MpiState.guard.install()

@@ -52,9 +52,8 @@ class MpiWindow:
         memory = [np.asarray(self._window.Shared_query(rank)[0]) for rank in range(owner.size)]
         self.slices: Sequence[np.ndarray] = [array.view(np.uint8) for array in memory]
         # Every view of a slice keeps its array alive.
-        self._resource = register_resource(
-            comm, [self, *memory], partial(_free_window, self._window)
-        )
+        release = partial(_free_window, self._window)
+        self._resource = register_resource(comm, [self, *memory], release)
 
     def fence(self) -> None:
         with time_communication(self._owner.ledger):

@@ -133,9 +133,8 @@ class ThreadCommunicator(CommunicatorBase):
             for _, target in inputs:
                 np.concatenate(parts, out=target.reshape(-1))
 
-        return self._start_collective(
-            f"iallgather of {send.size} {send.dtype}", (send, recv), gather
-        )[0]
+        name = f"iallgather of {send.size} {send.dtype}"
+        return self._start_collective(name, (send, recv), gather)[0]
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
@@ -146,9 +145,8 @@ class ThreadCommunicator(CommunicatorBase):
             for rank, (_, target) in enumerate(inputs):
                 np.concatenate([part[rank] for part in sent], out=target.reshape(-1))
 
-        return self._start_collective(
-            f"ialltoall of {send.size} {send.dtype}", (send, recv), exchange
-        )[0]
+        name = f"ialltoall of {send.size} {send.dtype}"
+        return self._start_collective(name, (send, recv), exchange)[0]
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
@@ -185,9 +183,7 @@ class ThreadCommunicator(CommunicatorBase):
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         parts: list[bytes] = self.run_collective("allgather_bytes", bytes(payload), list)
         self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
-        self._count_bytes(
-            self.topology.allgather_sent_bytes(self.rank, [len(part) for part in parts])
-        )
+        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, list(map(len, parts))))
         return list(parts)
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
@@ -227,7 +223,7 @@ class ThreadCommunicator(CommunicatorBase):
     def window(self, nbytes: int) -> SharedWindow:
         self._check_single_node()
         slices = self.run_collective(
-            "window", nbytes, lambda sizes: [np.zeros(n, np.uint8) for n in sizes]
+            "window", nbytes, lambda ns: [np.zeros(n, np.uint8) for n in ns]
         )
         return ThreadWindow(self, slices)
 
@@ -246,9 +242,8 @@ class ThreadCommunicator(CommunicatorBase):
             for target in inputs:
                 target[...] = total
 
-        return self._start_collective(
-            f"{name}({op}) of {buffer.size} {buffer.dtype}", buffer, reduce
-        )[0]
+        name += f"({op}) of {buffer.size} {buffer.dtype}"
+        return self._start_collective(name, buffer, reduce)[0]
 
     def run_collective(
         self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]

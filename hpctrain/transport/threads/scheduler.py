@@ -10,9 +10,9 @@ from __future__ import annotations
 import copy
 import ctypes
 import random
-import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from threading import Event, Lock, Thread
 from typing import Any
 
 import numpy as np
@@ -101,9 +101,9 @@ class _RngStates:
         self._numpy.restore()
 
 
-def _make_acquired_lock() -> threading.Lock:
+def _make_acquired_lock() -> Lock:
     """Return an acquired lock for another thread to release; a semaphore would be slower."""
-    gate = threading.Lock()
+    gate = Lock()
     gate.acquire()
     return gate
 
@@ -137,7 +137,7 @@ class RankScheduler:
         self._waiting: list[_WaitCondition | None] = [None] * size
         self._finished = [False] * size
         self._states = [_RngStates() for _ in range(size)]
-        self._all_done = threading.Event()
+        self._all_done = Event()
 
     def run(self, bodies: list[Callable[[], None]]) -> None:
         """Run one function per rank to completion, each in a thread; re-raise the first failure.
@@ -148,9 +148,7 @@ class RankScheduler:
         """
         before = _RngStates()
         threads = [
-            threading.Thread(
-                target=self._run_rank, args=(rank, body), name=f"rank-{rank}", daemon=True
-            )
+            Thread(target=self._run_rank, args=(rank, body), name=f"rank-{rank}", daemon=True)
             for rank, body in enumerate(bodies)
         ]
         for thread in threads:

@@ -441,7 +441,13 @@ def test_clocks() -> None:
 
 
 def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[BandwidthSample]:
-    defaults = {"scope": scope, "host": "n0", "size": 4, "algorithm": "ring", "carried": {}}
+    defaults = {
+        "scope": scope,
+        "host": "n0",
+        "size": 4,
+        "algorithm": "ring",
+        "interface_shares": {},
+    }
     seconds = dict(zip(network_bandwidth.SIZES_BYTES, (call_s, big_s / 4, big_s), strict=True))
     return [
         BandwidthSample(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()
@@ -481,7 +487,7 @@ def test_bandwidth() -> None:
 
 def test_transport() -> None:
     ranks = [facts(0, 4, settings={"OMPI_MCA_pml": "ob1"})]
-    measured = [*timed("node", 0.001), *timed("cross", 0.06, carried={"eth0": 1.02})]
+    measured = [*timed("node", 0.001), *timed("cross", 0.06, interface_shares={"eth0": 1.02})]
     findings = list(network_bandwidth.report_mpi_transport(measured, ranks))
     assert findings[0].text == (
         "inside a node through shared memory; between nodes over eth0 (kernel TCP); "

@@ -68,9 +68,9 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
 
 
 def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
-    way = DeviceCopier.__new__(DeviceCopier)
-    way._device = SECOND
-    loader = SimpleNamespace(_way=way, _order=SimpleNamespace(slice=lambda _: None))
+    copier = DeviceCopier.__new__(DeviceCopier)
+    copier._device = SECOND
+    loader = SimpleNamespace(_copier=copier, _sampler=SimpleNamespace(rank_indices=lambda _: None))
 
     def make():
         with pytest.raises(AttributeError):  # nothing to read
@@ -131,5 +131,5 @@ def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
         pinned_memory, "empty_host_buffer", lambda shape, dtype, _: torch.empty(shape)
     )
     (totals,) = run_threads(1, rank_program)
-    assert totals._arrived.stream == ("stream of", SECOND)
+    assert totals._copied.stream == ("stream of", SECOND)
     assert totals._host.tolist() == [2.0]

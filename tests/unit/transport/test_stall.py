@@ -145,7 +145,7 @@ def test_a_status_survives_serialization() -> None:
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
-    """Return the result of `locate` for a thread that is blocked in `wait`."""
+    """Return the result of `locate_thread` for a thread that is blocked in `wait`."""
     release = threading.Event()
 
     def step_of_the_loop() -> None:

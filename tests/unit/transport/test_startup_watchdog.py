@@ -155,7 +155,7 @@ def test_a_slow_read_is_not_aborted(fifo):
 
 
 def test_a_rank_exits_even_if_its_abort_hangs(fifo):
-    """Its log or its record lies on the file system that hangs."""
+    """Its log or its metrics file lies on the file system that hangs."""
     program = f"""
 from threading import Event
 from hpctrain.transport import watchdog
@@ -163,7 +163,7 @@ from hpctrain.transport.threads import run_threads
 watchdog._ABORT_TIMEOUT_S = 0.1
 def run(comm):
     ends = lambda code: Event().wait()
-    watchdog.Watchdog(comm, (), 0.1, 0.2, print, ends, heartbeat_s=0.05, start=str)
+    watchdog.Watchdog(comm, (), 0.1, 0.2, print, ends, heartbeat_s=0.05, startup_phase=str)
     open({str(fifo)!r})
 run_threads(1, run)
 """

@@ -49,7 +49,7 @@ def test_no_garbage_is_collected_while_the_watchdog_reads_frames(enabled, monkey
 
 def test_only_one_module_reads_the_frames_of_other_threads():
     readers = [file.name for file in PACKAGE.rglob("*.py") if "_current_frames" in file.read_text()]
-    assert readers == ["stacks.py"]
+    assert readers == ["thread_stacks.py"]
 
 
 def test_a_stopped_watchdog_has_no_thread_that_could_still_use_mpi():
