@@ -11,9 +11,9 @@ Replanning corrects a wrong speed estimate. The last segment is one step long, a
 million steps has about a hundred segments. They do not depend on how often a job was stopped, how
 much work it lost or on how many nodes it resumed: `used` accounts for all of that.
 
-The reserve, `RESERVE_FRACTION` of the budget plus the time of one evaluation, pays for the final checkpoint and
-evaluation. A run that was killed near its end with nothing left may overspend by up to `LEAST` of
-the budget to finish the decay.
+The reserve, `RESERVE_FRACTION` of the budget plus the time of one evaluation, pays for the final
+checkpoint and evaluation. A run that was killed near its end with nothing left may overspend by up
+to `LEAST` of the budget to finish the decay.
 
 This module does not import torch. Its inputs are identical on all ranks, so its decisions are too.
 """

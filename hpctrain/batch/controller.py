@@ -31,7 +31,7 @@ from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.state import Placed, State
 from hpctrain.transport.control_message import SumStats
 
-_BATCH_MATCH_TOLERANCE = 0.1
+_BATCH_TOLERANCE = 0.1
 """Relative difference up to which the mean batch size of the timed steps counts as the decided one.
 When several steps are reduced at once, an epoch's short last batch lowers their mean.
 """
@@ -92,10 +92,10 @@ class BatchController:
         self._previous_sums = SumStats()
         self._losses: deque[tuple[int, float]] = deque(maxlen=LOSS_HISTORY_LENGTH)
         self._fixed_times: StepTimes | None = None
-        self._epoch_diversity = None
+        self._diversity = None
         if "epoch" in config.needs:
-            self._epoch_diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
-        self._completed_epochs = 0
+            self._diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
+        self._epochs = 0
         """Number of completed epochs."""
         self._epoch_b_s: float | None = None
 
@@ -106,7 +106,7 @@ class BatchController:
         the policy or the learning rate depends on measurements, else local.
         """
         epochs = clock.samples // clock.samples_per_epoch
-        ended, self._completed_epochs = epochs > self._completed_epochs, epochs
+        ended, self._epochs = epochs > self._epochs, epochs
         if ended:
             self._finish_epoch(epochs - 1)
         measured = bool(self._config.needs) or self._needs_noise
@@ -117,10 +117,8 @@ class BatchController:
         if measured and self._replicas == 1:
             inputs = self._broadcast_noise(inputs)
         decision = self._policy.decide(inputs)
-        decision = replace(
-            decision,
-            gain=decision.gain * self._adascale_lr_gain(decision.batch_global, inputs.noise),
-        )
+        gain = decision.gain * self._adascale_lr_gain(decision.batch_global, inputs.noise)
+        decision = replace(decision, gain=gain)
         previous, self._decision, self._decision_outdated = self._decision, decision, False
         resized = previous is not None and previous.batch_global != decision.batch_global
         decision = add_change_reason(decision, previous, inputs.splits)
@@ -133,16 +131,12 @@ class BatchController:
         assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
         """
         latest = self._measurement.latest
-        if (
-            self._epoch_diversity is None
-            or latest is None
-            or not self._needs_epoch_diversity(self._completed_epochs)
-        ):
+        if self._diversity is None or latest is None or not self._measures_epoch(self._epochs):
             return
         samples, mean_grad_P = self._measurement.samples, self._flat.grads_P
         mean_sq = sums.mean_sq if sums else float(mean_grad_P.double().square().sum())
         s2, _ = latest.moments()
-        self._epoch_diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
+        self._diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
 
     def record_reduced_stats(self, step: int, sums: SumStats) -> None:
         """Record the loss and step times that were all-reduced after `step` steps. Local."""
@@ -155,17 +149,13 @@ class BatchController:
         if timed <= 0:
             return
         samples = (sums.samples_timed - previous.samples_timed) * self._ranks / timed
-        if (
-            self._decision
-            and abs(samples / self._decision.batch_global - 1.0) < _BATCH_MATCH_TOLERANCE
-        ):
+        if self._decision and abs(samples / self._decision.batch_global - 1.0) < _BATCH_TOLERANCE:
             samples = self._decision.batch_global
         step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
         # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
         step_s += sums.sync_s / sums.steps_timed
-        self._time_model.record_step(
-            round(samples), step_s, (sums.compute_s - previous.compute_s) / timed
-        )
+        compute_s = (sums.compute_s - previous.compute_s) / timed
+        self._time_model.record_step(round(samples), step_s, compute_s)
 
     def override_step_times(self, times: StepTimes) -> None:
         """Give the policy these fixed step times in place of the measured ones. Local.
@@ -180,20 +170,17 @@ class BatchController:
         Call it after `NoiseMonitor.finish_pending`. Local.
         """
         parts = {"policy": self._policy.state(), "times": self._time_model.state()}
-        if self._epoch_diversity is not None:
-            parts["epoch"] = self._epoch_diversity.state()
+        if self._diversity is not None:
+            parts["epoch"] = self._diversity.state()
         state = State.nested(parts)
         state.tensors["losses"] = Placed(torch.tensor(list(self._losses), dtype=torch.float64))
         if self._epoch_b_s is not None:
             b_s = torch.tensor([self._epoch_b_s], dtype=torch.float64)
             state.tensors["epoch_b_s"] = Placed(b_s)
-        state.counters |= {"ranks": self._ranks, "epochs": self._completed_epochs}
+        state.counters |= {"ranks": self._ranks, "epochs": self._epochs}
         state.counters |= {"kind": self._config.kind, "settings": self._config_hash}
-        if self._decision is not None:
-            state.counters |= {
-                "batch_global": self._decision.batch_global,
-                "gain": self._decision.gain,
-            }
+        if (decision := self._decision) is not None:
+            state.counters |= {"batch_global": decision.batch_global, "gain": decision.gain}
         return state
 
     def load_state(self, state: State) -> None:
@@ -207,9 +194,9 @@ class BatchController:
             self._policy.load_state(policy)
         if counters["ranks"] == self._ranks:
             self._time_model.load_state(state.below("times"))
-        if self._epoch_diversity is not None and epoch.tensors:
-            self._epoch_diversity.load_state(epoch)
-        self._completed_epochs = int(counters["epochs"] or 0)
+        if self._diversity is not None and epoch.tensors:
+            self._diversity.load_state(epoch)
+        self._epochs = int(counters["epochs"] or 0)
         self._epoch_b_s = float(tensors["epoch_b_s"].tensor) if "epoch_b_s" in tensors else None
         self._losses.clear()
         self._losses.extend((int(s), loss) for s, loss in tensors["losses"].tensor.tolist())
@@ -268,19 +255,19 @@ class BatchController:
         batch = batch_global / self._replicas
         return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
 
-    def _needs_epoch_diversity(self, epoch: int) -> bool:
+    def _measures_epoch(self, epoch: int) -> bool:
         batch = self._decision.batch_global if self._decision else self._config.batch_global
         return self._config.measures(epoch, batch)
 
     def _finish_epoch(self, epoch: int) -> None:
         """Compute the finished epoch's gradient diversity, if the policy needs it. Collective."""
         self._epoch_b_s = None
-        if not self._needs_epoch_diversity(epoch):
+        if not self._measures_epoch(epoch):
             return
-        if self._epoch_diversity is not None:
-            if self._epoch_diversity.samples:
-                (self._epoch_b_s,) = self._broadcast_scalars(self._epoch_diversity.b_s())
-            self._epoch_diversity.reset()
+        if self._diversity is not None:
+            if self._diversity.samples:
+                (self._epoch_b_s,) = self._broadcast_scalars(self._diversity.b_s())
+            self._diversity.reset()
         else:
             (self._epoch_b_s,) = self._broadcast_scalars(self._exact_diversity())
 

@@ -22,9 +22,7 @@ def build_custom_policy(config: CustomBatch) -> BatchPolicy:
             does not return a policy.
     """
     policy = load_function("batch", config.kind, config, **config.args)(config, **config.args)
-    missing = [
-        method for method in ("decide", "state", "load_state") if not hasattr(policy, method)
-    ]
+    missing = [name for name in ("decide", "state", "load_state") if not hasattr(policy, name)]
     if missing:
         raise ConfigError(
             f'batch.kind = "{config.kind}" returned {type(policy).__name__} without '

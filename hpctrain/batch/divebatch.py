@@ -48,22 +48,18 @@ class DiveBatchPolicy:
         if epochs <= self.last_resize_epoch or not config.measures(epochs - 1, self.batch_size):
             return Decision(self.batch_size, self._lr_factor())
         self.last_resize_epoch = epochs
-        diversity, previous = seen.epoch_diversity, self.batch_size
+        diversity, before = seen.epoch_diversity, self.batch_size
         if diversity is None:
-            reason = f"kept {previous}: epoch {epochs - 1} was not measured"
-            return Decision(previous, self._lr_factor(), reason, {"action": "keep"})
+            reason = f"kept {before}: epoch {epochs - 1} was not measured"
+            return Decision(before, self._lr_factor(), reason, {"action": "keep"})
         target = config.delta * diversity
         finite = math.isfinite(target)
         facts: DecisionFacts = {"epoch_diversity": diversity if finite else None}
-        self.batch_size = config.within(max(target, previous) if finite else config.batch_max)
-        facts["action"] = "grow" if self.batch_size > previous else "keep"
-        evidence = (
-            f"n * Delta = {diversity:.4g} by estimator {config.estimator}, times {config.delta:g}"
-        )
-        change = (
-            f"{previous} -> {self.batch_size}" if self.batch_size > previous else f"kept {previous}"
-        )
-        return Decision(self.batch_size, self._lr_factor(), f"{change}: {evidence}", facts)
+        self.batch_size = config.within(max(target, before) if finite else config.batch_max)
+        facts["action"] = "grow" if self.batch_size > before else "keep"
+        why = f"n * Delta = {diversity:.4g} by estimator {config.estimator}, times {config.delta:g}"
+        change = f"{before} -> {self.batch_size}" if self.batch_size > before else f"kept {before}"
+        return Decision(self.batch_size, self._lr_factor(), f"{change}: {why}", facts)
 
     def state(self) -> State:
         """Return the batch size and the epoch of the last decision, for the checkpoint. Local."""

@@ -40,20 +40,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from hpctrain.batch import scaling_efficiency as scaling
 from hpctrain.batch.growth_guard import BatchGrowthGuard
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, Seen, StepTimes
-from hpctrain.batch.scaling_efficiency import (
-    candidate_batch_sizes,
-    find_violated_bound,
-    format_noise_interval,
-    max_efficient_batch,
-    noise_log_fields,
-    optimal_batch_size,
-    rescale_noise_scale,
-    select_batch_size,
-    step_time_log_fields,
-)
 from hpctrain.batch.step_time_model import MIN_TIMED_STEPS
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.state import State
@@ -74,10 +64,11 @@ class GoodputPolicy(PeriodicBatchPolicy):
         config: The [batch] configuration section.
     """
 
+    _config: Goodput
+
     def __init__(self, config: Goodput) -> None:
         super().__init__(config)
-        self._goodput_config = config
-        self._batch_sizes = candidate_batch_sizes(config)
+        self._sizes = scaling.candidate_batch_sizes(config)
         self.noise_resolved = False
         """True once the policy has seen a resolved gradient noise estimate."""
         self.trial_world_size = 0
@@ -99,105 +90,82 @@ class GoodputPolicy(PeriodicBatchPolicy):
     def choose_batch_size(self, seen: Seen) -> Decision:
         """Choose the batch size with the best goodput, unless the guard overrides it. Local."""
         noise, times = seen.noise, seen.times
-        facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
+        facts: DecisionFacts = {**scaling.noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)
         if times is None:
             return self.keep_batch_size("the times of a step are not known yet", facts)
         low, point, high = self._scaled_noise_interval(noise)
         since = seen.step - (self.last_change_step or 0)
-        override = self.guard.propose_override(
-            self.batch_size, seen, since, high, format_noise_interval(noise), self._batch_sizes
-        )
+        guard, interval = self.guard, scaling.format_noise_interval(noise)
+        override = guard.propose_override(self.batch_size, seen, since, high, interval, self._sizes)
         if override is not None:
             facts["action"] = override.action
             if override.batch == self.batch_size:
                 return self.keep_batch_size(override.reason, facts)
             self.pre_trial_batch = None
             return self.change_batch_size(override.batch, override.reason, facts)
-        if self.last_change_step is not None and since < self._goodput_config.cool_down_steps:
+        if self.last_change_step is not None and since < self._config.cool_down_steps:
             return self.keep_batch_size("the last change is too recent", facts)
         reports = sum(step > (self.last_change_step or 0) for step, _ in seen.losses)
         if self.pre_trial_batch and times.from_one_size and reports < _MAX_TRIAL_REPORTS:
             return self.keep_batch_size("the trial is still running", facts)
         base, self.pre_trial_batch = self.pre_trial_batch or self.batch_size, None
-        sizes = [
-            size
-            for size in self._batch_sizes
-            if self.guard.rollback.is_batch_allowed(size, seen.samples)
-        ]
-        target, gain, reason = select_batch_size(
-            base,
-            (low, point, high),
-            times,
-            sizes,
-            floor=self._goodput_config.efficiency_floor,
-            min_gain=self._goodput_config.min_gain,
+        sizes = [b for b in self._sizes if guard.rollback.is_batch_allowed(b, seen.samples)]
+        floor = self._config.efficiency_floor
+        target, gain, reason = scaling.select_batch_size(
+            base, (low, point, high), times, sizes, floor=floor, min_gain=self._config.min_gain
         )
         untimed = times.from_one_size and self.trial_world_size != seen.ranks
-        trial = (
-            target == base
-            and untimed
-            and 2 * base in sizes
-            and self._meets_efficiency_floor(2 * base, low)
-        )
+        can_double = 2 * base in sizes and 2 * base <= scaling.max_efficient_batch(low, floor)
+        trial = target == base and untimed and can_double
         if trial:
             self.trial_world_size, self.pre_trial_batch = seen.ranks, base
             target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
-        facts |= step_time_log_fields(point, times)
+        facts |= scaling.step_time_log_fields(point, times)
         facts |= {"cap": self._limiting_bound(base, point, times), "gain": gain}
-        reason = f"{reason} ({format_noise_interval(noise)}, half of a step is fixed at {times.b_half:.0f})"
+        reason = f"{reason} ({interval}, half of a step is fixed at {times.b_half:.0f})"
         if target == self.batch_size:
             return self.keep_batch_size(reason, facts)
         facts["action"] = "trial" if trial else "grow" if target > self.batch_size else "shrink"
-        self.guard.rollback.record_change(self.batch_size, target, low, seen.samples)
+        guard.rollback.record_change(self.batch_size, target, low, seen.samples)
         return self.change_batch_size(target, reason, facts)
 
     def state(self) -> State:
         """Return the batch size and the state of the trial and the guard for the checkpoint."""
         state = super().state()
-        state.counters |= {
-            "resolved": self.noise_resolved,
-            "tried": self.trial_world_size,
-            "base": self.pre_trial_batch,
-        }
+        state.counters["resolved"] = self.noise_resolved
+        state.counters |= {"tried": self.trial_world_size, "base": self.pre_trial_batch}
         state.counters |= State.nested({"guard": self.guard.state()}).counters
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the policy, rounding its batch size down to a candidate size. Local."""
         super().load_state(state)
-        self.batch_size = max(
-            (r for r in self._batch_sizes if r <= self.batch_size), default=self._batch_sizes[0]
-        )
+        self.batch_size = max([self._sizes[0], *(b for b in self._sizes if b <= self.batch_size)])
         self.noise_resolved = bool(state.counters.get("resolved"))
         self.trial_world_size = int(state.counters.get("tried") or 0)
         self.guard.load_state(state.below("guard"))
         growths = self.guard.rollback.growths
-        self.guard.rollback.growths = [
-            growth for growth in growths if growth[0] in self._batch_sizes
-        ]
+        self.guard.rollback.growths = [growth for growth in growths if growth[0] in self._sizes]
         base = int(state.counters.get("base") or 0)
-        self.pre_trial_batch = base if base in self._batch_sizes else None
+        self.pre_trial_batch = base if base in self._sizes else None
 
     def _scaled_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
         """Return the (low, point, high) estimates of B_S, scaled by `noise_scale_factor`."""
         point = noise.b_s if noise.resolved else noise.low
-        factor = self._goodput_config.noise_scale_factor
-        return (
-            rescale_noise_scale(noise.low, factor),
-            rescale_noise_scale(point, factor),
-            rescale_noise_scale(noise.high, factor),
-        )
+        factor = self._config.noise_scale_factor
+        estimates = (noise.low, point, noise.high)
+        low, point, high = (scaling.rescale_noise_scale(b_s, factor) for b_s in estimates)
+        return low, point, high
 
-    def _meets_efficiency_floor(self, batch: int, low: float) -> bool:
-        return batch <= max_efficient_batch(low, self._goodput_config.efficiency_floor)
-
-    def _limiting_bound(self, batch: int, b_s: float, times: StepTimes) -> str | None:
+    def _limiting_bound(self, size: int, b_s: float, times: StepTimes) -> str | None:
         """Return the name of the bound that keeps the batch size from its optimum, or None."""
-        floor = max_efficient_batch(b_s, self._goodput_config.efficiency_floor)
-        above = {"efficiency_floor": floor, "batch_max": self._config.batch_max}
-        below = {"batch_min": self._config.smallest, "half": batch / 2}
-        return find_violated_bound(
-            optimal_batch_size(b_s, times), above | {"4 times": 4 * batch}, below
-        )
+        floor = scaling.max_efficient_batch(b_s, self._config.efficiency_floor)
+        above = {
+            "efficiency_floor": floor,
+            "batch_max": self._config.batch_max,
+            "4 times": 4 * size,
+        }
+        below = {"batch_min": self._config.smallest, "half": size / 2}
+        return scaling.find_violated_bound(scaling.optimal_batch_size(b_s, times), above, below)

@@ -35,13 +35,11 @@ class CosinePolicy(PeriodicBatchPolicy):
         config: The [batch] configuration section.
     """
 
-    def __init__(self, config: Cosine) -> None:
-        super().__init__(config)
-        self._cosine_config = config
+    _config: Cosine
 
     def choose_batch_size(self, seen: Seen) -> Decision:
         """Grow the batch if the gradient cosine is below the target, else shrink it. Local."""
-        noise, config = seen.noise, self._cosine_config
+        noise, config = seen.noise, self._config
         facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)

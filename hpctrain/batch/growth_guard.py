@@ -46,42 +46,25 @@ class BatchGrowthGuard:
             noise: The formatted noise estimate, for the reason text.
             sizes: The candidate batch sizes.
         """
-        tested = self.plateau.tested
+        rollback, tested = self.rollback, self.plateau.tested
         if tested is not None and tested in sizes:
-            return self._continue_plateau_test(tested, batch, seen, since)
-        if self.rollback.recently_rolled_back(since):
+            return self._continue_test(tested, batch, seen, since)
+        if rollback.recently_rolled_back(since):
             return BatchOverride(batch, "recovering after a recent rollback", "keep")
-        dropped, rose = (
-            self.rollback.noise_scale_dropped(high),
-            self.rollback.loss_increased(seen.losses, since),
-        )
-        if dropped or rose:
-            reason = (
-                f"{noise} is far below its value at the increase" if dropped else "the loss rose"
-            )
-            return BatchOverride(
-                self.rollback.undo_last_growth(batch, seen.samples), reason, "retreat"
-            )
-        grown, half = bool(self.rollback.growths), batch // 2
-        if (
-            grown
-            and half in sizes
-            and self.plateau.detect_plateau(seen.losses, since, seen.samples)
-        ):
-            self.plateau.start_test(batch, seen.losses, seen.samples)
-            return BatchOverride(
-                half, "the loss has plateaued; testing half the batch size", "test"
-            )
+        dropped = rollback.noise_scale_dropped(high)
+        if dropped or rollback.loss_increased(seen.losses, since):
+            reason = f"{noise} fell far since the increase" if dropped else "the loss rose"
+            return BatchOverride(rollback.undo_last_growth(batch, seen.samples), reason, "retreat")
+        can_halve = bool(rollback.growths) and batch // 2 in sizes
+        if can_halve and self.plateau.detect_plateau(seen.losses, since, seen.samples):
+            half = self.plateau.start_test(batch, seen.losses, seen.samples)
+            return BatchOverride(half, "the loss has plateaued; testing half the batch", "test")
         return None
 
-    def _continue_plateau_test(
-        self, tested: int, batch: int, seen: Seen, since: int
-    ) -> BatchOverride:
+    def _continue_test(self, tested: int, batch: int, seen: Seen, since: int) -> BatchOverride:
         """Keep the halved batch size until the test ends, then keep or undo it by the result."""
         if not self.plateau.is_test_finished(seen.losses, since):
-            return BatchOverride(
-                batch, f"testing whether the loss falls below that at {tested}", "keep"
-            )
+            return BatchOverride(batch, f"testing for a loss below that at {tested}", "keep")
         if not self.plateau.finish_test(seen.losses):
             return BatchOverride(tested, "the loss did not fall in the test", "keep")
         self.rollback.block_batch_size(tested, batch, seen.samples)

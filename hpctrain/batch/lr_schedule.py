@@ -54,7 +54,7 @@ from hpctrain.config_base import IMPORT_PATH_RE, Table, Train, load_function
 from hpctrain.errors import ConfigError
 
 _ONECYCLE_WARMUP, _ONECYCLE_INITIAL = 0.3, 1.0 / 25.0
-_SCALING_EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
+_EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
 
 
 def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
@@ -211,7 +211,7 @@ class LrConfig(Table):
             delay: Steps between computing a gradient and applying it.
             gain: Multiplies the result: `Decision.gain`, which includes `adascale_gain` for
                 kind = "adascale".
-            budget_factor: The budget's decay factor (`LrSegment.lr_factor_at`), which replaces the schedule's.
+            budget_factor: The budget's decay factor (`LrSegment`), which replaces the schedule's.
         """
         warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
         ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
@@ -245,7 +245,5 @@ class LrConfig(Table):
             slowdown = 1.0 + critical / batch_update + 2.0 * delay
             peak = self.base * (1.0 + critical / self.reference_batch) / slowdown
             return float(peak * ramp * decay_factor * gain)
-        scale = (batch_update / (self.reference_batch or batch_update)) ** _SCALING_EXPONENT[
-            self.kind
-        ]
+        scale = (batch_update / (self.reference_batch or batch_update)) ** _EXPONENT[self.kind]
         return float(self.base * scale * ramp * decay_factor * gain)

@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, Seen
 from hpctrain.batch.scaling_efficiency import noise_log_fields
-from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import NormTest
@@ -41,39 +40,33 @@ class NormTestPolicy(PeriodicBatchPolicy):
         config: The [batch] configuration section.
     """
 
-    def __init__(self, config: NormTest) -> None:
-        super().__init__(config)
-        self._test_config = config
+    _config: NormTest
 
     def choose_batch_size(self, seen: Seen) -> Decision:
         """Run the norm test and return the batch size needed to pass it. Local."""
         facts: DecisionFacts = {**noise_log_fields(seen.noise), "action": "keep"}
-        measured = self._variance_and_norm(seen.noise, seen.latest)
+        measured = self._variance_and_norm(seen)
         if measured is None:
-            return self.keep_batch_size(
-                "no step with two groups of samples was measured yet", facts
-            )
+            return self.keep_batch_size("no step with two groups of samples was measured", facts)
         s2, mean_sq = measured
-        allowed = self._test_config.eta**2 * mean_sq
+        allowed = self._config.eta**2 * mean_sq
         facts |= {"step_s2": s2, "mean_sq": mean_sq}
         passed = s2 / self.batch_size <= allowed
         reason = f"noise {s2 / self.batch_size:.3g}, allowed {allowed:.3g}"
-        if passed and not self._test_config.may_shrink:
+        if passed and not self._config.may_shrink:
             return self.keep_batch_size(f"test passed, {reason}", facts)
         target = s2 / allowed if allowed > 0.0 else math.inf
         batch = self._config.within(math.ceil(target) if math.isfinite(target) else math.inf)
         if batch == self.batch_size:
-            return self.keep_batch_size(
-                f"{'test passed' if passed else 'at its bound'}, {reason}", facts
-            )
+            outcome = "test passed" if passed else "at its bound"
+            return self.keep_batch_size(f"{outcome}, {reason}", facts)
         facts["action"] = "grow" if batch > self.batch_size else "shrink"
         return self.change_batch_size(batch, reason, facts)
 
-    def _variance_and_norm(
-        self, noise: NoiseEstimate | None, latest: GroupSums | None
-    ) -> tuple[float, float] | None:
+    def _variance_and_norm(self, seen: Seen) -> tuple[float, float] | None:
         """Return (s2, |g_B|²) for the configured variant, or None if not measured yet."""
-        if self._test_config.variant == "average":
+        noise, latest = seen.noise, seen.latest
+        if self._config.variant == "average":
             if noise is None:
                 return None
             return noise.s2, max(noise.mu2, 0.0) + noise.s2 / self.batch_size

@@ -60,19 +60,13 @@ class PeriodicBatchPolicy(ABC):
 
     def state(self) -> State:
         """Return the batch size and the steps of the last check and change to checkpoint. Local."""
-        counters = {
-            "batch": self.batch_size,
-            "looked": self.last_check_step,
-            "changed": self.last_change_step,
-        }
-        return State(counters=dict(counters))
+        steps = {"looked": self.last_check_step, "changed": self.last_change_step}
+        return State(counters={"batch": self.batch_size, **steps})
 
     def load_state(self, state: State) -> None:
         """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
-        counters = state.counters
-        self.batch_size = self._config.within(
-            int(counters.get("batch") or self._config.batch_global)
-        )
+        config, counters = self._config, state.counters
+        self.batch_size = config.within(int(counters.get("batch") or config.batch_global))
         self.last_check_step = int(counters.get("looked") or 0)
         changed = counters.get("changed")
         self.last_change_step = None if changed is None else int(changed)

@@ -9,9 +9,9 @@ smaller batch only adds noise, the loss does not fall, and the batch size is res
 
     plateau    the slope of a line through the last `WINDOW` losses, all at the current batch size,
                is not negative by two standard errors
-    test       `TEST_STEPS` steps at half the batch size, or more until `TEST_LOSSES` losses are reported
-    result     if the mean of the last `TEST_LOSSES` losses is at least `SIGMAS` standard errors below that
-               of the `WINDOW` before the test, the batch size stays halved
+    test       `TEST_STEPS` steps at half the batch size, or more until there are `TEST_LOSSES`
+    result     if the mean of those losses is at least `SIGMAS` standard errors below that of the
+               `WINDOW` before the test, the batch size stays halved
     repeat     not before twice as many samples, so that a run has a logarithmic number of tests
 
 Source: Cohen et al. 2021, "Gradient descent on neural networks typically occurs at the edge of
@@ -69,10 +69,8 @@ class PlateauTest:
         steps, values = zip(*window, strict=True)
         line = linear_regression(steps, values)
         residuals = [y - line.intercept - line.slope * x for x, y in window]
-        mean_step = fmean(steps)
-        error_sq = (
-            sum(r * r for r in residuals) / (WINDOW - 2) / sum((x - mean_step) ** 2 for x in steps)
-        )
+        mean_step, residual_variance = fmean(steps), sum(r * r for r in residuals) / (WINDOW - 2)
+        error_sq = residual_variance / sum((x - mean_step) ** 2 for x in steps)
         return bool(line.slope > -2.0 * error_sq**0.5)
 
     def start_test(self, batch: int, losses: LossHistory, samples: int) -> int:

@@ -86,12 +86,10 @@ def read_plan(path: Path) -> list[PlanEntry]:
         texts = path.read_text("utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
-            f"batch.plan: {path} cannot be read: {error}. Give the {PLAN_FILENAME} of a run, or its folder"
+            f"batch.plan: {path} cannot be read: {error}. Give a run's {PLAN_FILENAME} or folder"
         ) from None
     check_format(_read_format_version(texts[-1]) if texts else None, PLAN_FORMAT_VERSION, path)
-    lines = [
-        _parse_plan_entry(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)
-    ]
+    lines = [_parse_entry(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)]
     if not lines or lines[0].samples != 0:
         start = f"at sample {lines[0].samples}" if lines else "nowhere"
         raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
@@ -155,7 +153,7 @@ def _read_format_version(text: str) -> object:
         return None  # parsing the line reports the error, with the line number
 
 
-def _parse_plan_entry(text: str, where: str) -> PlanEntry:
+def _parse_entry(text: str, where: str) -> PlanEntry:
     """Parse one line of a batch plan; `where` is its file and line number, for the error."""
     try:
         return PlanEntry.model_validate_json(text)

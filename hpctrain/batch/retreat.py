@@ -6,13 +6,14 @@ two symptoms.
 
     noise   the mean gradient grows and B_S = 1 + s2 / mu2 falls, often by a factor of 2 to 50: its
             interval drops below `NOISE_DROP_RATIO` times the lower end that justified the increase
-    loss    the training loss rises: the mean of the last `RECENT_LOSSES` reports (or those since the
-            change) exceeds that of up to `BASELINE_LOSSES` before by more than `SIGMAS` standard errors
+    loss    the training loss rises: the mean of the last `RECENT_LOSSES` reports (or those since
+            the change) exceeds that of up to `BASELINE_LOSSES` before them by more than `SIGMAS`
+            standard errors
 
-Either symptom undoes the last increase and blocks that batch size until `BACKOFF_FACTOR` times as many
-samples have been processed. It is thus retried a logarithmic number of times, and the next larger
-size later still. Neither symptom is checked within `RECOVERY_STEPS` steps of a rollback, while the
-measurements still reflect the larger batch.
+Either symptom undoes the last increase and blocks that batch size until `BACKOFF_FACTOR` times as
+many samples have been processed. It is thus retried a logarithmic number of times, and the next
+larger size later still. Neither symptom is checked within `RECOVERY_STEPS` steps of a rollback,
+while the measurements still reflect the larger batch.
 """
 
 from __future__ import annotations
@@ -100,12 +101,9 @@ class GrowthRollback:
         return batch == self.blocked_batch and samples >= self.blocked_until
 
     def state(self) -> State:
-        counters = {
-            "barred": self.blocked_batch,
-            "until": self.blocked_until,
-            "went_back": self.rolled_back,
-        }
-        return State(counters={**counters, "growths": json.dumps(self.growths)})
+        blocked = {"barred": self.blocked_batch, "until": self.blocked_until}
+        growths = json.dumps(self.growths)
+        return State(counters={**blocked, "went_back": self.rolled_back, "growths": growths})
 
     def load_state(self, state: State) -> None:
         counters = state.counters

@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable
 
 
+Bounds = dict[str, float]
+"""Limits on the batch size, by name."""
+
+
 def statistical_efficiency(batch: float, b_s: float) -> float:
     """Return the progress per sample at a batch size, relative to size 1; in (0, 1].
 
@@ -78,9 +82,7 @@ def candidate_batch_sizes(config: AdaptiveTable) -> list[int]:
     return sizes
 
 
-def find_violated_bound(
-    best: float, above: dict[str, float], below: dict[str, float]
-) -> str | None:
+def find_violated_bound(best: float, above: Bounds, below: Bounds) -> str | None:
     """Return the name of the tightest upper or lower bound that `best` violates, or None.
 
     Local, pure.
@@ -173,11 +175,8 @@ def select_batch_size(
     gains = {r: goodput_gain(r, batch, low if r > batch else high, times) for r in candidates}
     worthwhile = [size for size in candidates if gains[size] > min_gain]
     if worthwhile:
-        return (
-            worthwhile[-1],
-            gains[worthwhile[-1]],
-            f"gain {format_percent(gains[worthwhile[-1]])}",
-        )
+        best = worthwhile[-1]
+        return best, gains[best], f"gain {format_percent(gains[best])}"
     best = max(candidates, key=lambda size: gains[size])
     reason = f"gain {format_percent(gains[best])} of {best} is below {format_percent(min_gain)}"
     return batch, gains[best], reason

@@ -101,18 +101,15 @@ class StepTimeEstimator:
         line = self._fit_least_squares(timed) if max(timed) >= MIN_SIZE_RATIO * min(timed) else None
         if line is None:
             latest, size = next(reversed(timed.items()))
-            line = StepTimes(
-                size.median_step_s - size.median_compute_s, size.median_compute_s / latest, True
-            )
+            compute_s = size.median_compute_s
+            line = StepTimes(size.median_step_s - compute_s, compute_s / latest, True)
         return line if line.fixed_s > 0.0 and line.per_sample_s > 0.0 else None
 
     def state(self) -> State:
         """Return the recorded steps as rows of (batch size, last step, step_s, compute_s)."""
         rows_N4 = torch.full((MAX_BATCH_SIZES * WINDOW, 4), math.nan, dtype=torch.float64)
         rows = [
-            (batch, size.last_step, *row)
-            for batch, size in self._sizes.items()
-            for row in size.timings
+            (b, size.last_step, *row) for b, size in self._sizes.items() for row in size.timings
         ]
         if rows:
             rows_N4[: len(rows)] = torch.tensor(rows, dtype=torch.float64)
@@ -139,10 +136,8 @@ class StepTimeEstimator:
         total = sum(weights.values())
         mean_b = sum(w * b for b, w in weights.items()) / total
         mean_s = sum(w * timed[b].median_step_s for b, w in weights.items()) / total
-        variance = sum(w * (b - mean_b) ** 2 for b, w in weights.items())
-        covariance = sum(
-            w * (b - mean_b) * (timed[b].median_step_s - mean_s) for b, w in weights.items()
-        )
-        slope = covariance / variance
+        var = sum(w * (b - mean_b) ** 2 for b, w in weights.items())
+        cov = sum(w * (b - mean_b) * (timed[b].median_step_s - mean_s) for b, w in weights.items())
+        slope = cov / var
         line = StepTimes(mean_s - slope * mean_b, slope)
         return line if line.fixed_s > 0.0 and slope > 0.0 else None

@@ -116,15 +116,10 @@ def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) ->
         far = b + np.sqrt(np.maximum(b * b - a * c, 0.0))
         low = np.where((c > 0.0) & (far > 0.0), c / far, 0.0)
         high = np.where(resolved, np.maximum(far, 0.0) / a, np.inf)
-        shift = np.where(
-            resolved & (n > 0.0),
-            estimate_log_drift(share, top / n[:, None] - bottom / d[:, None]),
-            0.0,
-        )
+        drift = estimate_log_drift(share, top / n[:, None] - bottom / d[:, None])
+        drift = np.nan_to_num(np.where(resolved & (n > 0.0), drift, 0.0))
         error = np.where(n > 0.0, np.sqrt(v_dd) / n, np.inf)
-    return RatioIntervals(
-        n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), np.nan_to_num(shift)
-    )
+    return RatioIntervals(n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), drift)
 
 
 def estimate_log_drift(share: FloatArray, log_ratio: FloatArray) -> FloatArray:

@@ -23,7 +23,8 @@ def format_noise_estimate(estimate: NoiseEstimate) -> str:
     """
     if not estimate.resolved:
         return f"B_S at least {format_compact(estimate.low)}"
-    return f"B_S {format_compact(estimate.b_s)} [{format_compact(estimate.low)}-{format_compact(estimate.high)}]"
+    b_s, low, high = map(format_compact, (estimate.b_s, estimate.low, estimate.high))
+    return f"B_S {b_s} [{low}-{high}]"
 
 
 def sample_efficiency(b_s: float, batch_global: float) -> float:

@@ -67,7 +67,7 @@ def measure_diversity(
     sums = torch.zeros(len(sizes) + sum(sizes), dtype=torch.float64)
     sq_L, sum_P = sums.split([len(sizes), sum(sizes)])
     device = flat.params_P.device
-    for part in _iter_gradient_chunks(per_sample, samples, chosen[start:end], epoch, chunk, device):
+    for part in _gradient_chunks(per_sample, samples, chosen[start:end], epoch, chunk, device):
         sq_L += part.squares().sum(0).cpu()
         sum_P += part.total().cpu()
         tell()
@@ -105,9 +105,7 @@ def measure_effective_rank(
     device = flat.params_P.device
 
     def block_gradients(block: slice) -> SampleGradients:
-        (gradients,) = _iter_gradient_chunks(
-            per_sample, samples, chosen[block], epoch, size, device
-        )
+        (gradients,) = _gradient_chunks(per_sample, samples, chosen[block], epoch, size, device)
         return gradients
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
@@ -144,7 +142,7 @@ def choose_sample_indices(population: int, count: int | None, seed: int) -> np.n
     return np.sort(drawn)
 
 
-def _iter_gradient_chunks(
+def _gradient_chunks(
     per_sample: PerSample,
     samples: Samples,
     indices: np.ndarray,

@@ -12,7 +12,6 @@ each gradient before it is accumulated. That needs no second buffer and no extra
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -69,12 +68,8 @@ class GradNormMeter:
             sketch: A sketch to add the gradient to as well.
         """
         self._batch_replica, self._sketch = batch_replica, sketch
-        self._measured_ranges, self._bucket_sq, self._micro_batch_sq, self.n_micro_batches = (
-            [],
-            [],
-            [],
-            0,
-        )
+        self._measured_ranges, self._bucket_sq = [], []
+        self._micro_batch_sq, self.n_micro_batches = [], 0
         self._flat.on_ready = self._measure_bucket
         if pieces:
             self._hooks = [p.register_hook(self._micro_batch_hook) for p in self._flat.parameters]
@@ -103,9 +98,8 @@ class GradNormMeter:
             hook.remove()
         self._hooks = []
         zero = self._flat.grads_P.new_zeros((), dtype=torch.float64)
-        sums = torch.stack(
-            [_sum_or_default(self._bucket_sq, zero), _sum_or_default(self._micro_batch_sq, zero)]
-        )
+        squares = (self._bucket_sq, self._micro_batch_sq)
+        sums = torch.stack([torch.stack(parts).sum() if parts else zero for parts in squares])
         self.elapsed_s += time.perf_counter() - began
         return sums
 
@@ -137,7 +131,3 @@ class GradNormMeter:
 def _squared_norm(vector: Tensor) -> Tensor:
     """Return the squared Euclidean norm of a vector as a float64 scalar tensor."""
     return vector_ops.dot(vector, vector)
-
-
-def _sum_or_default(parts: Sequence[Tensor], default: Tensor) -> Tensor:
-    return torch.stack(list(parts)).sum() if parts else default

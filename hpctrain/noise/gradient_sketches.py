@@ -83,9 +83,8 @@ class GradientSketch:
         for chunk in range(first, last):
             sign, shift = self._chunk_sign_and_offset(chunk)
             signs.append((self._signs if sign > 0 else self._negated_signs)[shift : shift + _CHUNK])
-        signed = torch.stack(signs).mul_(
-            part_N[first * _CHUNK - start :][: len(signs) * _CHUNK].view(-1, _CHUNK)
-        )
+        chunks = part_N[first * _CHUNK - start :][: len(signs) * _CHUNK].view(-1, _CHUNK)
+        signed = torch.stack(signs).mul_(chunks)
         self.sums_M += signed.view(len(signs), -1, SKETCH_SIZE).sum(1).double().sum(0)
 
     def _chunk_sign_and_offset(self, chunk: int) -> tuple[int, int]:

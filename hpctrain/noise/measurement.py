@@ -157,9 +157,8 @@ class NoiseMonitor:
         """
         every = self._throttle.interval
         nth, rest = divmod(step, every)
-        pieces = (self.form == "pieces" and nth % SPLIT_INTERVAL == 0) or (
-            self.form == "groups" and nth % SKEW_INTERVAL == 0
-        )
+        pieces_every = {"pieces": SPLIT_INTERVAL, "groups": SKEW_INTERVAL}
+        pieces = self.form in pieces_every and nth % pieces_every[self.form] == 0
         sketch = nth % self._sketch_every == 0
         due = {"off": False, "groups": True, "pieces": pieces, "sketch": sketch}
         self._measuring = rest == 0 and due[self.form]
@@ -195,8 +194,9 @@ class NoiseMonitor:
         if self._measuring:
             extras = torch.cat([extras, self._meter.end_step()])
         weight = batch.batch_replica**2 / batch.batch_local if batch.batch_local else 0.0
+        values = AsyncHostCopy(extras)
         self.current_step = MeasuredStep(
-            AsyncHostCopy(extras), self._measuring, weight, self._meter.n_micro_batches
+            values, self._measuring, weight, self._meter.n_micro_batches
         )
         if self._reducer is not None and self._sketch is not None:
             self._reducer.start_allreduce(self._sketch, batch.batch_replica, batch.batch_local)

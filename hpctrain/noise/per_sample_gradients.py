@@ -117,9 +117,8 @@ class PerSample:
             loss_1: Tensor = functional_call(self._module_with_loss, renamed, batch_of_one)
             return loss_1[0]
 
-        grad_fn = vmap(
-            grad(sample_loss), in_dims=(None, *[0] * len(tensors)), randomness="different"
-        )
+        in_dims = (None, *[0] * len(tensors))
+        grad_fn = vmap(grad(sample_loss), in_dims=in_dims, randomness="different")
         try:
             with sdpa_kernel(SDPBackend.MATH):
                 parts = grad_fn(parameters, *tensors)

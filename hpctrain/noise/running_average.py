@@ -11,16 +11,16 @@ m_t      keeps early, large gradients from outweighing later ones. It depends on
 B_t, K_t The variance of mu2_t is proportional to K / ((K - 1) B²) far below B_S and to 1 / B far
          above it. The weight lies between the two inverses.
 window   The candidates are the last 16, 32, 64, ..., 4096 steps, and all stored steps. We use the
-         shortest whose interval spans at most a factor of `TARGET_INTERVAL_RATIO`, or else the one with the
-         smallest error of mu2 / s2. A window whose ratio lies outside a shorter one's interval
-         contains outdated steps, so it and all longer ones are excluded.
+         shortest whose interval spans at most a factor of `TARGET_INTERVAL_RATIO`, or else the one
+         with the smallest error of mu2 / s2. A window whose ratio lies outside a shorter one's
+         interval contains outdated steps, so it and all longer ones are excluded.
 lag      A window describes its midpoint. The difference between its halves, if it exceeds their
          noise, estimates how far B_S has drifted since. The estimate is shifted by it, and the
          interval is extended to contain both values.
 interval Fieller's, 90 %, over 16 blocks of equal weight (`confidence_interval.py`).
 
-If mu2 is not distinguishable from noise, or the interval spans more than a factor of `MAX_INTERVAL_RATIO`, the
-estimate is not `resolved` and only gives a one-sided 95 % lower bound.
+If mu2 is not distinguishable from noise, or the interval spans more than a factor of
+`MAX_INTERVAL_RATIO`, the estimate is not `resolved` and only gives a one-sided 95 % lower bound.
 
 The steps of an epoch sample without replacement, and we do not correct for that. At parameters that
 do not depend on a fixed set of n samples, that set's B_S would be n B_S / (n - 1 + B_S). Trained
@@ -42,12 +42,8 @@ import math
 import numpy as np
 import torch
 
-from hpctrain.noise.confidence_interval import (
-    FloatArray,
-    IndexArray,
-    RatioIntervals,
-    windowed_ratio_intervals,
-)
+from hpctrain.noise import confidence_interval
+from hpctrain.noise.confidence_interval import FloatArray, IndexArray, RatioIntervals
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Placed, State
 
@@ -105,9 +101,9 @@ class NoiseAverage:
         nonzero = square_n > 0.0
         if not nonzero[-MIN_WINDOW:].any():
             return None
-        scale_n = np.divide(1.0, square_n, out=np.zeros(n), region=nonzero)
+        scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
         starts = window_starts(n)
-        ratio = windowed_ratio_intervals(
+        ratio = confidence_interval.windowed_ratio_intervals(
             weight_n * nonzero, s2_n * scale_n, mu2_n * scale_n, starts
         )
         return estimate_from_best_window(ratio, n - starts, latest)

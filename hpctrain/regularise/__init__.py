@@ -1,11 +1,16 @@
 """Regularizers that act on the gradient or the parameters in each step: `[[regulariser]]`.
 
-sam.py            sharpness-aware minimization
-spectral.py       spectral norm penalty
-wasserstein.py    penalty on drift from the initial weight distribution
-noise.py          Gaussian gradient noise
-config.py         the `[[regulariser]]` configuration sections
-regularisers.py   the `Regulariser` base class; start here to add a regularizer
+One file per `kind`:
+
+    sharpness_aware.py       sharpness-aware minimization (SAM)
+    spectral_penalty.py      penalty on each layer's largest singular value
+    wasserstein_penalty.py   penalty on drift from the initial weight distribution
+    gradient_noise.py        Gaussian gradient noise
+
+Shared by all:
+
+    config.py         the `[[regulariser]]` configuration sections
+    regularisers.py   the `Regulariser` base class; start here to add a regularizer
 """
 
 from __future__ import annotations

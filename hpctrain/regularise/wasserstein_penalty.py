@@ -60,9 +60,8 @@ class WassersteinPenalty(Regulariser):
             order_D = fast_argsort(values_D)
             diff_D = values_D[order_D] - self._initial_P[span]
             total = total + diff_D.square().mean()
-            self._flat.grads_P[span].index_add_(
-                0, order_D, diff_D, alpha=2.0 * strength / len(diff_D)
-            )
+            scale = 2.0 * strength / len(diff_D)
+            self._flat.grads_P[span].index_add_(0, order_D, diff_D, alpha=scale)
         self._last_penalty = strength * total
 
     def tally(self) -> dict[str, float]:

@@ -5,14 +5,14 @@ which synchronizes a group of replicas every few steps (a synchronization round)
 
 The methods, one file per `kind`:
 
-    average.py    local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
-    leader.py     Leader SGD: elects the leader and pulls the other replicas towards it;
-                  leader_score.py computes the loss that the election compares
-    elastic.py    elastic averaging (EASGD)
-    downpour.py   DOWNPOUR; shares centre_variable.py with asynchronous EASGD
-    gossip.py     decentralized SGD; gossip_mixing.py builds the mixing matrices
-    fedaware.py   FedAWARE aggregation
-    qsparse.py    Qsparse-local-SGD (top-k of the parameter change)
+    average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
+    leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
+                           leader_score.py computes the loss that the election compares
+    elastic_averaging.py   elastic averaging (EASGD)
+    downpour.py            DOWNPOUR; shares parameter_server.py with asynchronous EASGD
+    gossip.py              decentralized SGD; gossip_mixing.py builds the mixing matrices
+    fedaware.py            FedAWARE aggregation
+    qsparse.py             Qsparse-local-SGD (top-k of the parameter change)
 
 Shared by all methods:
 

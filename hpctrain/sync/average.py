@@ -164,10 +164,8 @@ class AverageRule(PeriodicRule):
         self._trigger.load_counters(counters)
         self._period_factor = float(counters.get("factor") or 1.0)
         if "first_lr" in counters:
-            self._reference = (
-                float(counters["first_diversity"] or 1.0),
-                float(counters["first_lr"] or 1.0),
-            )
+            diversity, lr = counters["first_diversity"], counters["first_lr"]
+            self._reference = float(diversity or 1.0), float(lr or 1.0)
 
     def _adapted_period(self, epoch: float) -> int:
         """Return the configured synchronization period times the diversity factor, at least 1."""
@@ -194,6 +192,6 @@ class AverageRule(PeriodicRule):
             share = 1.0 - _GRADIENT_NORM_DECAY if float(self._grad_norm) else 1.0
             self._grad_norm += share * (norm - self._grad_norm)
         norms_M = self.members.gather(self._grad_norm.tolist())[:, 0]
-        inverse_M = np.divide(1.0, norms_M, out=np.zeros_like(norms_M), region=norms_M > 0.0)
+        inverse_M = np.divide(1.0, norms_M, out=np.zeros_like(norms_M), where=norms_M > 0.0)
         mean = float(inverse_M.mean())
         return float(inverse_M[self.members.rank]) / mean if mean else 1.0

@@ -26,7 +26,7 @@ class EvalWeights:
     def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
         self._flat, self._replicas = flat, replicas
         self._payload = SyncPayload(flat, {}, replicas.replica_comm)
-        self._world_group = ReplicaGroup(
+        self._group = ReplicaGroup(
             comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
         )
 
@@ -43,7 +43,7 @@ class EvalWeights:
                 return
             vector_N = self._payload.pack()
             saved_P = self._flat.params_P.clone()
-            self._world_group.mean(vector_N.numpy())
+            self._group.mean(vector_N.numpy())
             self._payload.unpack()
             try:
                 yield
@@ -72,7 +72,7 @@ class EvalWeights:
 
         Collective.
         """
-        values_MK = self._world_group.gather(list(results.values()))
+        values_MK = self._group.gather(list(results.values()))
         stats: dict[str, float] = {}
         for name, values_M in zip(results, values_MK.T, strict=True):
             stats |= {

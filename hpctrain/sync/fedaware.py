@@ -56,24 +56,19 @@ def min_norm_weights(
     best = (np.inf, 0, 0, 1.0)
     for i in range(size):
         for j in range(i, size):
-            share = _line_search(gram_MM[i, i], gram_MM[i, j], gram_MM[j, j])
-            square = (
-                share**2 * gram_MM[i, i]
-                + 2.0 * share * (1.0 - share) * gram_MM[i, j]
-                + (1.0 - share) ** 2 * gram_MM[j, j]
-            )
+            aa, ab, bb = gram_MM[i, i], gram_MM[i, j], gram_MM[j, j]
+            share = _line_search(aa, ab, bb)
+            square = share**2 * aa + 2.0 * share * (1.0 - share) * ab + (1.0 - share) ** 2 * bb
             best = min(best, (square, i, j, share))
     _, i, j, share = best
     weights[i] += share
     weights[j] += 1.0 - share
     for _ in range(max_iters):
         products = gram_MM @ weights
-        vertex = int(products.argmin())
-        share = _line_search(
-            float(weights @ products), float(products[vertex]), gram_MM[vertex, vertex]
-        )
+        k = int(products.argmin())
+        share = _line_search(float(weights @ products), float(products[k]), gram_MM[k, k])
         updated = share * weights
-        updated[vertex] += 1.0 - share
+        updated[k] += 1.0 - share
         change = np.abs(updated - weights).sum()
         weights = updated
         if change < tolerance:

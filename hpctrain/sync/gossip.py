@@ -11,7 +11,7 @@ defines the graphs.
 
 Source: Lian et al. 2017, arXiv 1705.09056, algorithm 1; Zhu et al. 2023, arXiv 2306.02913, equation
 1, show that the order "before" minimizes the loss averaged over perturbations with the replicas'
-own covariance (`regularise.sam` has that form).
+own covariance (`sharpness_aware.py` has that form).
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ from hpctrain.sync.config import Leader
 from hpctrain.sync.leader_score import ElectionScore, ProbeLossScore, TrainLossScore
 from hpctrain.sync.rule import AsyncRule, PeriodicRule, RuleContext, StepInfo
 
-_ELECTION_WINDOW = 20
+_WINDOW = 20
 """Number of recent elections over which a leader's share of wins is computed."""
 _MAX_WIN_SHARE = 0.6
 """Share of recent elections above which one replica's dominance triggers a warning."""
@@ -71,7 +71,7 @@ class LeaderRule(PeriodicRule):
         payload = context.payload
         self._leader_N = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
         self._pull_every_step = False
-        self._recent_leaders: deque[int] = deque(maxlen=_ELECTION_WINDOW)
+        self._leaders: deque[int] = deque(maxlen=_WINDOW)
 
     def observe(self, at: StepInfo) -> None:
         """Record this step's loss and, if `drip` is set, pull towards the last leader. Local."""
@@ -103,21 +103,21 @@ class LeaderRule(PeriodicRule):
                 vector_N.lerp_(self._leader_N, pull)
             else:
                 vector_N.copy_(self._leader_N)
-        self._recent_leaders.append(leader)
+        self._leaders.append(leader)
         self._pull_every_step = self._config.drip > 0.0 and members.rank != leader
-        share = self._recent_leaders.count(leader) / len(self._recent_leaders)
+        share = self._leaders.count(leader) / len(self._leaders)
         score = float(scores_M[leader])
         self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
     def remark(self) -> str:
         """Return a warning if one replica wins most elections, else "". Local."""
-        if len(self._recent_leaders) < _ELECTION_WINDOW:
+        if len(self._leaders) < _WINDOW:
             return ""
-        leader, wins = Counter(self._recent_leaders).most_common(1)[0]
-        if wins <= _MAX_WIN_SHARE * _ELECTION_WINDOW or self.members.size < 3:
+        leader, wins = Counter(self._leaders).most_common(1)[0]
+        if wins <= _MAX_WIN_SHARE * _WINDOW or self.members.size < 3:
             return ""
         return (
-            f"replica {leader} led {wins} of the last {_ELECTION_WINDOW} elections: a leader that never "
+            f"replica {leader} led {wins} of the last {_WINDOW} elections: a leader that never "
             'changes drags the others; use score = "probe" or reshuffled data, or a smaller pull'
         )
 
@@ -128,7 +128,7 @@ class LeaderRule(PeriodicRule):
         """
         score = self._score.state()
         tensors = {f"score.{name}": placed for name, placed in score.tensors.items()}
-        padded = [*self._recent_leaders] + [-1] * (_ELECTION_WINDOW - len(self._recent_leaders))
+        padded = [*self._leaders] + [-1] * (_WINDOW - len(self._leaders))
         recent = torch.tensor(padded, dtype=torch.int64, device="cpu")
         tensors["recent"] = Placed(recent, "per_rank", "reset")
         if self._config.drip:
@@ -151,12 +151,10 @@ class LeaderRule(PeriodicRule):
         )
         if "recent" in state.tensors:
             recent = state.tensors["recent"].tensor.tolist()
-            self._recent_leaders.extend(leader for leader in recent if leader >= 0)
+            self._leaders.extend(leader for leader in recent if leader >= 0)
         if "leader" in state.tensors:
             self._leader_N.copy_(state.tensors["leader"].tensor)
-            self._pull_every_step = (
-                bool(self._recent_leaders) and self._recent_leaders[-1] != self.members.rank
-            )
+            self._pull_every_step = bool(self._leaders) and self._leaders[-1] != self.members.rank
 
     def _elect_leader(self, scores_M: np.ndarray, now: float) -> int:
         """Return the replica with the smallest score, breaking ties by a hash. Local.

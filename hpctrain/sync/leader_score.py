@@ -67,9 +67,8 @@ class TrainLossScore:
 
         Collective over the replica.
         """
-        return _allreduce_mean_loss(
-            self._replica_comm, np.array(self._losses, np.float64).reshape(-1, 2).sum(0)
-        )
+        sums = np.array(self._losses, np.float64).reshape(-1, 2).sum(0)
+        return _allreduce_mean_loss(self._replica_comm, sums)
 
     def state(self) -> State:
         """Return this rank's (window, 2) loss sums and sample counts for the checkpoint. Local.

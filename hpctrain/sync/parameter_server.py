@@ -160,7 +160,7 @@ class ParameterServerRule(AsyncRule, ABC):
         self.members = context.members
         start_N, n_params = context.payload.pack(), context.payload.n_params
         self.centre = ShardedParameterServer(context.members, start_N, n_params, share)
-        self._last_fetch_step = 0
+        self._fetched_at = 0
         self._n_exchanges = 0
 
     @abstractmethod
@@ -184,11 +184,8 @@ class ParameterServerRule(AsyncRule, ABC):
             self.apply_centre(self._payload.pack())
             self._payload.unpack()
             self._n_exchanges += 1
-        if (
-            at.step - self._last_fetch_step >= self._period(at.epoch)
-            and not self.centre.fetch_pending
-        ):
-            self._last_fetch_step = at.step
+        if at.step - self._fetched_at >= self._period(at.epoch) and not self.centre.fetch_pending:
+            self._fetched_at = at.step
             self.push_before_fetch()
             self.centre.start_fetch()
 

@@ -68,9 +68,7 @@ class SyncPayload:
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
-        self._buffer_shapes = {
-            n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())
-        }
+        self._shapes = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
         """Shapes of the buffers that the payload includes, by name."""
         self._reset_optimizer = reset_optimizer
         self.dtype = flat.params_P.dtype
@@ -86,7 +84,7 @@ class SyncPayload:
 
         Each rank has seen different samples, so their running statistics differ.
         """
-        if self._replica.size > 1 and self._buffer_shapes:
+        if self._replica.size > 1 and self._shapes:
             buffers = self._synced_buffers()
             mean = torch.cat([buffer.flatten().double() for buffer in buffers]).cpu()
             self._replica.allreduce(mean.numpy())
@@ -124,9 +122,8 @@ class SyncPayload:
         if not self._in_place:
             offset = 0
             for part in (self._flat.params_P, *self._extra_tensors()):
-                part.copy_(
-                    self._host[offset : offset + part.numel()].view(part.shape), non_blocking=True
-                )
+                packed = self._host[offset : offset + part.numel()]
+                part.copy_(packed.view(part.shape), non_blocking=True)
                 offset += part.numel()
         if self._sharded:
             self._sharded.copy_to_model()
@@ -143,13 +140,13 @@ class SyncPayload:
         Raises:
             ConfigError: a buffer was removed or has changed its shape.
         """
-        if not self._buffer_shapes:
+        if not self._shapes:
             return []
         present = self._flat.buffers
-        for name, shape in self._buffer_shapes.items():
+        for name, shape in self._shapes.items():
             if name not in present or present[name].shape != shape:
                 raise ConfigError(
                     f'the buffer "{name}" had the shape {tuple(shape)}, and has changed since. '
                     'Replicas can only average buffers of fixed shape: set buffers = "own"'
                 )
-        return [present[name].detach() for name in self._buffer_shapes]
+        return [present[name].detach() for name in self._shapes]

@@ -48,9 +48,7 @@ class QsparseRule(PeriodicRule):
         n = max(self._part.stop - self._part.start, 0)
         self._k = math.ceil(config.density * n)
         self._coding = SparseEncoding("block16", config.value)
-        self._selector = TopkSelector(
-            max(n, 1), kernel="auto" if self.members.size > 1 else "numpy"
-        )
+        self._topk = TopkSelector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
         self._n_rounds = 0
         self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
@@ -114,11 +112,10 @@ class QsparseRule(PeriodicRule):
         n, coding = len(residual_K), self._coding
         message = np.zeros(coding.slot_bytes(n, self._k), np.uint8)
         slot = MessageSlot(message, n, self._k, coding)
-        picked = self._selector.select_topk(residual_K, self._k)
+        picked = self._topk.select_topk(residual_K, self._k)
         entries = picked if picked.finite else NO_ENTRIES
-        residual_K[entries.indices_K] -= slot.encode(
-            self._n_rounds, 0, entries, MessageHeader(picked.finite)
-        )
+        sent_K = slot.encode(self._n_rounds, 0, entries, MessageHeader(picked.finite))
+        residual_K[entries.indices_K] -= sent_K
         for row in members.gather_rows(message):
             header, indices, values = MessageSlot(row, n, self._k, coding).decode(self._n_rounds, 0)
             if not header.finite:

@@ -18,6 +18,8 @@ from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import Communicator, Mailbox
 from hpctrain.transport.topology import number_labels, ranks_within_groups
 
+Messages = list[tuple[int, np.ndarray]]
+"""Received messages as (source replica, payload) pairs."""
 AllReduce = Callable[[Communicator, np.ndarray], None]
 """A collective function that sums a vector in place over a communicator's ranks."""
 
@@ -89,20 +91,18 @@ class ReplicaMailbox:
         if self._mailbox is not None:
             self._mailbox.post(dest, payload)
 
-    def poll(self) -> list[tuple[int, np.ndarray]]:
+    def poll(self) -> Messages:
         """Return the (source, payload) messages received so far, without waiting for others.
 
         Collective over the replica.
         """
         return self._broadcast_messages([] if self._mailbox is None else self._mailbox.poll())
 
-    def drain(self) -> list[tuple[int, np.ndarray]]:
+    def drain(self) -> Messages:
         """Wait for all in-flight messages and return those received. Collective over the group."""
         return self._broadcast_messages([] if self._mailbox is None else self._mailbox.drain())
 
-    def _broadcast_messages(
-        self, messages: list[tuple[int, np.ndarray]]
-    ) -> list[tuple[int, np.ndarray]]:
+    def _broadcast_messages(self, messages: Messages) -> Messages:
         """Broadcast the first rank's received messages to the other ranks of the replica."""
         if self._replica_comm.size == 1:
             return messages
@@ -245,10 +245,8 @@ class ReplicaGroup:
         arrived = [np.empty_like(vector_N) for _ in sources]
         if self.across is not None:
             part, across = self.part, self.across
-            handles = [
-                across.irecv(received[part], source)
-                for received, source in zip(arrived, sources, strict=True)
-            ]
+            pairs = zip(arrived, sources, strict=True)
+            handles = [across.irecv(received[part], source) for received, source in pairs]
             handles += [across.isend(vector_N[part], dest) for dest in dests]
             for handle in handles:
                 handle.wait()

@@ -62,9 +62,7 @@ class ReplicaLayout:
     @property
     def replica_ranks(self) -> tuple[int, ...]:
         """Global ranks of this rank's replica, ascending; the first writes its checkpoints."""
-        return tuple(
-            r for r, number in enumerate(self.replica_of_rank) if number == self.replica_index
-        )
+        return tuple(r for r, i in enumerate(self.replica_of_rank) if i == self.replica_index)
 
     def as_per_replica(self, state: State) -> State:
         """Mark a state's replicated tensors as per-replica, so each replica checkpoints its own.
