@@ -35,14 +35,14 @@ def pretend(monkeypatch):
 
 
 def chosen(
-    *devices: torch.device | int, node_of: tuple[int, ...] | None = None, wanted: str = "auto"
+    *devices: torch.device | int, node_of: tuple[int, ...] | None = None, choice: str = "auto"
 ) -> str:
     """Return the backend that all ranks select; a number N stands for the device cuda:N."""
 
     def rank_program(comm):
         spec = devices[comm.rank]
         device = torch.device("cuda", spec) if isinstance(spec, int) else spec
-        return choose_backend(wanted, comm, device, "native")
+        return choose_backend(choice, comm, device, "native")
 
     (answer,) = set(run_threads(len(devices), rank_program, node_of=node_of))
     return answer[0] + (f": {answer[1]}" if answer[1] else "")
@@ -84,9 +84,9 @@ def test_every_model_has_nccl_unless_the_script_uses_torch_distributed(pretend):
 @pytest.mark.parametrize("devices", [(0, 0), (0, 2), (0, CPU), (CPU, CPU)])
 def test_nccl_by_name_is_refused_where_it_would_fail_in_backward(pretend, devices):
     pretend(with_nccl=True)
-    assert chosen(0, 1, wanted="nccl") == "nccl"
+    assert chosen(0, 1, choice="nccl") == "nccl"
     with pytest.raises(RankError, match="needs a whole GPU for each of the 2 ranks"):
-        chosen(*devices, wanted="nccl")
+        chosen(*devices, choice="nccl")
 
 
 def test_gpus_without_nccl_take_horovod_or_mpi(pretend):

@@ -25,7 +25,7 @@ READS = replace(BUSY, step=-1, phase="reading the data", at="idx.py:9 read")
 def diagnose(
     *places: RankStatus | None,
     silent_s: float = 1.0,
-    own_pace: bool = False,
+    asynchronous: bool = False,
     **silences: float,
 ) -> Stall | None:
     heartbeats = [
@@ -38,7 +38,7 @@ def diagnose(
         bucket_names=["fc", "conv.weight, conv.bias"],
         warn_s=60.0,
         heartbeat_s=5.0,
-        asynchronous=own_pace,
+        asynchronous=asynchronous,
     )
 
 
@@ -95,20 +95,20 @@ def test_slow_ranks_without_waiters_are_not_blamed() -> None:
 def test_in_asynchronous_training_one_hung_rank_is_detected() -> None:
     moving = replace(BUSY, idle_s=0.1)
     assert diagnose(moving, BUSY, WAITS) is None
-    stall = diagnose(moving, BUSY, WAITS, own_pace=True)
+    stall = diagnose(moving, BUSY, WAITS, asynchronous=True)
     assert stall is not None
     assert stall.message.splitlines() == [
         "no progress for 66 s on 2 of 3 ranks: 1 rank(s) wait for 1",
         "  waiting: rank 2 in exchange of step 12, bucket 1 (conv.weight, conv.bias) for 65 s",
         "  missing: rank 1 (host1) in compute of step 12 for 66 s, at model.py:3 forward",
     ]
-    assert diagnose(moving, WAITS, own_pace=True) is None, "it may wait for a slow one"
+    assert diagnose(moving, WAITS, asynchronous=True) is None, "it may wait for a slow one"
 
 
 def test_during_startup_a_rank_may_idle_while_others_work() -> None:
     reading = replace(READS, idle_s=0.1)
-    assert diagnose(reading, READS, own_pace=True) is None
-    assert diagnose(replace(BUSY, idle_s=0.1), READS, own_pace=True) is not None
+    assert diagnose(reading, READS, asynchronous=True) is None
+    assert diagnose(replace(BUSY, idle_s=0.1), READS, asynchronous=True) is not None
 
 
 def test_a_rank_that_hangs_during_startup_is_named_with_its_phase() -> None:
