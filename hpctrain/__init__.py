@@ -1,8 +1,9 @@
-"""hpctrain: data-parallel training of PyTorch models, started by MPI.
+"""hpctrain: MPI-launched data-parallel training of PyTorch models.
 
-`hpctrain.train(config)` runs what the command line runs, and `hpctrain.submit(config)` submits it;
-`hpctrain.attach(model, optimizer)` brings the gradient exchange into a loop of your own. Importing
-this package loads neither torch nor MPI.
+`hpctrain.train(config)` trains from a configuration, and `hpctrain.submit(config)` submits that as
+a batch job. For a custom training loop, `attach` exchanges gradients, `reconcile` synchronizes
+replicas periodically, and `track` adds checkpoints and resume to a DDP script. Importing this
+package loads neither torch nor MPI. docs/architecture.md has a map of the packages.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     from hpctrain.launch.python_api import submit
     from hpctrain.trainer.entrypoint import train
 
-_OFFERED = {
+_LAZY_EXPORTS = {
     "attach": "hpctrain.custom_loop.attach",
     "device": "hpctrain.custom_loop.dist_info",
     "local_rank": "hpctrain.custom_loop.dist_info",
@@ -56,7 +57,7 @@ _OFFERED = {
     "track": "hpctrain.custom_loop.track",
     "train": "hpctrain.trainer.entrypoint",
 }
-"""Where the functions of this package are; their modules are loaded when they are asked for."""
+"""The module of each public function, which is imported when the function is first used."""
 
 _MOVED = {
     "hpctrain.batch.table": "hpctrain.batch.config",
@@ -86,8 +87,8 @@ _MOVED = {
 
 
 def __getattr__(name: str) -> Any:
-    if name in _OFFERED:
-        return getattr(importlib.import_module(_OFFERED[name]), name)
+    if name in _LAZY_EXPORTS:
+        return getattr(importlib.import_module(_LAZY_EXPORTS[name]), name)
     raise AttributeError(f"module 'hpctrain' has no attribute '{name}'")
 
 
@@ -95,8 +96,8 @@ def __dir__() -> list[str]:
     return __all__
 
 
-class _Moved(MetaPathFinder, Loader):
-    """Finds modules under their earlier paths: the same module object, not a copy."""
+class _MovedModuleFinder(MetaPathFinder, Loader):
+    """Import hook that returns a moved module under its old path, as the same module object."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -116,10 +117,10 @@ class _Moved(MetaPathFinder, Loader):
         module.__spec__ = module.__spec__.loader_state
 
 
-# Before the finder of files, which would load a moved package's modules a second time.
-sys.meta_path.insert(0, _Moved())
+# It comes before the file finder, which would load a moved package's modules a second time.
+sys.meta_path.insert(0, _MovedModuleFinder())
 
-# Schedulers ask a job to stop while its script still loads.
+# A scheduler may send SIGUSR1 while the script is still importing.
 importlib.import_module("hpctrain.trainer.stop_request").catch_sigusr1_during_import()
-# Notes the working directory, which a script may change before it calls `track`.
+# Records the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.env_vars")

@@ -74,8 +74,8 @@ SINGLE_SAMPLE_ERROR = "more than 1 value per channel"
 """Part of the ValueError with which batch normalisation rejects a single sample."""
 MODULE_CALL_CODE = nn.Module._call_impl.__code__
 """The code of the frame that is on the stack while any module's `forward` runs."""
-COMPILE_WRAPPER_CHILD = "_orig_mod"
-"""The attribute under which the result of `torch.compile(module)` holds the module."""
+COMPILE_WRAPPER_CHILD, CHECKPOINT_WRAPPER_CHILD = "_orig_mod", "_checkpoint_wrapped_module"
+"""The attributes under which `torch.compile` and `checkpoint_wrapper` hold the wrapped module."""
 parameter_dict = attrgetter("_parameters")
 """Returns a module's own dictionary of parameters, including those that are None."""
 buffer_dict = attrgetter("_buffers")
@@ -88,6 +88,11 @@ forward_pre_hooks = attrgetter("_forward_pre_hooks")
 """Returns a module's forward pre-hooks by their id."""
 pruned_tensor_name = attrgetter("_tensor_name")
 """Returns the name of the parameter that a hook of `torch.nn.utils.prune` masks."""
+
+
+def check_batchnorm_input(layer: BatchNormBase, inputs: Tensor) -> None:
+    """Raise ValueError if `inputs` has the wrong number of dimensions for the layer."""
+    layer._check_input_dim(inputs)
 
 
 def share_buffers(source: nn.Module, target: nn.Module) -> None:
@@ -167,6 +172,8 @@ LoaderIterator = _BaseDataLoaderIter
 INDEX_SAMPLER, GET_ITERATOR, NEXT_INDEX = "_index_sampler", "_get_iterator", "_next_index"
 """Members that hpctrain overrides: the sampler that a loader iterates, the loader's method that
 creates an iterator, and the iterator's method that draws the indices of the next batch."""
+PERSISTENT_ITERATOR = "_iterator"
+"""The attribute in which a loader with persistent workers keeps its iterator between epochs."""
 index_sampler = attrgetter(INDEX_SAMPLER)
 """Returns the batch sampler of a loader or its iterator; the sampler if batching is off."""
 iterator_dataset = attrgetter("_dataset")

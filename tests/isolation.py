@@ -57,7 +57,9 @@ def _hide_schedulers(folder: str) -> str:
 
 def without_schedulers(path: str) -> str:
     """Return a PATH that finds the same programs as `path`, except those of SLURM and PBS."""
-    return os.pathsep.join(_hide_schedulers(os.path.abspath(one)) for one in path.split(os.pathsep))
+    return os.pathsep.join(
+        _hide_schedulers(os.path.abspath(folder)) for folder in path.split(os.pathsep)
+    )
 
 
 def system_path() -> str:

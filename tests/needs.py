@@ -1,4 +1,4 @@
-"""What tests need and an environment may lack; a skipped test says why it is missing."""
+"""Skip markers for optional dependencies; a skipped test says why the dependency is missing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 
 def why_no_horovod() -> str:
-    """Empty where Horovod is installed; else the reason that `make setup` left in .venv."""
+    """Return "" if Horovod is installed, else the reason that `make setup` recorded."""
     if importlib.util.find_spec("horovod") is not None:
         return ""
     try:

@@ -1,4 +1,4 @@
-"""What a run recorded, read back from its folder."""
+"""Reads the metrics and checkpoints of a run back from its folder."""
 
 from __future__ import annotations
 

@@ -39,8 +39,8 @@ class Trained:
         return to
 
 
-_ROOM = Path(tempfile.mkdtemp(prefix="hpctrain-trained-"))
-atexit.register(shutil.rmtree, _ROOM, ignore_errors=True)
+_SCRATCH = Path(tempfile.mkdtemp(prefix="hpctrain-trained-"))
+atexit.register(shutil.rmtree, _SCRATCH, ignore_errors=True)
 _RUNS: dict[str, Trained] = {}
 
 
@@ -48,7 +48,7 @@ def trained(tree: dict[str, Any], node_of: list[int]) -> Trained:
     """The run of this configuration, on threads that are ranks of these nodes."""
     key = json.dumps([tree, node_of], sort_keys=True)
     if key not in _RUNS:
-        loaded, folder = load_config_from_dict(tree), _ROOM / str(len(_RUNS)) / "run"
+        loaded, folder = load_config_from_dict(tree), _SCRATCH / str(len(_RUNS)) / "run"
         outcomes = run_threads(
             len(node_of),
             lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder)),

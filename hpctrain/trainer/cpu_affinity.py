@@ -34,8 +34,8 @@ class CpuAffinity:
         if self.bound_cores >= self.available_cores:
             return ""
         return (
-            f"the launcher binds a node's ranks to {self.bound_cores} of {self.available_cores} cores: "
-            "mpirun --bind-to none gives them all"
+            f"the launcher binds a node's ranks to {self.bound_cores} of {self.available_cores} "
+            "cores: mpirun --bind-to none gives them all"
         )
 
 

@@ -70,7 +70,7 @@ def train(
         walltime: The time limit, in seconds or as a text such as "30m", like --walltime.
 
     Raises:
-        HpctrainError: Any error that the command would report; `parse_exit_code` has its exit code.
+        HpctrainError: Any error that the command would report; `exit_code` has its exit code.
     """
     if isinstance(config, LoadedConfig):
         loaded = config

@@ -62,10 +62,8 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
         capacity = torch.cuda.get_device_properties(device).total_memory
         lines[0] += f"; {device} has {format_size(capacity)}"
         if peak_bytes > _NEARLY_FULL * capacity:
-            lines += [
-                f"          that is nearly all. To use less: {'; '.join(suggest_memory_savings(ctx))}"
-            ]
-            return lines
+            savings = "; ".join(suggest_memory_savings(ctx))
+            return [*lines, f"          that is nearly all. To use less: {savings}"]
     saved_bytes = sizes["optimiser"] * (1 - 1 / replica_ranks)
     if (
         ctx.config.has_full_mean_gradient

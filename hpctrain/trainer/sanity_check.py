@@ -43,7 +43,7 @@ def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_sample
                 early_stopping.check_metric_exists(
                     build_eval_metrics(ctx, 0.0, float(correct_B.sum()))
                 )
-        custom_metrics.concat_batches()  # the user's function is not called: it may need more samples
+        custom_metrics.concat_batches()  # the metric function itself may need more samples
 
 
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:

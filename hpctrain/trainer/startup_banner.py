@@ -34,7 +34,7 @@ from hpctrain.units import format_node_hours, format_size
 
 _MAX_CLASS_NAMES = 10
 _MIN_SAMPLES_PER_CLASS = 10
-"""With this many validation samples per class, a class without any is worth a mention."""
+"""The validation samples per class above which a class without any is reported."""
 
 
 def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
@@ -97,6 +97,7 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
 def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity) -> list[str]:
     """Return the lines that describe a run's ranks, data, model, batch and methods. Local."""
     run, data, comm = loaded.run, ctx.data, ctx.comm
+    location, policy = _describe_data_location(run), _describe_batch_policy(run)
     placement = f"{comm.topology.describe()}, {describe_device(ctx.device)}"
     if ctx.device.type == "cpu":
         threads = torch.get_num_threads()
@@ -107,11 +108,11 @@ def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
         f"hpctrain {__version__}  {run.name} ({loaded.source})",
         f"ranks     {placement}",
         f"data      {run.data.kind}: {len(data.train):,} training samples, "
-        f"{len(data.test):,} held out, {format_size(data.nbytes)} per node{_describe_data_location(run)}",
+        f"{len(data.test):,} held out, {format_size(data.nbytes)} per node{location}",
         *([f"columns   {data.columns}"] if data.columns else []),
         f"task      {describe_task(data)}",
         f"model     {run.model.kind}: {ctx.flat.n_params:,} parameters, {run.train.dtype}",
-        f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{_describe_batch_policy(run)}",
+        f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{policy}",
         f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}"
         if ctx.replicas.replica_comm.size > 1
         else "exchange  nothing to exchange: one rank per replica",

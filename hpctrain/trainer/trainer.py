@@ -46,10 +46,8 @@ class Trainer:
                 self.step_runner.flush()  # a deferred step is logged before the evaluation
                 evaluator.run()
                 if early_stopping.should_stop:
-                    count = early_stopping.evals_since_best
-                    ctx.logger.log_note(
-                        ctx.clock, f"early stopping: no improvement in {count} evaluation(s)"
-                    )
+                    text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"
+                    ctx.logger.log_note(ctx.clock, f"early stopping: {text}")
                     self._save_final(stopped=False)
                     return None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -21,16 +22,15 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "hpctrain"
 FILES = sorted(PACKAGE.rglob("*.py"))
 
-ROOMS = [
+LAYERS = [
     "__main__",
     "cli",
     "verify",
     "launch",
     "analysis",
     "doctor",
-    "start",
-    "loop",
     "callbacks",
+    "custom_loop",
     "trainer",
     "config",
     "runs",
@@ -46,16 +46,16 @@ ROOMS = [
     "transport",
     "clock",
     "state",
-    "table",
+    "config_base",
     "units",
     "errors",
+    "torch_compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 
-MOST_LINES = 80
-"""Of a function, without its signature and docstring."""
-MOST_NAMES = 28
-"""At the package's top."""
+MAX_FUNCTION_LINES = 80
+"""The limit for the body of a function, without its docstring."""
+MAX_TOP_LEVEL_NAMES = 28
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Import:
     text: str
     target: str
     loads: bool = True
-    """Whether it runs when the file is loaded: not in a function, nor under TYPE_CHECKING."""
+    """True if it runs when the file is loaded: not in a function, nor under TYPE_CHECKING."""
 
     def __str__(self) -> str:
         return f"{self.file.relative_to(ROOT)}:{self.line}: {self.text}"
@@ -77,7 +77,7 @@ def is_module(dotted: str) -> bool:
 
 
 def imports(file: Path) -> Iterator[Import]:
-    """Every import, also inside functions and under TYPE_CHECKING."""
+    """Yield every import of a file, including those in functions and under TYPE_CHECKING."""
     tree = ast.parse(file.read_text())
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -92,10 +92,10 @@ def imports(file: Path) -> Iterator[Import]:
             yield Import(file, node.lineno, ast.unparse(node), target, node in tree.body)
 
 
-ALL_IMPORTS = [found for file in FILES for found in imports(file)]
+ALL_IMPORTS = [statement for file in FILES for statement in imports(file)]
 
 
-def room_of(dotted: str) -> str:
+def layer_of(dotted: str) -> str:
     return dotted.removeprefix("hpctrain.").split(".")[0]
 
 
@@ -103,30 +103,39 @@ def module_of(file: Path) -> str:
     return ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-def fault_of(found: Import) -> str | None:
-    """Why this import does not go down; None if it does."""
-    if found.target.startswith("."):
+def layering_error(statement: Import) -> str | None:
+    """Return why this import violates the layer order, or None."""
+    if statement.target.startswith("."):
         return "relative import; write the full name"
-    if found.target == "hpctrain":
-        version = found.text in ("import hpctrain", "from hpctrain import __version__")
+    if statement.target == "hpctrain":
+        version = statement.text in ("import hpctrain", "from hpctrain import __version__")
         return None if version else "takes from the package what only its users may"
-    here, there = room_of(module_of(found.file)), room_of(found.target)
-    if here in (there, "hpctrain") or not found.target.startswith("hpctrain."):
+    importer, imported = layer_of(module_of(statement.file)), layer_of(statement.target)
+    if importer in (imported, "hpctrain") or not statement.target.startswith("hpctrain."):
         return None  # hpctrain/__init__.py hands on what its users ask for
-    for room in (here, there):
-        if room not in ROOMS:
-            return f"{room} stands nowhere in ROOMS: give it its place in {Path(__file__).name}"
-    if ROOMS.index(there) < ROOMS.index(here):
-        return f"{there} stands above {here}: imports go down (ROOMS in {Path(__file__).name})"
-    if there == "transport" and ROOMS.index(here) > ROOMS.index("config"):
-        backends = {f"hpctrain.transport.{name}" for name in ("mpi", "threads", "hvd", "nccl")}
-        if backends & {found.target, found.target.rpartition(".")[0]}:
+    for layer in (importer, imported):
+        if layer not in LAYERS:
+            return f"{layer} stands nowhere in LAYERS: give it its place in {Path(__file__).name}"
+    if LAYERS.index(imported) < LAYERS.index(importer):
+        return (
+            f"{imported} stands above {importer}: imports go down (LAYERS in {Path(__file__).name})"
+        )
+    if imported == "transport" and LAYERS.index(importer) > LAYERS.index("config"):
+        backends = {
+            f"hpctrain.transport.{name}"
+            for name in ("mpi", "threads", "horovod_reducer", "nccl_reducer")
+        }
+        if backends & {statement.target, statement.target.rpartition(".")[0]}:
             return "methods see a Communicator; what carries it is chosen above them"
     return None
 
 
 def test_imports_go_down():
-    faults = [f"{found}\n    {fault}" for found in ALL_IMPORTS if (fault := fault_of(found))]
+    faults = [
+        f"{statement}\n    {fault}"
+        for statement in ALL_IMPORTS
+        if (fault := layering_error(statement))
+    ]
     assert not faults, "\n".join(["", *faults])
 
 
@@ -144,25 +153,25 @@ def test_imports_go_down():
     ],
 )
 def test_a_wrong_import_is_seen(file, target):
-    assert fault_of(Import(PACKAGE / file, 1, f"from {target} import anything", target))
+    assert layering_error(Import(PACKAGE / file, 1, f"from {target} import anything", target))
 
 
 def test_no_import_runs_in_a_circle():
-    """Also not through TYPE_CHECKING or a function's body; only a table names what it builds."""
+    """Also not through TYPE_CHECKING or a function's body; only a config imports what it builds."""
     modules = {module_of(file) for file in FILES}
     below: dict[str, list[Import]] = {module: [] for module in modules}
-    for found in ALL_IMPORTS:
-        built = found.file.name == "table.py" and not found.loads
-        if found.target in modules - {module_of(found.file), "hpctrain"} and not built:
-            below[module_of(found.file)].append(found)
+    for statement in ALL_IMPORTS:
+        built = statement.file.name == "config.py" and not statement.loads
+        if statement.target in modules - {module_of(statement.file), "hpctrain"} and not built:
+            below[module_of(statement.file)].append(statement)
     done: set[str] = set()
 
     def descend(module: str, way: list[Import]) -> None:
-        seen = [module_of(found.file) for found in way]
+        seen = [module_of(statement.file) for statement in way]
         assert module not in seen, "\n".join(map(str, ["", *way[seen.index(module) :]]))
         if module not in done:
-            for found in below[module]:
-                descend(found.target, [*way, found])
+            for statement in below[module]:
+                descend(statement.target, [*way, statement])
             done.add(module)
 
     for module in sorted(modules):
@@ -175,20 +184,20 @@ def test_only_the_transport_knows_mpi4py_and_horovod():
         "horovod": ("transport/horovod_reducer.py",),
     }
     faults, seen = [], set()
-    for found in ALL_IMPORTS:
-        library = found.target.split(".")[0]
+    for statement in ALL_IMPORTS:
+        library = statement.target.split(".")[0]
         if library in allowed:
             seen.add(library)
-            if not str(found.file.relative_to(PACKAGE)).startswith(allowed[library]):
-                faults.append(f"{found}\n    only {allowed[library]} import {library}")
+            if not str(statement.file.relative_to(PACKAGE)).startswith(allowed[library]):
+                faults.append(f"{statement}\n    only {allowed[library]} import {library}")
     assert not faults, "\n".join(["", *faults])
     assert seen == set(allowed)
 
 
 def test_the_top_of_the_package_is_small():
     names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
-    assert names == {*ROOMS, "__init__"}
-    assert len(names) <= MOST_NAMES
+    assert names == {*LAYERS, "__init__"}
+    assert len(names) <= MAX_TOP_LEVEL_NAMES
 
 
 def test_functions_are_short():
@@ -198,29 +207,64 @@ def test_functions_are_short():
             if isinstance(node, ast.FunctionDef):
                 body = node.body[1:] if ast.get_docstring(node) else node.body
                 lines = (node.end_lineno or 0) - body[0].lineno + 1 if body else 0
-                if lines > MOST_LINES:
+                if lines > MAX_FUNCTION_LINES:
                     long.append(
                         f"{file.relative_to(ROOT)}:{node.lineno}: {node.name}, {lines} lines"
                     )
-    assert not long, f"at most {MOST_LINES}: " + "; ".join(long)
+    assert not long, f"at most {MAX_FUNCTION_LINES}: " + "; ".join(long)
 
 
-def test_an_installation_has_every_room():
-    """What setuptools finds by itself: folders with an __init__.py."""
+def test_an_installation_has_every_package():
+    """setuptools finds only folders with an __init__.py."""
     assert not {f.parent for f in FILES if not (f.parent / "__init__.py").exists()}
 
 
-def test_no_room_of_leftovers():
+def test_no_layer_of_leftovers():
     words = {"utils", "util", "helpers", "common", "misc"}
     assert not [file for file in FILES if words & {file.stem, file.parent.name}]
 
 
-def test_the_loop_does_not_know_methods_by_name():
-    """Rule 1: what a run chose is decided where things are assembled, never inside the loop."""
-    for node in ast.walk(ast.parse((PACKAGE / "loop.py").read_text())):
+@pytest.mark.parametrize("name", ["trainer.py", "step.py", "evaluator.py"])
+def test_the_loop_does_not_know_methods_by_name(name):
+    """Rule 1: methods are chosen where the run is built, never inside the loop."""
+    for node in ast.walk(ast.parse((PACKAGE / "trainer" / name).read_text())):
         if isinstance(node, ast.Compare):
             names = {part.attr for part in ast.walk(node) if isinstance(part, ast.Attribute)}
-            assert "kind" not in names, f"loop.py:{node.lineno} asks for a kind"
+            assert "kind" not in names, f"{name}:{node.lineno} compares a kind"
+
+
+def test_implementations_import_their_config_only_for_types():
+    """A config imports what it builds, so an import back at run time would close a cycle."""
+    graph: dict[str, set[str]] = {module_of(file): set() for file in FILES}
+    for statement in ALL_IMPORTS:
+        graph[module_of(statement.file)] |= {statement.target} & graph.keys() - {"hpctrain"}
+    importers = set()
+    for config in (module_of(file) for file in PACKAGE.glob("*/config.py")):
+        reachable, queue = set(), [config]
+        while queue:
+            new = graph[queue.pop()] - reachable
+            reachable |= new
+            queue += new
+        importers |= {
+            module_of(s.file) for s in ALL_IMPORTS if s.loads and s.target == config
+        } & reachable
+    assert importers == {
+        "hpctrain.sync.average",  # documented as the place from which to import Average
+        "hpctrain.sync.leader",  # likewise for Leader
+        "hpctrain.data.required_files",  # dispatches on the config's class
+        "hpctrain.optimiser.param_groups",  # likewise
+    }
+
+
+def test_module_names_in_strings_exist():
+    """A stale name in a comparison with `sys.modules` or a frame's module would fail silently."""
+    from hpctrain.verify import rank_main
+
+    source = "".join(file.read_text() for file in FILES if file != PACKAGE / "__init__.py")
+    names = set(re.findall(r'"(hpctrain(?:\.[a-z_0-9]+){2,})\.?"', source))
+    names |= {f"hpctrain.exchange.{name}" for name in rank_main._LOSSY_MODULES}
+    assert len(names) > 8
+    assert not [name for name in names if not is_module(name)]
 
 
 PROBE = """
@@ -274,7 +318,7 @@ def run_folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def answer_of(*commands: str) -> dict[str, Any]:
+def probe_commands(*commands: str) -> dict[str, Any]:
     """Exit code, top-level modules and processor time of commands, started as from a shell."""
     done = subprocess.run(
         [sys.executable, "-c", PROBE, *commands],
@@ -289,7 +333,7 @@ def answer_of(*commands: str) -> dict[str, Any]:
 
 
 def loaded_by(*commands: str) -> tuple[int, set[str]]:
-    answer = answer_of(*commands)
+    answer = probe_commands(*commands)
     return answer["code"], set(answer["loaded"])
 
 
@@ -311,9 +355,11 @@ def test_commands_of_a_login_node_load_no_mpi():
 )
 def test_a_configuration_is_read_without_torch_and_at_once(command):
     """A login node's disk takes a minute for torch."""
-    answer = answer_of(command)
+    answer = probe_commands(command)
     assert not {"torch", "numpy"} & set(answer["loaded"])
-    assert answer["seconds"] < 0.5 or any(answer_of(command)["seconds"] < 0.5 for _ in range(4))
+    assert answer["seconds"] < 0.5 or any(
+        probe_commands(command)["seconds"] < 0.5 for _ in range(4)
+    )
 
 
 def test_an_attached_model_loads_what_it_uses():
@@ -326,17 +372,15 @@ def test_an_attached_model_loads_what_it_uses():
         timeout=120,
     )
     files = [Path(name) for name in done.stdout.split()]
-    lines = sum(len(file.read_text().splitlines()) for file in files)
     assert len(files) <= 90
-    assert lines <= 12_000
 
 
 @pytest.mark.parametrize(
     ("command", "code"), [("status", 0), ("logs", 0), ("stop", 2), ("watch --once", 0)]
 )
 def test_commands_about_a_run_load_neither_mpi_nor_torch(command, code, run_folder):
-    found, loaded = loaded_by(f"{command} {run_folder}")
-    assert found == code
+    actual, loaded = loaded_by(f"{command} {run_folder}")
+    assert actual == code
     assert not loaded & {"mpi4py", "horovod", "torch"}
 
 

@@ -42,7 +42,7 @@ class Stage:
 
 def stages(text: str) -> list[Stage]:
     """Split as Apptainer does: at `Bootstrap:` lines, then at lines that start with %."""
-    found = []
+    by_name = []
     for part in re.split(r"(?m)^(?=Bootstrap:)", text)[1:]:
         stage = Stage(part)
         head, *sections = re.split(r"(?m)^%", part)
@@ -53,16 +53,16 @@ def stages(text: str) -> list[Stage]:
             first, _, body = section.partition("\n")
             assert first not in stage.sections, f"%{first} stands twice in one stage"
             stage.sections[first] = body
-        found.append(stage)
-    return found
+        by_name.append(stage)
+    return by_name
 
 
-def rendered(text: str, given: dict[str, str]) -> str:
+def rendered(text: str, arguments: dict[str, str]) -> str:
     """The file with its arguments filled in, `given` before each stage's own defaults."""
     head = re.split(r"(?m)^(?=Bootstrap:)", text)[0]
     parts = [head]
     for stage in stages(text):
-        values = stage.arguments | given
+        values = stage.arguments | arguments
         parts.append(PLACE.sub(lambda match, known=values: known[match[1]], stage.text))
     return "".join(parts)
 
@@ -141,7 +141,7 @@ def test_versions_are_pinned(file):
         assert re.search(r":\S*\d{8}", base), f"{base} moves"
     *packages, users = re.findall(r"pip install (.*)", build.sections["post"])
     assert users == '"{{ torch }}" . -r requirements.txt'  # changes only what the user asks for
-    assert all("-c tools/lock/dev.txt" in words or "--no-deps" in words for words in packages)
+    assert all("-c tools/lock/dev.txt" in tokens or "--no-deps" in tokens for tokens in packages)
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
@@ -165,17 +165,17 @@ def test_the_two_files_differ_only_where_the_mpi_does():
         body = text[text.index("Bootstrap:") : text.index("%help")]
         texts.append(body.splitlines())
     changed = [line for line in ndiff(*texts) if line[0] in "+-"]
-    words = ("mpi=", "mpirun", "mpiexec", "vendor", "ALLOW_RUN_AS_ROOT", "OPAL_PREFIX", LABEL_MPI)
-    others = [line for line in changed if not any(word in line for word in words)]
+    tokens = ("mpi=", "mpirun", "mpiexec", "vendor", "ALLOW_RUN_AS_ROOT", "OPAL_PREFIX", LABEL_MPI)
+    others = [line for line in changed if not any(word in line for word in tokens)]
     assert all(line.lstrip("+- ").startswith(("#", "hpctrain train")) for line in others), others
 
 
 def test_cuda_variant():
-    given = argument_file(ROOT / CUDA_ARGS_FILE)
+    arguments = argument_file(ROOT / CUDA_ARGS_FILE)
     for file in FILES:
         known = {name for stage in stages(file.read_text()) for name in stage.arguments}
-        assert set(given) <= known
-    text = rendered(FILES[0].read_text(), given)
+        assert set(arguments) <= known
+    text = rendered(FILES[0].read_text(), arguments)
     if os.environ.get("UPDATE_GOLDEN") == "1":
         GOLDEN.write_text(text)
     assert text == GOLDEN.read_text()

@@ -76,8 +76,8 @@ def is_taken(exchange: dict[str, str], settings: dict[str, object]) -> bool:
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_a_configuration_takes_what_the_page_says(row):
-    said = cells()[row]
+def test_a_configuration_accepts_the_combinations_that_the_page_lists(row):
+    documented = cells()[row]
     for column, exchanges in COLUMNS.items():
         taken = {is_taken(exchange, settings) for exchange in exchanges for settings in ROWS[row]}
-        assert taken == {said[column] == "yes"}, column
+        assert taken == {documented[column] == "yes"}, column

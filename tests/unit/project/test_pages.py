@@ -20,11 +20,12 @@ from hpctrain.sync.rule import Rule
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES += [ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md", ROOT / "configs/README.md"]
 FOLDERS = "benchmarks|configs|containers|hpctrain|jobs|studies|tests|tools"
 
 
 def anchors(page: Path) -> set[str]:
-    """What `#...` may name, as GitHub makes it from the headings."""
+    """Return the anchors that GitHub makes from a page's headings."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.S | re.M)
     headings = re.findall(r"^#+ (.+)$", text, re.M)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -50,6 +51,33 @@ def test_what_a_page_names_exists(page):
     assert not missing
 
 
+def test_the_index_of_configurations_lists_every_file():
+    listed = re.findall(r"\]\(([\w-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
+    assert sorted(listed) == sorted(path.name for path in ROOT.glob("configs/*.toml"))
+
+
+def test_the_index_of_benchmarks_lists_those_that_pages_name():
+    pattern, index = r"(benchmarks(?:\.\w+)+)", (ROOT / "benchmarks/README.md").read_text()
+    listed = set(re.findall(f"`{pattern}`", index))
+    named = {name for page in PAGES for name in re.findall(f"-m {pattern}", page.read_text())}
+    assert named <= listed
+    paths = [ROOT.joinpath(*name.split(".")) for name in listed]
+    assert not [path for path in paths if not (path.is_dir() or path.with_suffix(".py").exists())]
+
+
+def test_the_architecture_page_names_existing_files():
+    text = "".join(
+        (ROOT / "docs" / name).read_text() for name in ("architecture.md", "add-a-method.md")
+    )
+    files = set(re.findall(r"`((?!tests/)\w+/[\w/]+\.py)`", text))
+    assert len(files) > 40
+    assert not [
+        file
+        for file in files
+        if not list(ROOT.glob(f"hpctrain/**/{file.removeprefix('hpctrain/')}"))
+    ]
+
+
 def test_all_keys_are_those_of_the_code():
     assert PAGE.read_text() == make_page(config_json_schema()), "run: python tools/keys_page.py"
 
@@ -58,24 +86,24 @@ def test_all_keys_are_those_of_the_code():
     "stating",
     [ExchangeSettings, Exchange, Optimiser, RuleTable, Rule, BatchTable, RegulariserTable, Run],
 )
-def test_what_methods_tell_the_loop_is_in_its_table(stating):
+def test_the_architecture_page_lists_every_attribute_that_methods_declare(stating):
     """All that the base class of a method declares beside functions and TOML keys."""
     page = (ROOT / "docs" / "architecture.md").read_text()
-    told = set()
+    documented = set()
     for facts, by in re.findall(r"^\| (`[^|]+`) \| (`[^|]+`) \|.*\|.*\|$", page, re.M):
         if f"`{stating.__name__}`" in by:
-            told |= set(re.findall(r"`(\w+)`", facts))
+            documented |= set(re.findall(r"`(\w+)`", facts))
     keys = getattr(stating, "model_fields", {})
     declared = {
         name
         for name in {*vars(stating), *vars(stating).get("__annotations__", {})} - {*keys}
         if not name.startswith(("_", "model_")) and not callable(getattr(stating, name, None))
     }
-    assert told == declared
+    assert documented == declared
 
 
 def test_quoted_messages_are_those_of_the_code():
-    """What a person searches for, in docs/something-went-wrong.md, is what hpctrain prints."""
+    """The messages that docs/something-went-wrong.md quotes are those that hpctrain prints."""
     page = (ROOT / "docs" / "something-went-wrong.md").read_text()
     code = "".join(path.read_text() for path in (ROOT / "hpctrain").rglob("*.py"))
     code = re.sub(r'"\s+f?"', "", code)  # texts go over several lines

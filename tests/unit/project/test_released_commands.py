@@ -26,34 +26,34 @@ UCX_TLS = "rc,sm,self"
 """
 
 
-def words_of(line: str) -> list[str]:
+def parse_argv(line: str) -> list[str]:
     """What follows the last `hpctrain`, up to a redirection."""
-    words = shlex.split(line.partition(" > ")[0])
-    return words[len(words) - words[::-1].index("hpctrain") :]
+    argv = shlex.split(line.partition(" > ")[0])
+    return argv[len(argv) - argv[::-1].index("hpctrain") :]
 
 
 AT_ONCE = [
     line
     for line in LINES
-    if {"check", "config", "schema", "status", "submit"} & {*words_of(line)[:1]}
+    if {"check", "config", "schema", "status", "submit"} & {*parse_argv(line)[:1]}
 ]
 """Need neither a launcher nor more than an instant."""
 
 
 @pytest.mark.parametrize("line", LINES)
 def test_command_and_options_are_known(line, capsys):
-    words = words_of(line)
+    argv = parse_argv(line)
     # What follows `--`, or the script of `run --ddp`, is passed on to the script.
-    end = next((n for n, word in enumerate(words) if word in ("--", "train.py")), len(words))
-    assert run_command_line([*words[:end], "--help", *words[end:]]) == 0, capsys.readouterr()
+    end = next((n for n, word in enumerate(argv) if word in ("--", "train.py")), len(argv))
+    assert run_command_line([*argv[:end], "--help", *argv[end:]]) == 0, capsys.readouterr()
     assert "Usage: hpctrain" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("line", (RELEASED / "options.txt").read_text().splitlines())
 def test_no_option_of_a_command_is_gone(line):
-    words, _, options = line.partition(":")
+    argv, _, options = line.partition(":")
     command = typer.main.get_command(app)
-    for word in words.split():
+    for word in argv.split():
         command = command.commands[word]
     known = {name for each in command.params for name in [*each.opts, *each.secondary_opts]}
     assert {*options.split()} <= known
@@ -68,7 +68,7 @@ def test_it_runs(line, tmp_path, monkeypatch, capsys):
     Path("train.py").touch()
     monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))  # no scheduler of this place is asked
-    words = words_of(line)
-    dry = ["--dry-run"] if words[0] == "submit" and "--dry-run" not in words else []
-    assert run_command_line([words[0], *dry, *words[1:]]) == 0, capsys.readouterr()
+    argv = parse_argv(line)
+    dry = ["--dry-run"] if argv[0] == "submit" and "--dry-run" not in argv else []
+    assert run_command_line([argv[0], *dry, *argv[1:]]) == 0, capsys.readouterr()
     assert capsys.readouterr().out

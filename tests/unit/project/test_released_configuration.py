@@ -26,8 +26,8 @@ def choices(node: Schema, root: Schema) -> Iterator[Schema]:
     if "$ref" in node:
         yield from choices(root["$defs"][node["$ref"].rpartition("/")[2]], root)
     elif several := node.get("anyOf") or node.get("oneOf"):
-        for each in several:
-            yield from choices(each, root)
+        for variant in several:
+            yield from choices(variant, root)
     elif "enum" in node:
         yield from ({"const": value} for value in node["enum"])
     else:
@@ -36,18 +36,18 @@ def choices(node: Schema, root: Schema) -> Iterator[Schema]:
 
 def lost(old: Schema, new: Schema, root: Schema, where: str = "") -> list[str]:
     """Keys and values that `old` allows and `new`, a part of `root`, does not."""
-    found = []
+    missing = []
     for was in choices(old, OLD):
         kind = was.get("properties", {}).get("kind")
         present = [now for now in choices(new, root) if kind is None or has_kind(now, kind, root)]
-        each = [lost_from(was, now, root, where) for now in present]
-        found += min(each, key=len, default=[f"{where}.kind = {kind}"])
-    return found
+        variant = [lost_from(was, now, root, where) for now in present]
+        missing += min(variant, key=len, default=[f"{where}.kind = {kind}"])
+    return missing
 
 
 def has_kind(now: Schema, kind: Schema, root: Schema) -> bool:
-    there = now.get("properties", {}).get("kind")
-    return there is not None and not lost(kind, there, root)
+    current = now.get("properties", {}).get("kind")
+    return current is not None and not lost(kind, current, root)
 
 
 def lost_from(was: Schema, now: Schema, root: Schema, where: str) -> list[str]:
@@ -61,14 +61,14 @@ def lost_from(was: Schema, now: Schema, root: Schema, where: str) -> list[str]:
     if "const" in now or not includes(now, was):
         return [f"{where}: {was}"]
     needed = {*now.get("required", [])} - {*was.get("required", [])}
-    found = [f"{where} without {key}" for key in sorted(needed)]
+    missing = [f"{where} without {key}" for key in sorted(needed)]
     for key, node in was.get("properties", {}).items():
         place = f"{where}.{key}".lstrip(".")
-        there = now["properties"].get(key)
-        found += lost(node, there, root, place) if there else [place]
+        current = now["properties"].get(key)
+        missing += lost(node, current, root, place) if current else [place]
     if "items" in was:
-        found += lost(was["items"], now["items"], root, f"{where}[]")
-    return found
+        missing += lost(was["items"], now["items"], root, f"{where}[]")
+    return missing
 
 
 def includes(now: Schema, was: Schema) -> bool:
@@ -107,8 +107,8 @@ def test_a_key_or_value_that_is_gone_would_be_found():
     tables["Leader"]["properties"]["score"]["enum"].remove("probe")
     tables["Quantise"]["properties"]["kind"]["const"] = "round"
     tables["Gpt"]["required"] = ["depth"]
-    found = {text.split(":")[0] for text in lost(OLD, new, new)}
-    assert found == {
+    missing = {text.split(":")[0] for text in lost(OLD, new, new)}
+    assert missing == {
         "model without depth",
         "exchange.kind = {'const'",
         "exchange.density",

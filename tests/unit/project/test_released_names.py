@@ -29,11 +29,11 @@ def test_a_documented_name_can_be_imported(module, names):
     if module in LIBRARIES and find_spec(LIBRARIES[module]) is None:
         assert find_spec(module), f"{module} is gone"
         pytest.skip(f"needs `pip install {LIBRARIES[module]}`")
-    found = importlib.import_module(module)
-    missing = [name for name in names if not hasattr(found, name)]
+    imported = importlib.import_module(module)
+    missing = [name for name in names if not hasattr(imported, name)]
     assert not missing, f"{module} no longer has {', '.join(missing)}"
     parent, _, child = module.rpartition(".")
-    assert not parent or getattr(sys.modules[parent], child) is found, f"{parent} lacks {child}"
+    assert not parent or getattr(sys.modules[parent], child) is imported, f"{parent} lacks {child}"
 
 
 def test_an_old_name_is_not_a_second_copy():

@@ -61,14 +61,14 @@ def test_mpi_of_the_own_environment_is_not_the_site_s(tmp_path):
     assert mpi_detection.find_site_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
 
 
-def test_launcher_without_compiler_is_said(tmp_path):
+def test_launcher_without_compiler_is_reported(tmp_path):
     program(tmp_path / "bin", "mpirun")
     site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "no mpicxx beside it" in note
 
 
-def test_compiler_without_launcher_is_said(tmp_path):
+def test_compiler_without_launcher_is_reported(tmp_path):
     program(tmp_path / "bin", "mpicxx")
     site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
@@ -120,12 +120,12 @@ def test_horovod_is_for_host_memory_where_half_a_toolkit_is_found(tmp_path, caps
 def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
     env = nvcc(tmp_path, f'cat probe.cu > "{tmp_path}/seen"; echo "$@" >> "{tmp_path}/seen"')
     cuda_detection.find_cuda_toolkit("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
-    seen = (tmp_path / "seen").read_text()
-    assert "CUDART_VERSION / 1000 != 12\n" in seen
-    assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in seen
+    calls = (tmp_path / "seen").read_text()
+    assert "CUDART_VERSION / 1000 != 12\n" in calls
+    assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in calls
 
 
-def test_torch_without_cuda_and_a_site_s_choice_ask_no_nvcc(tmp_path):
+def test_torch_without_cuda_and_a_site_s_choice_need_no_nvcc(tmp_path):
     env = nvcc(tmp_path, f'touch "{tmp_path}/asked"')
     assert cuda_detection.choose_gpu_build(None, env) == ("", None)
     assert cuda_detection.choose_gpu_build("13.0", env | {"HOROVOD_GPU": "ROCM"}) == ("", {})
@@ -221,7 +221,7 @@ def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
         ("", "it printed nothing"),
     ],
 )
-def test_the_line_that_says_most(output, line):
+def test_the_most_informative_line_of_a_log_is_chosen(output, line):
     assert steps.find_error_line(output) == line
 
 
@@ -294,12 +294,12 @@ def test_lock_excludes_a_second_run_and_ends_with_the_process(tmp_path, capsys):
         second.communicate()
 
 
-def test_no_compiler_is_said_with_a_remedy(tmp_path):
+def test_no_compiler_is_reported_with_a_remedy(tmp_path):
     with pytest.raises(SetupError, match=r"no C\+\+ compiler found(.|\n)*install g\+\+"):
         steps.check_compiler({"PATH": str(tmp_path)})
 
 
-def test_old_compiler_is_said(tmp_path):
+def test_old_compiler_is_reported(tmp_path):
     program(tmp_path, "c++", "echo unknown option -std=c++17 >&2; exit 1")
     with pytest.raises(SetupError, match=r"does not compile C\+\+17(.|\n)*unknown option"):
         steps.check_compiler({"PATH": str(tmp_path)})
@@ -328,7 +328,6 @@ def test_setup_needs_only_the_standard_library():
 
 def test_horovod_without_pip_is_refused_with_the_remedy(monkeypatch):
     monkeypatch.setattr(horovod_build.importlib.util, "find_spec", lambda name: None)
-    monkeypatch.setattr(steps, "end_on_sigterm", lambda: None)
     with pytest.raises(SetupError, match="has no pip(.|\n)*-m ensurepip") as caught:
         horovod()
     assert caught.value.exit_code == 69
@@ -521,7 +520,7 @@ def test_every_package_of_the_project_is_pinned():
     named = [*project["dependencies"], *chain(*project["optional-dependencies"].values())]
     locks = "\n".join(lock.read_text() for lock in (ROOT / "tools" / "lock").glob("*.txt"))
     pinned = set(re.findall(r"^([\w-]+)==", locks, re.MULTILINE))
-    assert {re.split(r"[<>=;]", one)[0] for one in named} <= pinned
+    assert {re.split(r"[<>=;]", requirement)[0] for requirement in named} <= pinned
 
 
 def test_every_make_target_that_pages_name_exists():

@@ -1,4 +1,4 @@
-"""Which cores a rank has, and what its launcher leaves idle."""
+"""The CPU cores of a rank, and the warning about cores that its launcher leaves idle."""
 
 import os
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ ALL = set(range(8))
 
 
 @pytest.mark.parametrize(
-    ("family", "own", "share", "remark"),
+    ("family", "cores", "share", "warning"),
     [
         ("openmpi", {0}, 1, "binds a node's ranks to 1 of 8 cores: mpirun --bind-to none"),
         ("openmpi", ALL, 4, ""),
@@ -26,29 +26,27 @@ ALL = set(range(8))
         ("none", {0}, 1, ""),
     ],
 )
-def test_idle_cores_are_told(family, own, share, remark, monkeypatch):
-    """Of two ranks that share what they may use."""
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: own if pid == 0 else ALL)
+def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
+    """Two ranks share the cores to which they are bound."""
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: cores if pid == 0 else ALL)
     monkeypatch.setattr(
         cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family=family)
     )
-    for found in run_threads(2, find_cpu_affinity):
-        assert found.rank_cores == share
-        assert remark in found.warning
-        assert bool(found.warning) == bool(remark)
+    for affinity in run_threads(2, find_cpu_affinity):
+        assert affinity.rank_cores == share
+        assert warning in affinity.warning
+        assert bool(affinity.warning) == bool(warning)
 
 
 ENTRY_POINTS = {
     "attach": hpctrain.attach,
-    "reconcile": lambda *given, comm: hpctrain.reconcile(*given, Average(), comm=comm),
-    "track and the callbacks": lambda *given, comm: get_or_create_handle(
-        *given, comm, lambda: False
-    ),
+    "reconcile": lambda *args, comm: hpctrain.reconcile(*args, Average(), comm=comm),
+    "track and the callbacks": lambda *args, comm: get_or_create_handle(*args, comm, lambda: False),
 }
 
 
 @pytest.mark.parametrize("name", ENTRY_POINTS)
-def test_a_custom_loop_hears_once_of_idle_cores(name, monkeypatch, capsys):
+def test_a_custom_loop_warns_once_of_idle_cores(name, monkeypatch, capsys):
     def rank_program(comm):
         model = torch.nn.Linear(2, 1)
         ENTRY_POINTS[name](model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm).join()
@@ -63,7 +61,9 @@ def test_a_custom_loop_hears_once_of_idle_cores(name, monkeypatch, capsys):
 
 def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
-    (found,) = run_threads(1, find_cpu_affinity)
-    table = ImageFolder(train="x")
-    assert table.with_default_workers(found.loader_workers).workers == 7
-    assert ImageFolder(train="x", workers=3).with_default_workers(found.loader_workers).workers == 3
+    (affinity,) = run_threads(1, find_cpu_affinity)
+    config = ImageFolder(train="x")
+    assert config.with_default_workers(affinity.loader_workers).workers == 7
+    assert (
+        ImageFolder(train="x", workers=3).with_default_workers(affinity.loader_workers).workers == 3
+    )

@@ -1,4 +1,4 @@
-"""Metrics of one's own, the best model, and a run that ends when nothing gets better."""
+"""Custom validation metrics, keeping the best model, and early stopping."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def scores(outputs, targets):
     return {"worst": worst, "order": (outputs[1:, 0] - outputs[:-1, 0]).sum().item()}
 
 
-class Said(NamedTuple):
+class Prediction(NamedTuple):
     tags: torch.Tensor
     slopes: torch.Tensor
 
@@ -38,7 +38,7 @@ class Tagger(nn.Linear):
     def predict(self, inputs, targets):
         inputs = inputs.clone().requires_grad_()
         tags = self(inputs)
-        return Said(tags, torch.autograd.grad(tags.sum(), inputs)[0])
+        return Prediction(tags, torch.autograd.grad(tags.sum(), inputs)[0])
 
 
 def padded(items):
@@ -54,13 +54,19 @@ def tagged(outputs, targets):
 
 @pytest.fixture(autouse=True)
 def module(monkeypatch):
-    made = types.ModuleType("users")
-    made.scores, made.text = scores, lambda outputs, targets: "good"
-    made.tagger, made.padded_length, made.tagged = lambda spec: Tagger(2, 3), padded, tagged
-    made.filled = lambda items: tuple(part.clamp(min=0) for part in padded(items))
-    made.rows = lambda: [(torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)]
-    made.endless = lambda outputs, targets: {"endless": float("inf")}
-    monkeypatch.setitem(sys.modules, "users", made)
+    user_module = types.ModuleType("users")
+    user_module.scores, user_module.text = scores, lambda outputs, targets: "good"
+    user_module.tagger, user_module.padded, user_module.tagged = (
+        lambda spec: Tagger(2, 3),
+        padded,
+        tagged,
+    )
+    user_module.filled = lambda items: tuple(part.clamp(min=0) for part in padded(items))
+    user_module.rows = lambda: [
+        (torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)
+    ]
+    user_module.endless = lambda outputs, targets: {"endless": float("inf")}
+    monkeypatch.setitem(sys.modules, "users", user_module)
 
 
 def train(folder, ranks=1, steps=40, resume="never", lr=0.2, tables=None, **evaluate):
@@ -85,10 +91,10 @@ def test_metrics_do_not_depend_on_the_number_of_ranks(tmp_path, monkeypatch):
     beats = []
     monkeypatch.setattr(Watchdog, "mark_progress", lambda self, *place: beats.append(place))
     keys = {"metrics": "users:scores", "batch": 100}
-    found = [train(tmp_path / str(n), n, 10, **keys)[0].results for n in (1, 3)]
+    metrics = [train(tmp_path / str(n), n, 10, **keys)[0].results for n in (1, 3)]
     assert beats.count((10, "evaluate")) == 4 + 3 * 2, "each batch is read once"
-    assert set(found[0]) == {"loss", "accuracy", "worst", "order"}
-    assert found[1] == pytest.approx(found[0], rel=1e-9)
+    assert set(metrics[0]) == {"loss", "accuracy", "worst", "order"}
+    assert metrics[1] == pytest.approx(metrics[0], rel=1e-9)
 
 
 def test_metrics_take_what_a_model_predicts(tmp_path):
@@ -99,70 +105,74 @@ def test_metrics_take_what_a_model_predicts(tmp_path):
         "train": {"steps": 1, "device": "cpu", "precision": "bfloat16"},
     }  # fmt: skip
     keys = {"tables": tables, "metrics": "users:tagged", "batch": 2}
-    found = [train(tmp_path / str(n), n, lr=1e-9, **keys)[0].results for n in (1, 2)]
-    assert found[1] == pytest.approx(found[0], rel=1e-2)
-    assert found[0]["slope"] > 0
+    metrics = [train(tmp_path / str(n), n, lr=1e-9, **keys)[0].results for n in (1, 2)]
+    assert metrics[1] == pytest.approx(metrics[0], rel=1e-2)
+    assert metrics[0]["slope"] > 0
     tables["data"] = data | {"n_outputs": 3, "collate": "users:filled"}
     with pytest.raises(RankError, match="differs in length between batches; give it a method"):
         train(tmp_path / "unequal", 1, **keys)
 
 
-def test_the_best_model_is_kept_and_remembered(tmp_path):
-    whole, told = train(tmp_path / "whole", 2, 40, lr=1.5, keep_best="loss")
-    best = min(told, key=lambda line: line["loss"])
-    assert (told[-1]["best"], told[-1]["best_step"]) == (best["loss"], best["step"])
+def test_the_best_model_is_kept_across_a_resume(tmp_path):
+    uninterrupted, rows = train(tmp_path / "whole", 2, 40, lr=1.5, keep_best="loss")
+    best = min(rows, key=lambda line: line["loss"])
+    assert (rows[-1]["best"], rows[-1]["best_step"]) == (best["loss"], best["step"])
     train(tmp_path / "parts", 2, 20, lr=1.5, keep_best="loss")
     _, again = train(tmp_path / "parts", 2, 40, resume="auto", lr=1.5, keep_best="loss")
     keys = ("step", "loss", "best", "best_step", "since_best")
     assert [[line[key] for key in keys] for line in again if line["step"] > 20] == [
-        [line[key] for key in keys] for line in told if line["step"] > 20
+        [line[key] for key in keys] for line in rows if line["step"] > 20
     ]
-    kept = [load_file(tmp_path / run / "best.safetensors") for run in ("whole", "parts")]
-    assert all(torch.equal(kept[0][name], kept[1][name]) for name in kept[0])
-    last = load_file(whole.folder / "model.safetensors")
-    assert kept[0].keys() == last.keys()
-    same = all(torch.equal(kept[0][name], last[name]) for name in last)
+    best_weights = [load_file(tmp_path / run / "best.safetensors") for run in ("whole", "parts")]
+    assert all(
+        torch.equal(best_weights[0][name], best_weights[1][name]) for name in best_weights[0]
+    )
+    last = load_file(uninterrupted.folder / "model.safetensors")
+    assert best_weights[0].keys() == last.keys()
+    same = all(torch.equal(best_weights[0][name], last[name]) for name in last)
     assert same == (best["step"] == 40)
 
 
 def test_what_is_not_finite_is_recorded_and_never_the_best(tmp_path):
-    outcome, told = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="endless")
+    outcome, rows = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="endless")
     assert outcome.results["endless"] == float("inf")
-    assert {line["metrics"]["endless"] for line in told} == {None}
-    assert {line["non_finite"]["metrics.endless"] for line in told} == {"inf"}
+    assert {line["metrics"]["endless"] for line in rows} == {None}
+    assert {line["non_finite"]["metrics.endless"] for line in rows} == {"inf"}
     assert not (outcome.folder / "best.safetensors").exists()
 
 
 def test_a_run_ends_when_its_patience_is_over(tmp_path):
     replicas = {"exchange": {"kind": "none"}, "sync": [{"kind": "average"}]}
     keys = {"lr": 1e-12, "tables": replicas, "keep_best": "accuracy", "patience": 3}
-    outcome, told = train(tmp_path / "run", 2, 400, **keys)
-    assert (outcome.complete, outcome.step) == (True, told[0]["step"] + 15)
-    assert told[-1]["since_best"] == 3
-    assert [line["replica_loss_min"] is None for line in told] == [True] * 3 + [False]
+    outcome, rows = train(tmp_path / "run", 2, 400, **keys)
+    assert (outcome.complete, outcome.step) == (True, rows[0]["step"] + 15)
+    assert rows[-1]["since_best"] == 3
+    assert [line["replica_loss_min"] is None for line in rows] == [True] * 3 + [False]
     assert (outcome.folder / "model.safetensors").exists()
-    again, told = train(tmp_path / "run", 1, 400, "auto", **keys)
-    assert (again.complete, again.step, told[-1]["since_best"]) == (True, outcome.step, 3)
+    again, rows = train(tmp_path / "run", 1, 400, "auto", **keys)
+    assert (again.complete, again.step, rows[-1]["since_best"]) == (True, outcome.step, 3)
 
 
 def test_a_best_model_that_a_killed_run_did_not_write_is_written_by_the_next_start(tmp_path):
-    outcome, told = train(tmp_path / "run", 1, 10, keep_best="loss")
-    assert told[-1]["best_step"] == 10
+    outcome, rows = train(tmp_path / "run", 1, 10, keep_best="loss")
+    assert rows[-1]["best_step"] == 10
     expected = load_file(outcome.folder / "best.safetensors")
     (outcome.folder / "best.safetensors").unlink()
     status = outcome.folder / "status.json"
     status.write_text(status.read_text().replace('"complete"', '"running"'))
     train(tmp_path / "run", 1, 10, "auto", keep_best="loss")
-    found = load_file(outcome.folder / "best.safetensors")
-    assert all(torch.equal(found[name], expected[name]) for name in expected)
+    metrics = load_file(outcome.folder / "best.safetensors")
+    assert all(torch.equal(metrics[name], expected[name]) for name in expected)
 
 
 def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
     train(tmp_path / "run", 1, 20, lr=0.001, keep_best="accuracy")
-    _, told = train(tmp_path / "run", 1, 40, "auto", lr=0.001, keep_best="loss")
-    assert (told[-1]["best"], told[-1]["best_step"]) == (told[-1]["loss"], 40)
-    kept, last = (load_file(tmp_path / "run" / f"{name}.safetensors") for name in ("best", "model"))
-    assert all(torch.equal(kept[name], last[name]) for name in last)
+    _, rows = train(tmp_path / "run", 1, 40, "auto", lr=0.001, keep_best="loss")
+    assert (rows[-1]["best"], rows[-1]["best_step"]) == (rows[-1]["loss"], 40)
+    best_weights, last = (
+        load_file(tmp_path / "run" / f"{name}.safetensors") for name in ("best", "model")
+    )
+    assert all(torch.equal(best_weights[name], last[name]) for name in last)
 
 
 @pytest.mark.parametrize(
@@ -172,13 +182,13 @@ def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
         ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
     ],
 )
-def test_a_slip_is_named_before_the_first_step(evaluate, message, tmp_path):
+def test_a_mistake_is_named_before_the_first_step(evaluate, message, tmp_path):
     with pytest.raises(RankError, match=message):
         train(tmp_path / "run", 1, 5, **evaluate)
     assert not lines(tmp_path / "run")
 
 
-def test_metrics_are_names_and_numbers_and_a_slip_at_the_end_costs_no_step(tmp_path):
+def test_metrics_are_names_and_numbers_and_a_mistake_at_the_end_costs_no_step(tmp_path):
     with pytest.raises(RankError, match="returned str; it must return a dictionary"):
         train(tmp_path / "run", 1, 5, metrics="users:text")
     outcome, _ = train(tmp_path / "run", 1, 5, "auto", metrics="users:scores")

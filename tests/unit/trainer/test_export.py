@@ -98,8 +98,8 @@ def test_any_number_of_ranks_measures_a_run_whose_settings_are_for_two(
     monkeypatch.setattr("hpctrain.trainer.entrypoint.call_on_all_ranks", three)
     capsys.readouterr()
     assert run_command_line(["evaluate", str(run), "--json"]) == 0
-    found = json.loads(capsys.readouterr().out)["results"]
-    assert found["loss"] == pytest.approx(first.results["loss"], rel=1e-6)
+    evaluation = json.loads(capsys.readouterr().out)["results"]
+    assert evaluation["loss"] == pytest.approx(first.results["loss"], rel=1e-6)
 
 
 def test_a_run_starts_from_the_model_of_another(tmp_path, capsys, monkeypatch):
@@ -142,7 +142,7 @@ def test_weights_that_do_not_fit_are_refused(tmp_path, content, wrong):
         load_initial_weights(nn.Linear(2, 2), path)
 
 
-def test_what_is_new_and_what_is_left_over_is_said(tmp_path):
+def test_missing_and_unexpected_weights_are_reported(tmp_path):
     torch.save({"weight": torch.ones(2, 2), "old": torch.ones(1)}, tmp_path / "w.pt")
     text = load_initial_weights(module := nn.Linear(2, 2), tmp_path / "w.pt")
     assert text.endswith("1 of 2 tensors; new: bias; not used: old")
@@ -157,13 +157,13 @@ def test_a_wrapped_model_starts_from_its_own_weights(tmp_path, wrapper):
     assert load_initial_weights(module, tmp_path / "w.pt").endswith("2 of 2 tensors")
 
 
-def test_a_disk_without_room_for_it_does_not_fail_a_complete_run(tmp_path, monkeypatch, capsys):
+def test_a_full_disk_at_the_export_does_not_fail_a_complete_run(tmp_path, monkeypatch, capsys):
     written = safetensors.torch.save_file
 
-    def save_file(tensors, path, *more):
+    def save_file(tensors, path, *kwargs):
         if path.name.startswith("model"):
             raise SafetensorError("I/O error: No space left on device (os error 28)")
-        written(tensors, path, *more)
+        written(tensors, path, *kwargs)
 
     monkeypatch.setattr(snapshot, "save_file", save_file)
     tree = MLP | {"train": {"steps": 2}, "record": {"progress": "plain"}}

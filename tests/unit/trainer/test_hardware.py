@@ -1,4 +1,4 @@
-"""Which device a rank takes, however the scheduler shows it its GPUs, and when that is refused."""
+"""The choice of each rank's device and threads, and the numerical settings of GPUs."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def devices(monkeypatch):
     """`devices("auto", seen)`: what each rank takes that is shown the GPUs `seen[rank]`."""
 
     def _devices(wanted: str, seen, node_of=None, *, share: bool = False) -> list[str]:
-        here = threading.local()
-        monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(seen[here.rank]))
+        rank_state = threading.local()
+        monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(seen[rank_state.rank]))
         monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
 
         def rank_program(comm):
-            here.rank = comm.rank
+            rank_state.rank = comm.rank
             return str(choose_device(wanted, comm, share=share))
 
         return run_threads(len(seen), rank_program, node_of=node_of)
@@ -57,7 +57,7 @@ def test_intel_gpus_are_refused_with_what_trains_on_the_processors(devices, monk
         devices("auto", [(), ()])
 
 
-def test_gpus_that_torch_does_not_see_are_told(devices, monkeypatch, capsys):
+def test_gpus_that_torch_does_not_see_are_reported(devices, monkeypatch, capsys):
     monkeypatch.setattr(gpu_assignment, "list_gpu_device_files", lambda: ["nvidia0", "nvidia1"])
     assert devices("auto", [(), ()]) == ["cpu", "cpu"]
     assert capsys.readouterr().err.count("node0 has GPUs (nvidia0, nvidia1), and torch") == 1
@@ -93,7 +93,7 @@ def test_cuda_without_gpus_is_refused(devices):
         devices("cuda", [()])
 
 
-def test_ranks_share_gpus_only_where_they_are_told_to(devices):
+def test_ranks_share_gpus_only_if_configured(devices):
     assert devices("auto", [ALL[:2]] * 3, share=True) == ["cuda:0", "cuda:1", "cuda:0"]
     with pytest.raises(RankError, match="rank 1 on node0 finds none"):
         devices("auto", [ALL[:1], ()], share=True)
@@ -117,15 +117,15 @@ def test_a_gpu_is_known_by_what_it_is(monkeypatch, variables, uuids, names):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: len(uuids))
-    found = [
+    identities = [
         SimpleNamespace() if uuid is None else SimpleNamespace(uuid=uuid, name=uuid)
         for uuid in uuids
     ]
-    monkeypatch.setattr(torch.cuda, "get_device_properties", found.__getitem__)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", identities.__getitem__)
     assert gpu_assignment.visible_gpu_ids() == names
 
 
-def test_a_torch_without_uuids_asks_the_driver(monkeypatch):
+def test_a_torch_without_uuids_queries_the_driver(monkeypatch):
     """Each rank sees its own GPU as number 0, by a device group."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
@@ -155,17 +155,19 @@ def test_a_rank_takes_the_gpu_beside_its_cores():
 
 def test_ranks_choose_by_the_cores_that_they_are_bound_to(monkeypatch):
     """As on Frontier, the first GPU is not plugged in beside the first cores."""
-    here = threading.local()
+    rank_state = threading.local()
     monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(ALL))
     monkeypatch.setattr(
         gpu_assignment, "cores_near_gpu", [[6, 7], [2, 3], [0, 1], [4, 5]].__getitem__
     )
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {2 * here.rank, 2 * here.rank + 1})
+    monkeypatch.setattr(
+        os, "sched_getaffinity", lambda pid: {2 * rank_state.rank, 2 * rank_state.rank + 1}
+    )
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
 
     def rank_program(comm):
-        here.rank = comm.rank
+        rank_state.rank = comm.rank
         return choose_device("cuda", comm).index
 
     assert run_threads(4, rank_program) == [2, 1, 3, 0]
@@ -197,11 +199,11 @@ def test_idle_gpus_are_named(monkeypatch):
 
 @pytest.mark.parametrize("names", [("H200", "H200"), ("H200", "A100")])
 def test_random_numbers_need_gpus_of_one_model(monkeypatch, names):
-    here = threading.local()
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: names[here.rank])
+    rank_state = threading.local()
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: names[rank_state.rank])
 
     def rank_program(comm):
-        here.rank = comm.rank
+        rank_state.rank = comm.rank
         check_same_gpu_model(comm, torch.device("cuda", 0), "noise")
 
     if len(set(names)) == 1:
@@ -213,7 +215,7 @@ def test_random_numbers_need_gpus_of_one_model(monkeypatch, names):
     assert "A100, H200" in str(refused.value)
 
 
-def test_a_run_on_a_gpu_is_told_what_it_leaves_unused(monkeypatch):
+def test_a_run_on_a_gpu_lists_unused_speedups(monkeypatch):
     capability = [(7, 0)]
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability[0])
     plain, gpu = Train(steps=1), torch.device("cuda", 0)
@@ -236,13 +238,13 @@ def test_a_run_on_a_gpu_is_told_what_it_leaves_unused(monkeypatch):
     ],
 )
 def test_ranks_share_the_cores_that_several_may_use(monkeypatch, cores, threads):
-    here = threading.local()
+    rank_state = threading.local()
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(cores[here.rank]))
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(cores[rank_state.rank]))
     monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
 
     def rank_program(comm):
-        here.rank = comm.rank
+        rank_state.rank = comm.rank
         return set_thread_count(None, comm)
 
     assert run_threads(len(cores), rank_program) == threads
@@ -277,15 +279,15 @@ def test_a_script_may_set_fp32_precision(where, value, precision):
     chosen = {"everywhere": backends, "matmul": operations[0], "conv": operations[1]}[where]
     default, chosen.fp32_precision = chosen.fp32_precision, value
     try:
-        before = [one.fp32_precision for one in operations]
+        before = [operation.fp32_precision for operation in operations]
         train = Train(steps=1, precision=precision, device="cuda")
         with apply_numeric_settings(train, torch.device("cpu"), fixed_shapes=False):
             wanted = "ieee" if precision == "float32" else "tf32"
-            assert [one.fp32_precision for one in operations] == [wanted] * 3
+            assert [operation.fp32_precision for operation in operations] == [wanted] * 3
             assert (
                 backends.cuda.matmul.allow_tf32 == backends.cudnn.allow_tf32 == (wanted == "tf32")
             )
-        assert [one.fp32_precision for one in operations] == before
+        assert [operation.fp32_precision for operation in operations] == before
     finally:
         chosen.fp32_precision = default
         backends.cudnn.allow_tf32 = True
@@ -316,11 +318,11 @@ def test_cards_of_intel_are_seen_without_a_torch_for_them(tmp_path):
     assert gpu_assignment.list_gpu_device_files(tmp_path) == ["dri/renderD129"]
 
 
-def test_a_run_beside_them_says_that_it_trains_on_the_processors(devices, monkeypatch, capsys):
+def test_a_run_on_a_node_with_intel_gpus_reports_that_it_uses_cpus(devices, monkeypatch, capsys):
     monkeypatch.setattr(gpu_assignment, "list_gpu_device_files", lambda: ["dri/renderD129"])
     assert devices("auto", [(), ()]) == ["cpu", "cpu"]
-    said = capsys.readouterr().err
-    assert said.count("training on processors: node0 has Intel GPUs") == 1
+    output = capsys.readouterr().err
+    assert output.count("training on processors: node0 has Intel GPUs") == 1
 
 
 def test_a_checkpoint_on_cpus_does_not_start_the_gpu(monkeypatch):

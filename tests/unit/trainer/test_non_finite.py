@@ -70,23 +70,23 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
 
 
 @pytest.mark.parametrize(("ranks", "tables"), CASES.values(), ids=CASES)
-def test_the_step_is_refused_and_the_run_goes_on_from_its_checkpoint(
+def test_the_step_is_refused_and_the_run_resumes_from_its_checkpoint(
     ranks, tables, tmp_path, monkeypatch
 ):
-    whole = train(tmp_path / "whole", ranks, **tables)
+    uninterrupted = train(tmp_path / "whole", ranks, **tables)
     with monkeypatch.context() as patch:
         patch.setattr(f"{__name__}.SPOILED", {4})
         with pytest.raises(RankError, match="a gradient of step 4 is inf or NaN"):
             train(tmp_path / "run", ranks, **tables)
-    assert train(tmp_path / "run", ranks, "auto", **tables) == whole
+    assert train(tmp_path / "run", ranks, "auto", **tables) == uninterrupted
 
 
-def test_a_replica_leaves_it_out_and_a_leader_mends_it(tmp_path, monkeypatch):
+def test_a_replica_skips_the_update_and_a_leader_restores_it(tmp_path, monkeypatch):
     monkeypatch.setattr(f"{__name__}.SPOILED", {4})
     train(tmp_path / "run", 2, exchange={"kind": "none"}, sync=[{"kind": "leader", "every": 3}])
     model = load_file(tmp_path / "run" / "model.safetensors")
     assert all(values.isfinite().all() for values in model.values())
-    assert any("leave out updates" in note["text"] for note in lines(tmp_path / "run", "note"))
+    assert any("skip updates" in note["text"] for note in lines(tmp_path / "run", "note"))
 
 
 def overflowing(spec: Any) -> nn.Module:
@@ -101,7 +101,7 @@ def overflowing(spec: Any) -> nn.Module:
     return nn.Sequential(nn.Flatten(), norm, Mlp(widths=[24]).build(spec))
 
 
-def test_running_statistics_of_a_step_that_is_left_out_are_those_before_it(tmp_path, monkeypatch):
+def test_running_statistics_of_a_step_that_is_skipped_are_those_before_it(tmp_path, monkeypatch):
     monkeypatch.setattr(f"{__name__}.SPOILED", {8})
     rule = {"kind": "leader", "every": 3, "buffers": "own"}
     model = {"kind": f"{__name__}:overflowing"}
@@ -110,7 +110,7 @@ def test_running_statistics_of_a_step_that_is_left_out_are_those_before_it(tmp_p
     assert all(values.isfinite().all() for values in saved.values())
 
 
-def test_replicas_that_nothing_mends_end_after_the_save_under_way(tmp_path, monkeypatch):
+def test_replicas_that_nothing_restores_end_after_the_pending_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(f"{__name__}.SPOILED", {4})
     tables = {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 3}]}
     with pytest.raises(RankError, match="a gradient of an update up to step 8 was inf or NaN"):

@@ -48,7 +48,7 @@ def start(*arguments: str) -> subprocess.Popen:
         (signal.SIGINT, signals.INT),
     ],
 )
-def test_a_signal_asks(number, code):
+def test_a_signal_requests_a_stop(number, code):
     child = start()
     child.send_signal(number)
     out, errors = child.communicate(timeout=30)
@@ -60,10 +60,10 @@ def test_a_signal_before_training_is_remembered():
     program = """
 import os, signal, sys
 import hpctrain.trainer.stop_request as signals
-signals.note_early_signals()
+signals.catch_early_sigusr1()
 os.kill(os.getpid(), signal.SIGUSR1)
 with signals.StopRequest() as stop:
-    print(signals.describe(stop.poll(0.0)))
+    print(signals.describe_stop_reason(stop.poll(0.0)))
 os.kill(os.getpid(), signal.SIGUSR1)
 print("alive")
 """
@@ -119,7 +119,7 @@ def test_outside_of_the_main_thread_the_rest_still_works(tmp_path):
 
     def rank_main():
         with StopRequest(stop_file=tmp_path / "STOP") as stop:
-            codes.append(polled_until_asked(stop))
+            codes.append(poll_until_stop(stop))
 
     thread = threading.Thread(target=rank_main)
     thread.start()
@@ -183,12 +183,14 @@ def test_the_earlier_of_walltime_and_slurm_counts():
 
 
 @pytest.mark.parametrize(
-    ("said", "seconds"),
+    ("squeue_output", "seconds"),
     [("59:30\n", 3570), ("2:00:00", 7200), ("1-00:00:05", 86405), ("INVALID", None), ("", None)],
 )
-def test_a_job_that_was_given_more_time_uses_it(tmp_path, monkeypatch, said, seconds):
-    """SLURM is asked once before each end; what it said at the start counts where it is silent."""
-    (tmp_path / "squeue").write_text(f"#!/bin/sh\necho $* >>{tmp_path}/asked\nprintf '{said}'\n")
+def test_a_job_that_was_given_more_time_uses_it(tmp_path, monkeypatch, squeue_output, seconds):
+    """SLURM is asked once before each end; without an answer the earlier end stays valid."""
+    (tmp_path / "squeue").write_text(
+        f"#!/bin/sh\necho $* >>{tmp_path}/asked\nprintf '{squeue_output}'\n"
+    )
     (tmp_path / "squeue").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     clock, environment = Clock(), {"SLURM_JOB_ID": "12", "SLURM_JOB_END_TIME": "5000"}
@@ -198,7 +200,7 @@ def test_a_job_that_was_given_more_time_uses_it(tmp_path, monkeypatch, said, sec
     stop._last_poll_s = None
     assert stop.poll(10.0) == signals.NONE
     for thread in threading.enumerate():
-        if thread.name == "ask SLURM":
+        if thread.name == "query SLURM":
             thread.join(30)
     stop._last_poll_s = None
     clock.now = 4950.0
@@ -212,7 +214,7 @@ def test_walltime_must_be_positive():
         StopRequest(-1.0)
 
 
-def polled_until_asked(stop: StopRequest) -> int:
+def poll_until_stop(stop: StopRequest) -> int:
     until = time.monotonic() + 30
     while not (code := stop.poll(0.0)):
         assert time.monotonic() < until
@@ -220,7 +222,7 @@ def polled_until_asked(stop: StopRequest) -> int:
     return code
 
 
-def test_a_slow_look_at_the_stop_file_keeps_no_step_waiting(tmp_path, monkeypatch):
+def test_a_slow_stat_of_the_stop_file_keeps_no_step_waiting(tmp_path, monkeypatch):
     looking, answer = threading.Event(), threading.Event()
 
     def exists(path):
@@ -232,7 +234,7 @@ def test_a_slow_look_at_the_stop_file_keeps_no_step_waiting(tmp_path, monkeypatc
         assert looking.wait(30)
         assert stop.poll(0.0) == signals.NONE
         answer.set()
-        assert polled_until_asked(stop) == signals.STOP_FILE
+        assert poll_until_stop(stop) == signals.STOP_FILE
 
 
 def test_process_start_lies_in_the_past_but_after_boot():

@@ -34,9 +34,9 @@ def test_one_rank_is_enough_and_a_checkpoint_knows(told):
                 flat.module[name](torch.zeros(1, 2)).sum().backward()  # a gradient of zeros
             all_somewhere = False
             if told:
-                said = np.array([unreached.all_used_locally], float)
-                comm.allreduce(said)
-                all_somewhere = bool(said[0])
+                messages = np.array([unreached.all_used_locally], float)
+                comm.allreduce(messages)
+                all_somewhere = bool(messages[0])
             unreached.allreduce_flags(all_somewhere)
             left.append((unreached.positions, unreached.names))
             if len(left) == 3:
@@ -103,8 +103,8 @@ def trained(tree: dict[str, Any], folder: Any, ranks: int = 2, steps: int = STEP
         ) as trainer:
             trainer.train()
             module = trainer.ctx.flat.module
-            found: dict[str, Any] = {n: p.detach().clone() for n, p in module.named_parameters()}
-            return found | {"before": module.before}
+            weights: dict[str, Any] = {n: p.detach().clone() for n, p in module.named_parameters()}
+            return weights | {"before": module.before}
 
     return run_threads(ranks, body, node_of=range(ranks))[0]
 
@@ -169,10 +169,10 @@ def test_a_parameter_reached_now_and_then_moves_as_in_one_process(
     optimiser, exchange, make, tmp_path
 ):
     tree = {"optimiser": optimiser, "exchange": exchange}
-    found = trained(tree, tmp_path / "run")
+    weights = trained(tree, tmp_path / "run")
     expected = in_one_process(make, tree | {"exchange": {"kind": "dense"}})
     for name, values in expected.items():
-        torch.testing.assert_close(found[name], values.detach(), rtol=1e-4, atol=2e-5, msg=name)
+        torch.testing.assert_close(weights[name], values.detach(), rtol=1e-4, atol=2e-5, msg=name)
 
 
 @pytest.mark.parametrize(
@@ -210,8 +210,8 @@ def test_between_two_losses_nothing_of_it_moves(exchange, optimiser, tmp_path):
         {"exchange": TOPK, "optimiser": ADAMW},
     ],
 )
-def test_a_run_that_was_stopped_between_two_of_its_losses_goes_on(tree, tmp_path):
-    whole = trained(tree, tmp_path / "whole", 2, 11)
+def test_a_run_that_was_stopped_between_two_of_its_losses_resumes(tree, tmp_path):
+    uninterrupted = trained(tree, tmp_path / "whole", 2, 11)
     trained(tree, tmp_path / "parts", 2, 7)
     parts = trained(tree, tmp_path / "parts", 2, 11)
-    assert all(torch.equal(parts[n], value) for n, value in whole.items() if n != "before")
+    assert all(torch.equal(parts[n], value) for n, value in uninterrupted.items() if n != "before")

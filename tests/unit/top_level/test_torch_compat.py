@@ -1,0 +1,214 @@
+"""Each private name of torch that hpctrain uses still behaves as `torch_compat` describes it."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+import traceback
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+from torch import distributed as dist
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
+from torch.utils.data import DataLoader, get_worker_info
+
+from hpctrain import torch_compat as compat
+
+PACKAGE = Path(compat.__file__).parent
+
+
+def current_frames():
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
+
+
+def test_the_backward_pass_can_be_observed():
+    weight, events = torch.ones(2, requires_grad=True), []
+    loss = weight.square().sum()
+
+    def hook(gradient):
+        roots = [compat.backward_roots(frame) for frame in current_frames()]
+        ((root,),) = [tensors for tensors in roots if tensors is not None]
+        events.extend([root is loss, compat.current_autograd_node().variable is weight])
+        events.append(isinstance(compat.backward_pass_id(), int))
+        compat.queue_backward_callback(lambda: events.append(weight.grad.tolist()))
+
+    weight.register_hook(hook)
+    loss.backward()
+    assert events == [True, True, True, [2.0, 2.0]]
+    assert (compat.backward_pass_id(), compat.current_autograd_node()) == (None, None)
+
+
+def test_autograd_nodes_reveal_their_reduction_and_divisor():
+    values = torch.ones(3, 3, requires_grad=True)
+    for reduction in ("sum", "mean"):
+        loss = nn.functional.cross_entropy(values, torch.arange(3), reduction=reduction)
+        assert compat.is_sum_reduction(loss.grad_fn) == (reduction == "sum")
+    quotient = values / 4
+    assert float(compat.saved_divisor(quotient.grad_fn)) == 4
+    shape = compat.node_output_shape(quotient.grad_fn)
+    assert shape == (3, 3) or (shape == () and torch.__version__ < "2.6")
+
+
+def test_a_function_transform_is_noticed():
+    inside = []
+    torch.func.grad(lambda x: inside.append(compat.inside_func_transform()) or x)(torch.ones(()))
+    assert (inside, compat.inside_func_transform()) == ([True], False)
+
+
+def test_tensor_internals():
+    tensor = torch.zeros(2)
+    before = compat.tensor_version(tensor)
+    assert compat.tensor_version(tensor.add_(1)) == before + 1
+    assert compat.local_tensor(tensor) is tensor
+    assert compat.tree_map_only(torch.Tensor, len, {"a": [tensor, "b"]}) == {"a": [2, "b"]}
+    sparse = torch.cat([torch.ones(1).to_sparse()] * 2)
+    assert [part.tolist() for part in compat.sparse_parts(sparse)] == [[[0, 1]], [1.0, 1.0]]
+
+
+def test_module_internals():
+    layer, alias = nn.Linear(2, 2, bias=False), nn.Module()
+    compat.share_buffers(layer, alias)
+    layer.register_buffer("cache", torch.ones(1), persistent=False)
+    assert (alias.cache is layer.cache, alias.state_dict()) == (True, {})
+    assert compat.parameter_dict(layer).keys() == {"weight", "bias"}
+    assert compat.buffer_dict(layer).keys() == compat.non_persistent_buffers(layer) == {"cache"}
+    assert compat.child_dict(checkpoint_wrapper(layer)) == {compat.CHECKPOINT_WRAPPER_CHILD: layer}
+    prune.identity(layer, "weight")
+    (hook,) = compat.forward_pre_hooks(layer).values()
+    assert compat.pruned_tensor_name(hook) == "weight"
+
+    class ListsCallers(nn.Module):
+        def forward(self):
+            return [frame.f_code for frame in current_frames()]
+
+    assert compat.MODULE_CALL_CODE in ListsCallers()()
+
+
+def test_batch_normalisation():
+    layer = nn.BatchNorm1d(2)
+    assert isinstance(layer, compat.BatchNormBase)
+    with pytest.raises(ValueError, match=compat.SINGLE_SAMPLE_ERROR):
+        layer(torch.ones(1, 2))
+    with pytest.raises(ValueError, match="4D"):
+        compat.check_batchnorm_input(layer, torch.ones(2, 2, 2, 2))
+
+
+def test_the_compiler():
+    layer = nn.Linear(1, 1)
+    compiled = torch.compile(layer, backend="eager")
+    assert compat.child_dict(compiled) == {compat.COMPILE_WRAPPER_CHILD: layer}
+    assert compat.compiler_is_loaded()
+    with torch._dynamo.config.patch(cache_size_limit=8):
+        compat.raise_recompile_limit(77)
+        config = torch._dynamo.config
+        assert getattr(config, "recompile_limit", config.cache_size_limit) == 77
+
+
+def test_gpu_queries_work_without_a_gpu():
+    assert compat.has_cuda_kernel("aten::nonzero") == (torch.version.cuda is not None)
+    assert callable(torch.cuda._raw_device_uuid_nvml)
+    assert callable(torch.cuda._get_nvml_device_index)
+
+
+def test_optimizer_internals():
+    weight = nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.AdamW([weight])
+    assert (compat.has_step_hooks(optimizer), compat.has_step_hooks(object())) == (True, False)
+    assert not compat.can_skip_step_on_device(optimizer)
+    assert compat.can_skip_step_on_device(torch.optim.AdamW([weight], fused=True))
+    assert not compat.has_lr_scheduler(optimizer)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    assert compat.has_lr_scheduler(optimizer)
+    compat.mark_stepped(optimizer)
+    scheduler.step()  # a warning about the order of the steps would be an error here
+
+
+def test_a_grad_scaler_is_found_on_the_stack():
+    weight, scaler, frames = nn.Parameter(torch.ones(1)), torch.amp.GradScaler("cpu"), []
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    optimizer.register_step_pre_hook(lambda *_: frames.extend(current_frames()))
+    scaler.scale(weight.sum()).backward()
+    scaler.step(optimizer)
+    frame = next(f for f in frames if f.f_code.co_filename.endswith(compat.GRAD_SCALER_FILE))
+    assert frame.f_locals["self"] is scaler
+
+
+def test_loader_internals():
+    loader = DataLoader(range(6), batch_size=2)
+    iterator = getattr(loader, compat.GET_ITERATOR)()
+    assert isinstance(iterator, compat.LoaderIterator)
+    assert compat.index_sampler(loader) is compat.index_sampler(iterator) is loader.batch_sampler
+    assert (compat.iterator_dataset(iterator), compat.iterator_workers(iterator)) == (range(6), 0)
+    assert getattr(iterator, compat.NEXT_INDEX)() == [0, 1]
+    assert next(iterator).tolist() == [2, 3]
+    assert list(compat.remaining_indices(iterator)) == [[4, 5]]
+    assert getattr(loader, compat.PERSISTENT_ITERATOR) is None
+
+
+def test_worker_info(monkeypatch):
+    monkeypatch.setattr(compat.worker, "_worker_info", None)
+    compat.set_worker_info(id=1, num_workers=2, seed=3, dataset=None)
+    assert (get_worker_info().id, get_worker_info().num_workers) == (1, 2)
+
+
+def check_distributed():
+    """Check the names of DDP and DTensor, in a process that may keep a process group."""
+    from torch.distributed._tensor import DTensor, init_device_mesh
+
+    timeout = timedelta(seconds=123)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
+    assert compat.process_group_timeouts(dist.group.WORLD) == {timeout}
+    sharded = DTensor.from_local(torch.ones(2), init_device_mesh("cpu", (1,)))
+    assert type(compat.local_tensor(sharded)) is torch.Tensor
+
+    layer, active = nn.Sequential(nn.Linear(2, 2)), []
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(layer, ["0.bias"])
+    assert [compat.is_ignored_by_ddp(p) for p in layer.parameters()] == [False, True]
+    layer.register_forward_hook(lambda *_: active.append(compat.active_ddp_module()))
+    ddp = DistributedDataParallel(layer)
+    ddp.register_comm_hook(None, allreduce_hook)
+    assert compat.ddp_comm_hooks(ddp) == [(allreduce_hook, None)]
+    ddp(torch.ones(2)).sum().backward()
+    assert (active, compat.rebuilt_ddp_buckets(ddp)) == ([ddp], None)
+    compat.rebuild_ddp_buckets(ddp)
+    (bucket,) = compat.rebuilt_ddp_buckets(ddp)
+    assert bucket.parameters()[0] is layer[0].weight
+    compat.remove_ddp_hooks(ddp)
+    dist.destroy_process_group()
+
+
+def test_distributed_internals():
+    code = f"from {Path(__file__).stem} import check_distributed; check_distributed()"
+    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parent, check=True, timeout=120)
+
+
+def test_every_wrapper_is_tested_here():
+    tree = ast.parse(Path(compat.__file__).read_text())
+    names = {node.name for node in tree.body if isinstance(node, ast.FunctionDef)}
+    targets = [node.targets[0] for node in tree.body if isinstance(node, ast.Assign)]
+    names |= {name.id for target in targets for name in ast.walk(target) if hasattr(name, "id")}
+    tested = set(re.findall(r"compat\.(\w+)", Path(__file__).read_text()))
+    # The first is tested through index_sampler, the second in trainer/test_hardware.py.
+    assert names - tested == {"INDEX_SAMPLER", "gpu_uuid_from_nvml"}
+
+
+def test_no_other_module_uses_a_private_name_of_torch():
+    private = set(re.findall(r"[.\"](_[a-zA-Z]\w+)", Path(compat.__file__).read_text()))
+    uses = []
+    for file in set(PACKAGE.rglob("*.py")) - {Path(compat.__file__)}:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Attribute | ast.Import | ast.ImportFrom):
+                source = ast.unparse(node)
+                is_foreign = isinstance(node, ast.Attribute) and source != f"self.{node.attr}"
+                is_of_torch = re.match(r"((from|import) )?torch\b[\w., ]*?[. ]_[a-zA-Z]", source)
+                if is_of_torch or (is_foreign and node.attr in private):
+                    uses.append(f"{file.relative_to(PACKAGE)}:{node.lineno}: {source}")
+    assert not uses
