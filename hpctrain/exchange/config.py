@@ -303,7 +303,7 @@ class TopkSettings(Scoped):
         """Reject Horovod for gradients on GPUs, where top-k does not sum within nodes. Local.
 
         Raises:
-            ValueError: Horovod is selected and `to_host` is False.
+            ValueError: Horovod is selected and `on_host` is False.
         """
         if self.dense_backend == "horovod" and not on_host:
             raise ValueError(

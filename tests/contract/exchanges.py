@@ -66,7 +66,7 @@ VARIANTS = [
     ExchangeCase("dense-auto", Dense(wire_dtype="auto", bucket_mib=4e-4)),
     ExchangeCase("delayed-3", Delayed(delay=3)),
 ]
-"""Cases that issue the same collectives as those in `_SUMMARY_LABELS`; they run on threads only."""
+"""Cases that issue the same collectives as those in `ROWS`; they run on threads only."""
 
 
 def replica_comm(comm: Communicator, row: ExchangeCase) -> Communicator:

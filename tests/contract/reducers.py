@@ -68,7 +68,7 @@ def reduce_scatter_leaves_each_rank_its_shard(comm: Communicator, make: Make) ->
             start, stop = shard_bounds(len(bucket), comm.rank, comm.size)
             torch.testing.assert_close(bucket[start:stop], expected[start:stop])
             bucket[:start] = bucket[stop:] = torch.nan
-        reducer.spread(buckets)
+        reducer.all_gather(buckets)
         for bucket, expected in zip(buckets, sums, strict=True):
             torch.testing.assert_close(bucket, expected)
         assert_same_bits(comm, buckets)

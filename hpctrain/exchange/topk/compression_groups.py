@@ -328,7 +328,7 @@ class ShardedGradient:
 
         The residuals include those of the "owner" collective. With the same groups and shards they
         are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
-        to it (`state.Pieces`), with the owners' residuals added, so the total is conserved up to
+        to it (`PieceLayout`), with the owners' residuals added, so the total is conserved up to
         rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is designed
         for.
         """

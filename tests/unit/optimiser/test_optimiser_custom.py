@@ -150,9 +150,15 @@ def orthogonal(matrix):
     return result
 
 
+def skip_without_torch_muon():
+    if not hasattr(torch.optim, "Muon"):
+        pytest.skip("torch.optim.Muon needs torch 2.9")
+
+
 @pytest.fixture
 def torchs_muon(monkeypatch):
     """Patch torch's Muon to orthogonalize like ours; it normally runs five bfloat16 steps."""
+    skip_without_torch_muon()
     monkeypatch.setattr(
         torch.optim._muon, "_zeropower_via_newtonschulz", lambda matrix, *_: orthogonal(matrix)
     )
@@ -213,6 +219,8 @@ def test_distributed_muon_matches_a_single_rank(tmp_path, monkeypatch):
     ("kind", "muon"), [("adamw", "muon"), ("adamw", MUON["kind"]), ("torch.optim:AdamW", "muon")]
 )
 def test_muon_and_adamw_resume(tmp_path, kind, muon):
+    if muon == MUON["kind"]:
+        skip_without_torch_muon()
     group = {"kind": muon, "match": ["hidden*.weight"]}
     both = {"kind": kind, "apart": False, "group": [group]}
     uninterrupted = train(tmp_path / "whole", 12, **both)
@@ -229,6 +237,7 @@ def test_muon_and_adamw_resume(tmp_path, kind, muon):
     ("match", "named"), [("*.weight", "2.weight"), ("1.*", "1.bias"), ("0.weight", "0.weight")]
 )
 def test_muon_takes_hidden_matrices_only(match, named):
+    skip_without_torch_muon()
     flat = FlatModel(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 4), nn.LayerNorm(4)))
     table = CustomOptimiser(kind="torch.optim:AdamW", group=[MUON | {"match": [match]}])
     with pytest.raises(ConfigError, match=rf"matrices of hidden layers.* {named}"):
