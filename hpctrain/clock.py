@@ -156,9 +156,8 @@ class TrainingClock:
         }
         if not self.asynchronous:
             return State(counters=counters)
-        steps, samples = torch.tensor(
-            [[self.local_step], [self.local_samples]], dtype=torch.float64
-        )
+        counts = [[self.local_step], [self.local_samples]]
+        steps, samples = torch.tensor(counts, dtype=torch.float64)
         tensors = {
             "own_steps": Placed(steps, "per_rank", "mean"),
             "own_samples": Placed(samples, "per_rank", "sum"),

@@ -20,15 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
-from pydantic import (
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    GetCoreSchemaHandler,
-    GetJsonSchemaHandler,
-    model_validator,
-)
+import pydantic
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from hpctrain.errors import ConfigError
@@ -284,12 +277,8 @@ def _import_object(setting: str, kind: str) -> Any:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         package, _, attribute = (error.name or "").rpartition(".")
-        is_module_missing = f"{module_name}.".startswith(f"{error.name}.")
-        if (
-            is_module_missing
-            and package in sys.modules
-            and hasattr(sys.modules[package], attribute)
-        ):
+        is_missing = f"{module_name}.".startswith(f"{error.name}.")
+        if is_missing and package in sys.modules and hasattr(sys.modules[package], attribute):
             path = f"{module_name.removeprefix(f'{package}.')}.{name}"
             raise ConfigError(
                 f'{setting}: {error.name} is not a module; write "{package}:{path}"'
@@ -341,7 +330,7 @@ class KindUnion:
     """The kind to use if the section has no `kind` key."""
 
     def __get_pydantic_core_schema__(
-        self, source: Any, handler: GetCoreSchemaHandler
+        self, source: Any, handler: pydantic.GetCoreSchemaHandler
     ) -> core_schema.CoreSchema:
         """Return a pydantic schema that validates a section with the class its `kind` selects."""
         members = get_args(source)
@@ -358,18 +347,16 @@ class KindUnion:
         )
 
     def __get_pydantic_json_schema__(
-        self, schema: core_schema.CoreSchema, handler: GetJsonSchemaHandler
+        self, schema: core_schema.CoreSchema, handler: pydantic.GetJsonSchemaHandler
     ) -> dict[str, Any]:
         """Return the union's JSON schema: one of the members, with any keys for a custom class."""
         all_members = schema["metadata"]["members"]
         allows_custom = any(map(_is_custom, all_members))
         # A member for functions also covers the keys of user-defined classes.
-        members = [
-            m for m in all_members if not (_is_custom(m) and any(map(_wraps_function, all_members)))
-        ]
-        references = handler(core_schema.union_schema([_schema_with_ref(m) for m in members]))[
-            "anyOf"
-        ]
+        has_function = any(map(_wraps_function, all_members))
+        members = [m for m in all_members if not (_is_custom(m) and has_function)]
+        union = core_schema.union_schema([_schema_with_ref(m) for m in members])
+        references = handler(union)["anyOf"]
         for member, reference in zip(members, references, strict=True):
             if _is_custom(member) or (_wraps_function(member) and allows_custom):
                 definition = handler.resolve_ref_schema(reference)
@@ -388,11 +375,8 @@ class KindUnion:
         kind = value.get("kind", self.default) if isinstance(value, dict) else None
         if kind is None:
             raise PydanticKnownError("union_tag_not_found", {"discriminator": "kind"})
-        builtin = {
-            member.model_fields["kind"].default: member
-            for member in members
-            if not _wraps_function(member) and not _is_custom(member)
-        }
+        fixed = (m for m in members if not _wraps_function(m) and not _is_custom(m))
+        builtin = {member.model_fields["kind"].default: member for member in fixed}
         if kind in builtin:
             return builtin[kind]
         if not isinstance(kind, str) or ":" not in kind:

@@ -43,7 +43,7 @@ def escape_controls(text: str) -> str:
 
 
 class HpctrainError(Exception):
-    """Base class of all errors that the user can act on. `parse_exit_code` is the process's exit code."""
+    """Base class of all errors that the user can act on. `exit_code` is the process's exit code."""
 
     exit_code = EXIT_INTERNAL
 

@@ -56,8 +56,8 @@ def check_line_length(file: BinaryIO, n_bytes: int) -> None:
     """Raise `RejectedFileError` if a line of `n_bytes` exceeds the length limit. Local."""
     if n_bytes > MAX_JSON_BYTES:
         raise RejectedFileError(
-            f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so the "
-            "file is damaged; delete that line or the file"
+            f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so "
+            "the file is damaged; delete that line or the file"
         )
 
 

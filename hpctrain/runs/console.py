@@ -30,14 +30,7 @@ from hpctrain.errors import escape_controls
 DisplayMode = Literal["bar", "plain", "none"]
 
 _LAUNCHERS = {"mpirun", "mpiexec", "mpiexec.hydra", "orterun", "prterun", "mpiexec.mpich"}
-_TAG_OUTPUT_OPTIONS = (
-    "--tag-output",
-    "--output",
-    "--timestamp-output",
-    "-prepend-rank",
-    "-l",
-    "--xterm",
-)
+_TAG_FLAGS = ("--tag-output", "--output", "--timestamp-output", "-prepend-rank", "-l", "--xterm")
 _MAX_ANCESTORS = 8
 _WIDTH, _HEIGHT = 120, 25
 
@@ -58,9 +51,8 @@ class _EscapingConsole(Console):
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterator[Segment]:
         for segment in super().render(renderable, options):
-            yield (
-                segment if segment.control else segment._replace(text=escape_controls(segment.text))
-            )
+            text = segment.text if segment.control else escape_controls(segment.text)
+            yield segment._replace(text=text)
 
 
 def choose_display(
@@ -172,7 +164,7 @@ def _launcher_tags_output(launcher: Path) -> bool:
         return True
     # Arguments after the program's name belong to the program.
     options = arguments[: next((i for i, a in enumerate(arguments) if "hpctrain" in a), None)]
-    return any(argument in _TAG_OUTPUT_OPTIONS for argument in options)
+    return any(argument in _TAG_FLAGS for argument in options)
 
 
 def _get_terminal_size(path: str) -> tuple[int, int]:

@@ -58,11 +58,8 @@ def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path]
             if not folders:
                 raise UsageError(f"{text}: does not exist; {suggest_runs(pattern)}")
         for folder in folders:
-            runs = (
-                [folder]
-                if os.path.isfile(folder / METRICS_FILE)
-                else find_run_folders(folder, METRICS_FILE)
-            )
+            is_run = os.path.isfile(folder / METRICS_FILE)
+            runs = [folder] if is_run else find_run_folders(folder, METRICS_FILE)
             readable = [run for run in runs if _is_readable(run / METRICS_FILE)]
             resolved += readable
             skipped += [run for run in runs if run not in readable]
@@ -84,10 +81,8 @@ def _is_readable(file: Path) -> bool:
 def suggest_runs(path: Path) -> str:
     """Return a hint for error messages: the newest runs in `path`, its parent or ./runs. Local."""
     folders = dict.fromkeys([path, path.parent, Path("runs")])
-    status_files = [
-        p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")
-    ]
-    newest = sorted(status_files, key=lambda file: file.stat().st_mtime, reverse=True)
+    files = [p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")]
+    newest = sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)
     runs = list(dict.fromkeys(escape_line(file.parent) for file in newest))[:_MAX_SUGGESTIONS]
     return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
 

@@ -57,9 +57,8 @@ def save_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, 
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
-        warn_user(
-            f"warning: the files for from_pretrained could not be saved: {describe_error(error)}"
-        )
+        reason = describe_error(error)
+        warn_user(f"warning: the files for from_pretrained could not be saved: {reason}")
     finally:
         shutil.rmtree(partial, ignore_errors=True)
 

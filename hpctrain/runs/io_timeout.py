@@ -59,7 +59,10 @@ def warn_if_slow(activity: str) -> Iterator[None]:
 
 
 def current_activity() -> str:
-    """Return the description of the most recent open `warn_if_slow` block, or "" if none. Local."""
+    """Return the name of the slow operation in progress, for timeout messages. Local.
+
+    This is the description of the most recent open `warn_if_slow` block, or "" if there is none.
+    """
     return _activities[-1]
 
 

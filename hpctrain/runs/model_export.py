@@ -46,9 +46,7 @@ def export_model(checkpoint: Path, out: Path) -> None:
             "it save model.state_dict() after its loop, or shard the model with fully_shard"
         )
     if name := state.counters.get(PER_RANK):
-        warn_user(
-            f"warning: the ranks have parameters of their own, such as {name}; these are rank 0's"
-        )
+        warn_user(f"warning: parameters such as {name} differ between ranks; these are rank 0's")
     tensors = {
         name.partition(".")[2]: placed.tensor
         for name, placed in state.tensors.items()
@@ -57,9 +55,8 @@ def export_model(checkpoint: Path, out: Path) -> None:
     extra = unpack_extra_state(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
     if non_tensors := sorted(extra.keys() - tensors.keys()):
-        warn_user(
-            f"warning: {', '.join(non_tensors[:3])} is left out: safetensors holds only tensors"
-        )
+        names = ", ".join(non_tensors[:3])
+        warn_user(f"warning: {names} is left out: safetensors holds only tensors")
     for name, source in state.counters.items():
         kind, _, tied = name.partition(".")
         if kind == "tied":  # safetensors cannot store tensors that share memory

@@ -90,9 +90,8 @@ def current_job_usage(
     if job and parts[:1] == [job] and all(part.isdigit() for part in parts[1:]) and len(parts) == 3:
         return AttemptUsage(job, int(parts[1]), float(parts[2]), time.time())
     slurm_nodes = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
-    return AttemptUsage(
-        job, max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1), began_s, time.time()
-    )
+    nodes = max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1)
+    return AttemptUsage(job, nodes, began_s, time.time())
 
 
 class NodeHourMeter:
@@ -109,9 +108,7 @@ class NodeHourMeter:
         self._file = run / LEASES_DIR / f"{latest_lease_number(run):08d}" / _USAGE_FILE
         self._warned = False
         self._stop_event = threading.Event()
-        self._thread = threading.Thread(
-            target=self._write_periodically, name="node-hours", daemon=True
-        )
+        self._thread = threading.Thread(target=self._writer_loop, name="node-hours", daemon=True)
 
     def __enter__(self) -> NodeHourMeter:
         self._write_usage()
@@ -124,11 +121,10 @@ class NodeHourMeter:
 
     def total_node_seconds(self) -> float:
         """Return the node-seconds that all jobs of the run have used until now. Local."""
-        return sum_node_seconds(
-            (_read_attempts(self._run) | {self._file: self._current_usage()}).values()
-        )
+        attempts = _read_attempts(self._run) | {self._file: self._current_usage()}
+        return sum_node_seconds(attempts.values())
 
-    def _write_periodically(self) -> None:
+    def _writer_loop(self) -> None:
         while not self._stop_event.wait(_WRITE_INTERVAL_S):
             self._write_usage()
         self._write_usage()

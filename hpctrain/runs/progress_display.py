@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rich.console import Console
@@ -69,16 +69,14 @@ class ProgressDisplay:
         total_steps: int | None = None,
         plain_every_s: float = 5.0,
         ranks: int = 1,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._console = console
         self._display: DisplayMode = display if console else "none"
         self._total_steps = total_steps
         self._every_s = plain_every_s
         self._ranks = ranks
-        self._clock = clock
         self._first_fraction = fraction
-        self._start_s = clock()
+        self._start_s = time.monotonic()
         self._last_print_s = float("-inf")
         self._line: Line = {}
         self._bar: Bar | None = None
@@ -116,7 +114,7 @@ class ProgressDisplay:
         """
         if self._display == "none":
             return
-        now = self._clock()
+        now = time.monotonic()
         eta_s = self._estimate_eta_s(now, fraction)
         if self._bar:
             text = format_step(step, self._total_steps, self._line, eta_s, self._ranks)
@@ -151,10 +149,8 @@ def format_step(
     parts = [f"step {step}" + (f"/{total_steps}" if total_steps else "")]
     for field, pattern in _STEP_FIELDS.items():
         if line.get(field) is not None:
-            value = line[field]
-            parts.append(
-                pattern.format(format_metric(field, value) if field == "accuracy" else value)
-            )
+            value = format_metric(field, line[field]) if field == "accuracy" else line[field]
+            parts.append(pattern.format(value))
     if line.get("step_s") and line.get("exchange_s") is not None:
         parts.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
     if eta_s is not None:
@@ -220,10 +216,8 @@ def _evaluation_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
         rows.append((f"held-out {name}", format_metric(name, results[name])))
         if f"replica_{name}_mean" in results:
-            low, mean, high = (
-                format_metric(name, results[f"replica_{name}_{stat}"])
-                for stat in ("min", "mean", "max")
-            )
+            values = (results[f"replica_{name}_{stat}"] for stat in ("min", "mean", "max"))
+            low, mean, high = (format_metric(name, value) for value in values)
             text = f"{low} to {high}, mean {mean}"
             if f"leader_{name}" in results:
                 text += f"; leader {format_metric(name, results[f'leader_{name}'])}"

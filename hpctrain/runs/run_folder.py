@@ -26,12 +26,8 @@ from typing import Any, Literal
 
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
 from hpctrain.runs.bounded_read import read_bounded
-from hpctrain.runs.checkpoint.atomic_io import (
-    DISK_FULL_ERRNOS,
-    PRIVATE_MODE,
-    describe_error,
-    write_atomic,
-)
+from hpctrain.runs.checkpoint import atomic_io
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, describe_error, write_atomic
 from hpctrain.runs.metrics.async_writer import Submit, run_inline
 from hpctrain.runs.status import RunStatus, get_process_fields, read_status
 
@@ -104,10 +100,8 @@ class RunFolder:
             if config_text is not None:
                 self.write_config(config_text)
             self._write_with_backup(self.environment, environment_text, PRIVATE_MODE)
-            previous = read_status(self.path)
-            progress = (
-                (previous.step, previous.samples, previous.epoch) if previous else (0, 0, 0.0)
-            )
+            old = read_status(self.path)
+            progress = (old.step, old.samples, old.epoch) if old else (0, 0, 0.0)
             self._write_status(self._make_status("running", *progress, None))
         except OSError as error:
             raise make_write_error(self.path, error) from None
@@ -194,7 +188,7 @@ class RunFolder:
         try:
             write_atomic(path, text)
         except OSError as error:
-            if error.errno not in DISK_FULL_ERRNOS:
+            if error.errno not in atomic_io.DISK_FULL_ERRNOS:
                 raise
             # On a full disk, overwrite in place: the file's existing block needs no new space.
             with open(path, "r+b", buffering=0) as file:
@@ -227,6 +221,6 @@ def make_write_error(path: Path, error: OSError) -> WriteError:
     """
     where = error.filename or path
     return WriteError(
-        f"cannot write {where}: {describe_error(error)}. Free space, correct the permissions, or choose "
-        "another place with --out DIR"
+        f"cannot write {where}: {describe_error(error)}. Free space, correct the permissions, or "
+        "choose another place with --out DIR"
     )

@@ -104,9 +104,7 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
 def _queued_run_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]) -> list[_Row]:
     """Return rows for queued jobs that will start a new run here (they have a NAME.job folder)."""
     started = {run.name for run in runs}
-    waiting = {
-        job.name: job.id for job in queue if job.state == "waiting" and job.name not in started
-    }
+    waiting = {j.name: j.id for j in queue if j.state == "waiting" and j.name not in started}
     return [
         (time.time(), ("waiting", *[UNKNOWN] * 3, job_id, UNKNOWN, str(root / name)))
         for name, job_id in waiting.items()

@@ -16,12 +16,8 @@ from shlex import quote
 
 from hpctrain import errors
 from hpctrain.errors import DataError, UsageError
-from hpctrain.runs.bounded_read import (
-    RejectedFileError,
-    open_regular_file,
-    read_bounded,
-    read_lines,
-)
+from hpctrain.runs import bounded_read
+from hpctrain.runs.bounded_read import RejectedFileError, open_regular_file, read_lines
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
 from hpctrain.runs.discovery import suggest_runs
@@ -62,14 +58,10 @@ def format_status(path: Path) -> str:
     if owner := _find_starting_owner(path):
         state = f"starting, its first step is still to come ({owner})"
         return f"run    {escape_line(path)}\nstate  {escape_line(state)}"
-    run_status = _load_status(path)
+    status = _load_status(path)
     check_file_format(path / "metrics.jsonl", "metrics.jsonl")
     line = read_last_line(path / "metrics.jsonl", "step")
-    rows = [
-        ("run", str(path)),
-        ("state", _format_state(path, run_status)),
-        _progress_row(run_status, line),
-    ]
+    rows = [("run", str(path)), ("state", _format_state(path, status)), _progress_row(status, line)]
     rows += _metrics_rows(path / "metrics.jsonl", line)
     saved = manifest.list_checkpoints(path / "checkpoints")
     if saved:
@@ -77,12 +69,12 @@ def format_status(path: Path) -> str:
         rows.append(("checkpoint", f"{saved[0].name} ({age} ago), {len(saved)} kept"))
     else:
         rows.append(("checkpoint", "none"))
-    if run_status.exit_code is not None:
-        rows.append(("exit code", _explain_exit_code(path, run_status.exit_code)))
-        if run_status.exit_code and (message := _last_log_message(path, run_status.rank)):
+    if status.exit_code is not None:
+        rows.append(("exit code", _explain_exit_code(path, status.exit_code)))
+        if status.exit_code and (message := _last_log_message(path, status.rank)):
             rows.append(("log", message))
-    if run_status.job_id:
-        rows.append(("job", run_status.job_id))
+    if status.job_id:
+        rows.append(("job", status.job_id))
     rows += [("warning", text) for _, text in read_warnings(path)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(
@@ -113,15 +105,14 @@ def _wrap_to_terminal(text: str, indent: int) -> str:
     if not sys.stdout.isatty():
         return text
     width = max(shutil.get_terminal_size().columns - indent, 24)
-    return f"\n{' ' * indent}".join(
-        textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
-    )
+    lines = textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
+    return f"\n{' ' * indent}".join(lines)
 
 
 def read_last_step(path: Path) -> int:
     """Return the last step that a run's status or metrics log reports, or 0. Local."""
-    run_status, line = read_status(path), read_last_line(path / "metrics.jsonl", "step")
-    return max(run_status.step if run_status else 0, line["step"] if line else 0)
+    status, line = read_status(path), read_last_line(path / "metrics.jsonl", "step")
+    return max(status.step if status else 0, line["step"] if line else 0)
 
 
 def read_last_evaluation(path: Path) -> dict[str, float]:
@@ -141,11 +132,11 @@ def request_stop(path: Path) -> str:
         WriteError: The folder cannot be written.
     """
     if not _find_starting_owner(path):
-        run_status = _load_status(path)
-        state = _format_state(path, run_status)
-        if run_status.state != "running":
+        status = _load_status(path)
+        state = _format_state(path, status)
+        if status.state != "running":
             raise UsageError(f"{path}: is not running ({state}); nothing to stop")
-        if is_running(run_status) is False:
+        if is_running(status) is False:
             raise UsageError(f"{path}: nothing to stop; {state}")
     folder = RunFolder(path)
     try:
@@ -179,21 +170,21 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
 
 def _find_starting_owner(path: Path) -> LockOwner | None:
     """Return the run's lock owner if it has not written status.json yet, as while data loads."""
-    owner, run_status = find_lock_owner(path), read_status(path)
-    if owner and run_status and (run_status.host, run_status.pid) == (owner.host, owner.pid):
+    owner, status = find_lock_owner(path), read_status(path)
+    if owner and status and (status.host, status.pid) == (owner.host, owner.pid):
         return None
     return owner
 
 
 def _load_status(path: Path) -> RunStatus:
     """Read a run's status.json, or raise an error that explains why it cannot be read."""
-    run_status = read_status(path)
-    if run_status is not None:
-        return run_status
+    status = read_status(path)
+    if status is not None:
+        return status
     if (file := path / "status.json").exists():
         raise DataError(
-            f"{file}: {_diagnose_status_file(file)}. Metrics and checkpoints do not need it, and a launch with "
-            f"--out {quote(str(path))} --resume auto rewrites it"
+            f"{file}: {_diagnose_status_file(file)}. Metrics and checkpoints do not need it, and a "
+            f"launch with --out {quote(str(path))} --resume auto rewrites it"
         )
     problem = "is not a run folder (no status.json)" if path.is_dir() else "does not exist"
     raise UsageError(f"{path}: {problem}; {suggest_runs(path)}")
@@ -201,30 +192,29 @@ def _load_status(path: Path) -> RunStatus:
 
 def _diagnose_status_file(file: Path) -> str:
     try:
-        content = json.loads(read_bounded(file))
+        content = json.loads(bounded_read.read_bounded(file))
     except RejectedFileError as error:
         return str(error).removeprefix(f"{file}: ")
     except OSError as error:
         return f"cannot be read: {describe_error(error)}"
     except (ValueError, RecursionError) as error:
         return f"is damaged ({error})"
-    return f"is damaged ({describe_invalid_fields(content) if isinstance(content, dict) else 'fields are missing'})"
+    problems = describe_invalid_fields(content if isinstance(content, dict) else {})
+    return f"is damaged ({problems})"
 
 
-def _format_state(path: Path, run_status: RunStatus) -> str:
-    if run_status.state != "running":
-        return f"{run_status.state} (attempt {run_status.attempt})"
-    process = f"process {run_status.pid} on {run_status.host}"
-    alive = is_running(run_status)
+def _format_state(path: Path, status: RunStatus) -> str:
+    if status.state != "running":
+        return f"{status.state} (attempt {status.attempt})"
+    process = f"process {status.pid} on {status.host}"
+    alive = is_running(status)
     if alive is None:
-        return f"running at its last update (attempt {run_status.attempt}, {process})"
+        return f"running at its last update (attempt {status.attempt}, {process})"
     if alive:
-        return f"running (attempt {run_status.attempt}, {process})"
-    return f"killed without notice: {process} is gone; start it again with " + (
-        "the same command"
-        if is_custom_loop_run(path)
-        else f"--out {quote(str(path))} --resume auto"
-    )
+        return f"running (attempt {status.attempt}, {process})"
+    resume = f"--out {quote(str(path))} --resume auto"
+    command = "the same command" if is_custom_loop_run(path) else resume
+    return f"killed without notice: {process} is gone; start it again with {command}"
 
 
 def is_custom_loop_run(path: Path) -> bool:
@@ -232,18 +222,13 @@ def is_custom_loop_run(path: Path) -> bool:
     return (path / "env.json").exists() and not (path / "config.toml").exists()
 
 
-def _progress_row(run_status: RunStatus, line: Line | None) -> tuple[str, str]:
+def _progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
     """Return the row with the run's step, epoch and samples, from the newer of two sources.
 
     The last line of metrics.jsonl can be ahead of status.json, which is written only every few
     seconds and not when a run is killed.
     """
-    step, samples, epoch, updated_s = (
-        run_status.step,
-        run_status.samples,
-        run_status.epoch,
-        run_status.updated_s,
-    )
+    step, samples, epoch, updated_s = (status.step, status.samples, status.epoch, status.updated_s)
     if line and line["step"] > step:
         step, samples, epoch = line["step"], line.get("samples") or 0, line.get("epoch") or 0.0
         updated_s = line.get("time_s") or updated_s

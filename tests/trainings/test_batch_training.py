@@ -107,7 +107,7 @@ def test_noise_decides_under_every_exchange(name, tmp_path):
 def test_asynchronous_rules_refuse_what_they_cannot_measure(tmp_path):
     tree = TREE | {"exchange": {"kind": "none"}, "sync": [{"kind": "downpour", "every": 4}]}
     tree["batch"] = {"batch_global": 16, "measure": "on"}
-    with pytest.raises(ConfigError, match="own pace"):
+    with pytest.raises(ConfigError, match="run asynchronously"):
         train(tree, 2, tmp_path / "run")
 
 

@@ -42,7 +42,7 @@ def saver(folder, attempt, **options):
 
 def check(folder, attempt):
     found = manifest.find_latest(folder)
-    assert found is None or not found.refused, found.refused
+    assert found is None or not found.rejected, found.rejected
     manifest.remove_leftovers(folder)
     for path in manifest.list_checkpoints(folder):
         manifest.verify_checkpoint(path)  # the older ones too: none half deleted
@@ -72,7 +72,7 @@ while kills < 40 or kills_within < 10 or last < 5:
         one = saver(folder, attempt, keep=2)
         for step in range(last + 1, last + 10000):
             one.save(step, parts(step))
-            outcome = one.drain(lambda v: None)
+            outcome = one.wait_for_save(lambda v: None)
             assert outcome.ok, outcome
         os._exit(0)
     time.sleep(random.uniform(0, wait_s))
@@ -102,7 +102,7 @@ n = kills = 0
 for step in (1, 2):
     one = saver(base / "0", 1, keep=2)
     one.save(step, parts(step))
-    assert one.drain(lambda v: None).ok
+    assert one.wait_for_save(lambda v: None).ok
 while True:
     n += 1
     folder = base / str(n)
@@ -120,7 +120,7 @@ while True:
         # Step 2 again: the path that replaces a checkpoint, and prunes none; then 3, which prunes.
         for step in (2, 3):
             one.save(step, parts(step))
-            assert one.drain(lambda v: None).ok
+            assert one.wait_for_save(lambda v: None).ok
         os._exit(0)
     status = os.waitpid(child, 0)[1]
     assert check(folder, 3) in (2, 3)
@@ -147,17 +147,17 @@ import resource
 folder = Path(sys.argv[1])
 one = saver(folder, 1)
 one.save(1, parts(1))
-assert one.drain(lambda v: None).ok
+assert one.wait_for_save(lambda v: None).ok
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]), resource.RLIM_INFINITY))
 one.save(2, parts(2))
-outcome = one.drain(lambda v: None)
+outcome = one.wait_for_save(lambda v: None)
 assert not outcome.ok
 print(outcome.reason)
 assert [p.name for p in folder.iterdir()] == ["step-00000001"]
 assert check(folder, 1) == 1
 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 one.save(3, parts(3))
-assert one.drain(lambda v: None).ok and check(folder, 1) == 3
+assert one.wait_for_save(lambda v: None).ok and check(folder, 1) == 3
 """,
         tmp_path,
         limit,

@@ -282,10 +282,13 @@ def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_pa
         ({"sync": [{"kind": "downpour", "unit": "seconds"}]}, "drop unit"),
         ({"sync": [{"kind": "leader", "unit": "seconds", "drip": 0.1}]}, "drop drip"),
         ({"sync": [*RULES["average"], *RULES["downpour"]]}, "wait for each other for ever"),
-        ({"sync": [*RULES["slowmo"], *RULES["leader"]]}, '"average" goes by where its round began'),
+        (
+            {"sync": [*RULES["slowmo"], *RULES["leader"]]},
+            '"average" uses the change since its round began',
+        ),
         (
             {"sync": [*RULES["qsparse"], *RULES["slowmo"]]},
-            '"qsparse" goes by where its round began',
+            '"qsparse" uses the change since its round began',
         ),
         (
             {
@@ -300,7 +303,7 @@ def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_pa
                 "sync": [{"kind": "average", "momentum": move} for move in ("reset", "mix")],
                 "optimiser": {"kind": "torch.optim:RMSprop"},
             },
-            "does not know the memory",
+            "cannot mix the state",
         ),
     ],
 )

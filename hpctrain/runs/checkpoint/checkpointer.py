@@ -91,7 +91,6 @@ class Checkpointer:
         attempt: int,
         saved_step: int | None = None,
         refused: Sequence[str] = (),
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.folder = folder
         self.config = config
@@ -115,7 +114,6 @@ class Checkpointer:
         self._diverged = False
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
-        self._clock = clock
         self._snapshot_memory = SnapshotMemory(rank, size)
         self._tasks = BackgroundTasks(rank)
         self._n_started = 0
@@ -123,7 +121,7 @@ class Checkpointer:
         self._step_trigger = IntervalTrigger(config.every_steps)
         self._step_trigger.should_fire(saved_step or 0)
         self._every_s = config.every_s or (math.inf if config.every_steps else _DEFAULT_INTERVAL_S)
-        self._last_save_s = clock()
+        self._last_save_s = time.monotonic()
         self._requested_save = 0.0
         self._failure = ""
         self._n_final_saves = 0
@@ -142,7 +140,7 @@ class Checkpointer:
 
         The last value is rank 0's request for a checkpoint when the time interval has passed.
         """
-        due = self.rank == 0 and self._clock() - self._last_save_s >= self._every_s
+        due = self.rank == 0 and time.monotonic() - self._last_save_s >= self._every_s
         return [*self._tasks.progress_values(), float(self._n_started + 1) if due else 0.0]
 
     def advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
@@ -188,7 +186,7 @@ class Checkpointer:
             ValueError: A tensor or counter cannot be stored, which is a bug in its component.
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
-        self._started_s = self._clock()
+        self._started_s = time.monotonic()
         snapshot = self._snapshot_memory.take_snapshot(step, parts, additions)
         self._step, self._bytes = step, snapshot.nbytes
         self._n_started += 1
@@ -196,7 +194,7 @@ class Checkpointer:
         self._last_save_s = self._started_s
         self._failure, self._diverged, self._diverged_key = "", False, None
         self._start_phase("writing", lambda: self._write_snapshot(snapshot))
-        self._stall_s = self._clock() - self._started_s
+        self._stall_s = time.monotonic() - self._started_s
         return self._stall_s
 
     def wait_for_save(self, reduce_max: Callable[[np.ndarray], None]) -> SaveOutcome | None:
@@ -273,7 +271,7 @@ class Checkpointer:
 
     def _finish_save(self, ok: bool) -> SaveOutcome:
         self.phase = "idle"
-        save_s = self._clock() - self._started_s
+        save_s = time.monotonic() - self._started_s
         self.save_s = max(self.save_s, save_s)
         if ok:
             self.saved_step = self._step
@@ -332,13 +330,14 @@ class Checkpointer:
     def _make_error(self, outcome: SaveOutcome) -> HpctrainError:
         if outcome.diverged:
             return NonFinite(
-                f"step {outcome.step} was not saved: {outcome.reason}. {self.resume_hint}. Lower the "
-                "learning rate, clip the gradients or check the data before you start the run again"
+                f"step {outcome.step} was not saved: {outcome.reason}. {self.resume_hint}. Lower "
+                "the learning rate, clip the gradients or check the data before you start the run "
+                "again"
             )
         return WriteError(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
-            f"{outcome.reason}. {self.resume_hint}, and what was trained since is lost. Free space or "
-            "correct the permissions, then run the same command again with --resume auto"
+            f"{outcome.reason}. {self.resume_hint}, and what was trained since is lost. Free space "
+            "or correct the permissions, then run the same command again with --resume auto"
         )
 
 

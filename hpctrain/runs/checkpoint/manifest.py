@@ -158,14 +158,13 @@ def find_latest(folder: Path) -> VerifiedCheckpoint | None:
         try:
             valid = verify_checkpoint(path)
         except DataError as error:
-            rejected.append(RejectedCheckpoint(path.name, str(error)))
+            reason = str(error)
         except OSError as error:
-            rejected.append(
-                RejectedCheckpoint(path.name, f"{error.filename or path}: {describe_error(error)}")
-            )
+            reason = f"{error.filename or path}: {describe_error(error)}"
         else:
             return VerifiedCheckpoint(valid.path, valid.step, valid.size, tuple(rejected))
-        log.warning("checkpoint %s is not used: %s", path.name, rejected[-1].reason)
+        rejected.append(RejectedCheckpoint(path.name, reason))
+        log.warning("checkpoint %s is not used: %s", path.name, reason)
     if rejected:
         listing = "\n".join(f"  {entry.name}: {entry.reason}" for entry in rejected)
         raise DataError(
@@ -192,7 +191,7 @@ def find_at_path(path: Path) -> VerifiedCheckpoint:
     problem = "holds no checkpoint" if path.is_dir() else "is no folder"
     raise UsageError(
         f"{path} {problem}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
-        f"such as {Path('runs') / 'a' / 'checkpoints' / step_folder_name(100)}; {suggest_runs(path)}"
+        f"such as runs/a/checkpoints/{step_folder_name(100)}; {suggest_runs(path)}"
     )
 
 

@@ -57,9 +57,7 @@ class ConsistencyCheck:
     ) -> None:
         self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
         self._checksums: dict[str, dict[str, str]] = {part: {} for part in expected}
-        self._thread = threading.Thread(
-            target=self._checksum_in_background, name="checksums", daemon=True
-        )
+        self._thread = threading.Thread(target=self._checksum_thread, name="checksums", daemon=True)
         self._is_host_done = False
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             self._thread.start()
@@ -85,9 +83,8 @@ class ConsistencyCheck:
             if sums.keys() != root_sums[part].keys() or counters[part] != root_counters[part]:
                 layout = json.dumps({"counters": state.counters, "tensors": list(sums)}).encode()
                 local[LOCAL_LAYOUT] = torch.frombuffer(bytearray(layout), dtype=torch.uint8)
-            additions[part] = State(
-                {name: Placed(t, "per_rank", "reset") for name, t in local.items()}
-            )
+            tensors = {name: Placed(t, "per_rank", "reset") for name, t in local.items()}
+            additions[part] = State(tensors)
             if local:
                 differing[part] = [*names, *sorted(root_sums[part].keys() - sums.keys())]
         by_rank = self._comm.allgather_json(differing)
@@ -120,12 +117,10 @@ class ConsistencyCheck:
         majority, hosts = max(sums, key=sums.count), self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
         suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
-        return (
-            f"the parameters of {', '.join(ranks[:4])}{suffix} differ from those of rank "
-            f"{sums.index(majority)}"
-        )
+        outliers = ", ".join(ranks[:4]) + suffix
+        return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"
 
-    def _checksum_in_background(self) -> None:
+    def _checksum_thread(self) -> None:
         with suppress(Exception):
             self._compute_checksums(on_host=True)
             self._is_host_done = True

@@ -62,9 +62,7 @@ def load_states(
     """
     state, files = read_index(folder / STATE_FILE), CheckpointReader(folder, lazy)
     same_size = size == state["size"]
-    parts = {
-        part: _load_replicated(files, part, c, same_size) for part, c in state["parts"].items()
-    }
+    parts = {p: _load_replicated(files, p, c, same_size) for p, c in state["parts"].items()}
     if not same_size:
         _check_resizable(folder, parts, state["size"], size)
     initial = initial or {}
@@ -84,9 +82,8 @@ def load_states(
         tensors = _load_rank_tensors(files, rank, size, same_replicas=new == old)
     else:
         tensors = _reshard_tensors(files, state["size"], rank, size)
-    tensors |= _load_pieces(
-        files, state["size"], rank, initial, _count_replicas(new) / _count_replicas(old)
-    )
+    share = _count_replicas(new) / _count_replicas(old)
+    tensors |= _load_pieces(files, state["size"], rank, initial, share)
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
@@ -129,10 +126,12 @@ def load_counters(folder: Path) -> dict[str, State]:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
     parts = read_index(folder / STATE_FILE)["parts"]
-    decoded = {
-        part: {n: decode_counter(v) for n, v in c["counters"].items()} for part, c in parts.items()
-    }
-    return {part: State(counters=counters) for part, counters in decoded.items()}
+    return {part: State(counters=_decode_counters(content)) for part, content in parts.items()}
+
+
+def _decode_counters(content: dict[str, Any]) -> dict[str, Counter]:
+    """Return the counters in a component's entry of state.json."""
+    return {name: decode_counter(value) for name, value in content["counters"].items()}
 
 
 def load_component(folder: Path, part: str) -> State:
@@ -197,10 +196,8 @@ def _strip_wrapper_names(state: State) -> State:
     """
     packed = (CONTENT, EXTRA)
     counters = {
-        strip_wrappers(name): strip_wrappers(value)
-        if type(value) is str and name not in packed
-        else value
-        for name, value in state.counters.items()
+        strip_wrappers(name): strip_wrappers(v) if type(v) is str and name not in packed else v
+        for name, v in state.counters.items()
     }
     return State({strip_wrappers(name): placed for name, placed in state.tensors.items()}, counters)
 
@@ -209,7 +206,7 @@ def _load_replicated(
     files: CheckpointReader, part: str, content: dict[str, Any], same_size: bool
 ) -> State:
     """Load a component's counters and replicated tensors, which rank 0 wrote."""
-    state = State(counters={name: decode_counter(v) for name, v in content["counters"].items()})
+    state = State(counters=_decode_counters(content))
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
             state.tensors[name] = files.load_placed(None, f"{part}/{name}", entry)
@@ -219,7 +216,7 @@ def _load_replicated(
 def _load_rank_tensors(
     files: CheckpointReader, rank: int, size: int, *, same_replicas: bool
 ) -> dict[str, Placed]:
-    """Load this rank's non-replicated tensors, except `pieces`, at an unchanged world size."""
+    """Load this rank's per-rank, replica and shard tensors at an unchanged world size."""
     tensors = {}
     for key, entry in files.entries(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
@@ -270,14 +267,14 @@ def _assemble_pieces(
     assert pieces is not None
     if target.resize != "sum":
         share = 1.0
+
+    def layout_of(writer: int) -> PieceLayout | None:
+        return parse_piece_layout(files.entries(writer).get(key, {}))
+
     # Open other ranks' files only if necessary: 500 ranks would open 250,000.
-    if (
-        share == 1.0
-        and rank < old_size
-        and parse_piece_layout(files.entries(rank).get(key, {})) == pieces
-    ):
+    if share == 1.0 and rank < old_size and layout_of(rank) == pieces:
         return files.read_tensor(rank, key)
-    old = [parse_piece_layout(files.entries(writer).get(key, {})) for writer in range(old_size)]
+    old = [layout_of(writer) for writer in range(old_size)]
     if not any(old):
         return None
     length = max((s.stop for layout in (*old, pieces) if layout for s in layout.spans), default=0)
@@ -304,7 +301,10 @@ def _assemble_pieces(
 
 
 def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
-    """Return the `PieceLayout` in a tensor's checkpoint metadata, or None for other placements."""
+    """Return which ranges of a flat vector a checkpointed tensor holds, from its metadata.
+
+    Returns None unless the tensor's placement is "pieces".
+    """
     if entry.get("placement") != "pieces":
         return None
     layout = entry["pieces"]
@@ -313,12 +313,7 @@ def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
 
 
 def _reshard_tensors(
-    files: CheckpointReader,
-    old_size: int,
-    rank: int,
-    size: int,
-    only: str | None = None,
-    part: str | None = None,
+    files: CheckpointReader, old_size: int, rank: int, size: int, only: str = "", part: str = ""
 ) -> dict[str, Placed]:
     """Load this rank's per-rank, replica and shard tensors for a new world size, by resize rule.
 
@@ -332,9 +327,7 @@ def _reshard_tensors(
         entry = next(iter(entries.values()))
         if entry["resize"] == "reset" or entry["placement"] == "pieces":
             continue
-        if only is not None and entry["placement"] != only:
-            continue
-        if part is not None and not key.startswith(f"{part}/"):
+        if (only and entry["placement"] != only) or (part and not key.startswith(f"{part}/")):
             continue
         if entry["placement"] == "shard":
             tensor = _resplit_shards(files, key, entries, rank, size)
@@ -377,11 +370,8 @@ def _reduce_old_ranks(
         )
     dtype: torch.dtype = getattr(torch, entry["dtype"])
     total_dtype = torch.float64 if dtype.is_floating_point else dtype
-    sources = [
-        old
-        for old, e in entries.items()
-        if e.get("owner", old) == old and (mean or old % size == rank)
-    ]
+    writers = [old for old, e in entries.items() if e.get("owner", old) == old]
+    sources = [old for old in writers if mean or old % size == rank]
     if len(sources) == 1 and not mean:
         return files.read_tensor(sources[0], key)
     total = torch.zeros(entry["shape"], dtype=total_dtype, device="cpu")

@@ -18,14 +18,7 @@ from hpctrain.runs.checkpoint.atomic_io import fsync_file, write_atomic
 from hpctrain.runs.checkpoint.manifest import REPLICATED_FILE, STATE_FILE, VERSION
 from hpctrain.state import CHANNELS_LAST, EXTRA, PER_RANK, Counter, Placed, State
 
-_SUMMABLE_DTYPES = (
-    torch.float32,
-    torch.float64,
-    torch.float16,
-    torch.bfloat16,
-    torch.int32,
-    torch.int64,
-)
+_SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
 
 
 @dataclass(frozen=True)
@@ -152,7 +145,7 @@ def check_placement(key: str, placed: Placed) -> None:
         raise ValueError(f"{key}: {placed.placement} takes keep or reset; got {placed.resize}")
     if placed.placement == "shard" and tensor.dim() != 1:
         raise ValueError(f"{key}: a shard is a 1-D piece of a flat vector; got {tensor.dim()}-D")
-    if placed.resize == "sum" and tensor.dtype not in _SUMMABLE_DTYPES:
+    if placed.resize == "sum" and tensor.dtype not in _SUMMABLE:
         raise ValueError(f"{key}: sum needs a float or a 32/64-bit int; got {tensor.dtype}")
     if placed.resize == "mean" and tensor.dim() and not tensor.dtype.is_floating_point:
         raise ValueError(f"{key}: mean needs floating-point numbers or a count; got {tensor.dtype}")
@@ -209,9 +202,7 @@ def _encode_state_json(snapshot: Snapshot) -> bytes:
     """Serialize state.json, with the lowest format version that can represent the snapshot."""
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
-        encoded = {
-            name: encode_counter(f"{part}/{name}", value) for name, value in counters.items()
-        }
+        encoded = {name: encode_counter(f"{part}/{name}", v) for name, v in counters.items()}
         parts[part] = {"counters": encoded, "tensors": {}}
     for key, entry in snapshot.entries.items():
         part, name = key.split("/", 1)

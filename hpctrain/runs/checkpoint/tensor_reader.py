@@ -13,13 +13,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import DataError, check_format
-from hpctrain.runs.checkpoint.manifest import (
-    REPLICATED_FILE,
-    STATE_FILE,
-    VERSION,
-    VERSION_EXTENDED,
-    rank_stem,
-)
+from hpctrain.runs.checkpoint import manifest
 from hpctrain.state import PieceLayout, Placed
 
 
@@ -65,9 +59,8 @@ class CheckpointReader:
     def entries(self, rank: int) -> dict[str, Any]:
         """Return the metadata of the tensors that a rank wrote, by "part/name"."""
         if rank not in self._entries_by_rank:
-            self._entries_by_rank[rank] = read_index(self.folder / f"{rank_stem(rank)}.json")[
-                "tensors"
-            ]
+            index = read_index(self.folder / f"{manifest.rank_stem(rank)}.json")
+            self._entries_by_rank[rank] = index["tensors"]
         return self._entries_by_rank[rank]
 
     def read_tensor(self, rank: int, key: str) -> torch.Tensor:
@@ -86,7 +79,9 @@ class CheckpointReader:
     def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
         # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
         # reading one after the checkpoint has been deleted on NFS ends the process.
-        name = REPLICATED_FILE if rank is None else f"{rank_stem(rank)}.safetensors"
+        name = manifest.REPLICATED_FILE
+        if rank is not None:
+            name = f"{manifest.rank_stem(rank)}.safetensors"
         if name not in self._open_files:
             file = open(self.folder / name, "rb")  # noqa: SIM115 (it stays open for later reads)
             weakref.finalize(self, file.close)
@@ -110,7 +105,6 @@ def read_index(path: Path) -> dict[str, Any]:
         NewerFormat: A newer hpctrain wrote it.
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
-    check_format(
-        content.get("format"), VERSION_EXTENDED if path.name == STATE_FILE else VERSION, path
-    )
+    supported = manifest.VERSION_EXTENDED if path.name == manifest.STATE_FILE else manifest.VERSION
+    check_format(content.get("format"), supported, path)
     return content

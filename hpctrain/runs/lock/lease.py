@@ -54,6 +54,8 @@ class LeaseTiming:
 
 
 DEFAULT_TIMING = LeaseTiming()
+Notify = Callable[[str], None]
+"""A function that shows a message to the user."""
 
 
 class RunLockedError(UsageError):
@@ -115,9 +117,7 @@ class Lease:
             try:
                 self._heartbeat_file.unlink(missing_ok=True)
             except OSError as error:
-                log.warning(
-                    "%s: the lease could not be released: %s", self.run, describe_error(error)
-                )
+                log.warning("%s: the lease is not released: %s", self.run, describe_error(error))
 
     def _renew_periodically(self) -> None:
         warned = False
@@ -153,7 +153,7 @@ class Lease:
 
 def acquire_lease(
     run: Path,
-    notify: Callable[[str], None],
+    notify: Notify,
     *,
     timing: LeaseTiming = DEFAULT_TIMING,
     environment: Mapping[str, str] = os.environ,
@@ -191,9 +191,7 @@ def acquire_lease(
 def latest_lease_number(run: Path) -> int:
     """Return the highest lease number in a run folder, or 0 if it was never locked. Local."""
     try:
-        return max(
-            (int(name) for name in os.listdir(run / LEASES_DIR) if name.isdigit()), default=0
-        )
+        return max(map(int, filter(str.isdigit, os.listdir(run / LEASES_DIR))), default=0)
     except OSError as error:
         if error.errno in FILE_GONE_ERRNOS:
             return 0
@@ -207,11 +205,8 @@ def find_lock_owner(run: Path) -> LockOwner | None:
     """
     folder = _lease_folder(run, latest_lease_number(run))
     try:
-        owner = (
-            LockOwner.from_file(folder / "owner.json")
-            if _read_heartbeat(folder) is not None
-            else None
-        )
+        is_held = _read_heartbeat(folder) is not None
+        owner = LockOwner.from_file(folder / "owner.json") if is_held else None
     except OSError:
         return None
     return owner if owner and owner.is_alive() is not False else None
@@ -221,7 +216,7 @@ def _revoke_lease(
     run: Path,
     number: int,
     me: LockOwner,
-    notify: Callable[[str], None],
+    notify: Notify,
     timing: LeaseTiming,
     environment: Mapping[str, str],
 ) -> bool:
@@ -240,9 +235,7 @@ def _revoke_lease(
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
     may_be_alive = owner.is_alive() is not False and not _is_copied_lease(folder, owner)
     if may_be_alive and not owner.is_succeeded_by(me, environment):
-        _wait_for_owner(
-            run, folder, owner, notify, timing, wait_s=timing.wait_s if me.job_id else 0.0
-        )
+        _wait_for_owner(run, folder, owner, notify, timing, timing.wait_s if me.job_id else 0.0)
     if _read_heartbeat(folder) is None:
         return folder.is_dir()
     with suppress(FileNotFoundError):
@@ -265,12 +258,7 @@ def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
 
 
 def _wait_for_owner(
-    run: Path,
-    folder: Path,
-    owner: LockOwner,
-    notify: Callable[[str], None],
-    timing: LeaseTiming,
-    wait_s: float,
+    run: Path, folder: Path, owner: LockOwner, notify: Notify, timing: LeaseTiming, wait_s: float
 ) -> None:
     """Poll a lease's heartbeat until it is released, it expires, or its owner is known to be dead.
 
@@ -309,9 +297,8 @@ def _wait_for_owner(
             "start it again to resume"
         )
     if silent_s >= timing.expiry_s:
-        notify(
-            f"{run}: {owner} gave no sign of life for {timing.expiry_s:g} s; this job takes over"
-        )
+        silence = f"gave no sign of life for {timing.expiry_s:g} s"
+        notify(f"{run}: {owner} {silence}; this job takes over")
 
 
 def _try_create_lease(run: Path, number: int, me: LockOwner) -> bool:

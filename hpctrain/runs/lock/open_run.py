@@ -13,14 +13,8 @@ from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.file_formats import check_run_formats
 from hpctrain.runs.io_timeout import warn_if_slow
-from hpctrain.runs.lock.lease import (
-    DEFAULT_TIMING,
-    LEASES_DIR,
-    Lease,
-    RunLockedError,
-    acquire_lease,
-    latest_lease_number,
-)
+from hpctrain.runs.lock import lease as leases
+from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, Lease, RunLockedError
 from hpctrain.runs.lock.select_folder import RUNS_DIR, FolderChoice, select_run_folder
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
@@ -102,9 +96,8 @@ def resolve_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheck
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    checkpoint = _broadcast_checkpoint(
-        manifest.find_at_path(path) if comm.rank == 0 else None, comm
-    )
+    local = manifest.find_at_path(path) if comm.rank == 0 else None
+    checkpoint = _broadcast_checkpoint(local, comm)
     assert checkpoint is not None
     return checkpoint
 
@@ -146,7 +139,7 @@ def _select_and_lock(
         choice = select_run_folder(name, out, resume, base, busy)
         path = choice.folder.path
         try:
-            lease = acquire_lease(path.absolute(), warn_user, timing=timing)
+            lease = leases.acquire_lease(path.absolute(), warn_user, timing=timing)
         except RunLockedError:
             if out is not None or resume != "auto":
                 raise
@@ -169,7 +162,7 @@ def _release_and_clean_up(lease: Lease) -> None:
     run, resolved = lease.run, lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
-        if latest_lease_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
+        if leases.latest_lease_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
             # Move the entries away first, so that a job that locks the folder now creates new ones.
             unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()

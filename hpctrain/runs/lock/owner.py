@@ -51,13 +51,9 @@ class LockOwner:
     ) -> LockOwner:
         """Describe the current process as a lock owner, with a new random token. Local."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
-        restarts, process = (
-            int(restart) if restart.isdigit() else 0,
-            get_process_fields(environment),
-        )
-        return cls(
-            uuid.uuid4().hex, machine=_get_machine_id(), restart=restarts, folder=folder, **process
-        )
+        process = get_process_fields(environment)
+        process["restart"] = int(restart) if restart.isdigit() else 0
+        return cls(uuid.uuid4().hex, machine=_get_machine_id(), folder=folder, **process)
 
     @classmethod
     def from_file(cls, path: Path) -> LockOwner | None:
@@ -108,10 +104,8 @@ class LockOwner:
             return False
         if environment.get(PREDECESSOR_ENV) == self.job_id:
             return True
-        rerun = other.restart > self.restart or (
-            "PBS_JOBID" in environment and self.is_alive() is None
-        )
-        return other.job_id == self.job_id and rerun
+        is_pbs_rerun = "PBS_JOBID" in environment and self.is_alive() is None
+        return other.job_id == self.job_id and (other.restart > self.restart or is_pbs_rerun)
 
 
 UNKNOWN_OWNER = LockOwner("", "an unknown host", "", 0, None, None, 0)

@@ -64,9 +64,7 @@ def select_run_folder(
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
         return FolderChoice(RunFolder(new), False, f"new run {new}{hint}")
     try:
-        occupied = out.exists() and (
-            not out.is_dir() or any(map(_is_significant_entry, os.listdir(out)))
-        )
+        occupied = out.exists() and (not out.is_dir() or any(map(_is_user_file, os.listdir(out))))
     except OSError as error:
         raise make_write_error(out, error) from None
     if occupied and not _is_run_folder(out):
@@ -90,7 +88,7 @@ def select_run_folder(
     return _make_folder_choice(out, False, f"new run {out}")
 
 
-def _is_significant_entry(name: str) -> bool:
+def _is_user_file(name: str) -> bool:
     """Return True unless a folder entry is hidden, a file manager's file or the lease folder."""
     return not name.startswith(".") and name.lower() not in (LEASES_DIR, "thumbs.db", "desktop.ini")
 
@@ -105,9 +103,8 @@ def _had_checkpoints(path: Path) -> bool:
     """Return True if the run once wrote a checkpoint. A completed run may have written none."""
     metrics_path = RunFolder(path).metrics
     if metrics_path.exists():
-        return any(
-            b'"ok": true' in line for _, line in read_reversed(metrics_path, b'"checkpoint"')
-        )
+        lines = read_reversed(metrics_path, b'"checkpoint"')
+        return any(b'"ok": true' in line for _, line in lines)
     status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
     return status is not None and status.state in ("complete", "stopped") and status.step > 0
 
@@ -116,11 +113,7 @@ def _is_run_folder(path: Path) -> bool:
     # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
     # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
     markers = (path / "status.json", path / "config.toml", log_path(path, 0))
-    return (
-        any(marker.exists() for marker in markers)
-        or latest_lease_number(path) > 0
-        or has_checkpoint(path)
-    )
+    return any(map(Path.exists, markers)) or latest_lease_number(path) > 0 or has_checkpoint(path)
 
 
 def _failed_before_first_step(path: Path) -> bool:
@@ -173,10 +166,8 @@ def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Pa
     """Return the newest numbered run in `base` that can be resumed and is not `busy`. Local."""
     for _, path in _list_numbered_runs(name, base):
         status = read_status(path)
-        unfinished = not status or (
-            status.state != "complete" and not _is_running_without_lease(status)
-        )
-        if unfinished and path not in busy and has_checkpoint(path):
+        is_excluded = status and (status.state == "complete" or _is_running_without_lease(status))
+        if not is_excluded and path not in busy and has_checkpoint(path):
             return path
     return None
 

@@ -18,6 +18,10 @@ Submit = Callable[[Task], None]
 """A function that schedules a write task, in a background thread or immediately."""
 
 
+def no_op() -> None:
+    """Do nothing; the lease check of a writer that works without a lease. Local."""
+
+
 def run_inline(work: Task) -> None:
     """Run a write task immediately; the fallback if there is no `BackgroundWriter`. Local."""
     work()
@@ -111,9 +115,7 @@ class BackgroundWriter:
             self._check_lease()
         except OSError as error:
             if not self._warned:
-                log.warning(
-                    "the lease is not renewed: %s; writes are postponed", describe_error(error)
-                )
+                log.warning("the lease is not renewed: %s; writes wait", describe_error(error))
             self._warned = True
             return
         except Exception as error:  # raised again in the training loop

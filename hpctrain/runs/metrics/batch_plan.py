@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hpctrain.batch.policy import Decision
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
+from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_inline
 from hpctrain.runs.metrics.jsonl import JsonlWriter
 
 
@@ -29,7 +29,7 @@ class BatchPlanWriter(JsonlWriter):
     """
 
     def __init__(
-        self, path: Path, step: int, submit: Submit = run_inline, check_lease: Task = lambda: None
+        self, path: Path, step: int, submit: Submit = run_inline, check_lease: Task = no_op
     ) -> None:
         super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 

@@ -20,7 +20,7 @@ from hpctrain.errors import WriteError
 from hpctrain.runs.bounded_read import open_regular_file, read_lines
 from hpctrain.runs.checkpoint.atomic_io import describe_error, reopen_if_replaced, truncate_atomic
 from hpctrain.runs.lock.lease import LeaseLostError
-from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
+from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_inline
 from hpctrain.runs.metrics.reverse_reader import read_reversed
 from hpctrain.runs.run_folder import make_write_error
 
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 Line = dict[str, Any]
 EVAL_METRICS = ("loss", "rmse", "accuracy")
 """The built-in evaluation metrics: the loss, and rmse or accuracy depending on the task."""
-_Writer = TypeVar("_Writer", bound="JsonLines")
+_Writer = TypeVar("_Writer", bound="JsonlWriter")
 
 _MAX_PENDING_LINES = 50_000
 
@@ -53,12 +53,7 @@ class JsonlWriter:
     """
 
     def __init__(
-        self,
-        path: Path,
-        *,
-        step: int = 0,
-        submit: Submit = run_inline,
-        check_lease: Task = lambda: None,
+        self, path: Path, *, step: int = 0, submit: Submit = run_inline, check_lease: Task = no_op
     ) -> None:
         self.path = path
         self._submit = submit
@@ -157,10 +152,7 @@ def encode_line(line: Line) -> str:
 def _nullify_non_finite(value: Any, name: str, replaced: dict[str, str]) -> Any:
     """Replace inf and NaN with None, also in nested dictionaries, and list them in `replaced`."""
     if isinstance(value, dict):
-        return {
-            key: _nullify_non_finite(inner, f"{name}.{key}", replaced)
-            for key, inner in value.items()
-        }
+        return {k: _nullify_non_finite(v, f"{name}.{k}", replaced) for k, v in value.items()}
     if isinstance(value, float) and not math.isfinite(value):
         replaced[name] = str(value)
         return None

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.metrics.async_writer import Submit, Task, run_inline
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, JsonlWriter, Line
 
 LineKind = Literal["step", "eval", "checkpoint", "note", "totals"]
@@ -140,9 +139,7 @@ def sanitize_line(line: Line | None) -> Line | None:
     """
     if line is None or not all(_has_valid_type(name, line.get(name)) for name in ("kind", "step")):
         return None
-    return {
-        name: value for name, value in line.items() if value is None or _has_valid_type(name, value)
-    }
+    return {name: v for name, v in line.items() if v is None or _has_valid_type(name, v)}
 
 
 def _has_valid_type(name: str, value: object) -> bool:
@@ -159,22 +156,14 @@ class MetricsWriter(JsonlWriter):
     Args:
         path: The file.
         attempt: The run's attempt number, which is written to every line.
-        step, submit, check_lease: See `JsonlWriter`.
+        options: `step`, `submit` and `check_lease` of `JsonlWriter`.
 
     Raises:
         WriteError: The file cannot be written.
     """
 
-    def __init__(
-        self,
-        path: Path,
-        *,
-        attempt: int = 1,
-        step: int = 0,
-        submit: Submit = run_inline,
-        check_lease: Task = lambda: None,
-    ) -> None:
-        super().__init__(path, step=step, submit=submit, check_lease=check_lease)
+    def __init__(self, path: Path, *, attempt: int = 1, **options: Any) -> None:
+        super().__init__(path, **options)
         self.attempt = attempt
 
     def write(self, kind: LineKind, step: int, **fields: Any) -> Line:

@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NoiseFn = Callable[[], Mapping[str, float | None]]
+"""A function that returns the gradient noise metrics."""
+
 _ABORT_FLUSH_TIMEOUT_S = 5.0
 
 
@@ -136,7 +139,7 @@ class RunLogger:
         exchange: dict[str, float],
         sync: dict[str, float],
         regulariser: dict[str, float],
-        noise: Callable[[], Mapping[str, float | None]],
+        noise: NoiseFn,
     ) -> None:
         """Report a finished step: log its metrics if due, and update the display and status.json.
 
@@ -177,10 +180,7 @@ class RunLogger:
         self._log_line("step", clock, **fields)
 
     def log_final_step(
-        self,
-        clock: TrainingProgress,
-        sums: SumStats | None,
-        noise: Callable[[], Mapping[str, float | None]],
+        self, clock: TrainingProgress, sums: SumStats | None, noise: NoiseFn
     ) -> None:
         """Log the metrics of the last step when the run stops early.
 
@@ -190,9 +190,7 @@ class RunLogger:
             self._unlogged_sums = sums or self._unlogged_sums
             self._write_step(clock, noise)
 
-    def _write_step(
-        self, clock: TrainingProgress, noise: Callable[[], Mapping[str, float | None]]
-    ) -> None:
+    def _write_step(self, clock: TrainingProgress, noise: NoiseFn) -> None:
         """Write a step line from the newest all-reduced sums, unless they are already logged."""
         sums, self._unlogged_sums = self._unlogged_sums, None
         if self._recorder and sums and sums.samples:
@@ -224,9 +222,8 @@ class RunLogger:
         best: Mapping[str, object] | None = None,
     ) -> None:
         """Log an evaluation's results, with user-defined metrics and the best value so far."""
-        self._log_line(
-            "eval", clock, **results, eval_s=eval_s, metrics=metrics or None, **best or {}
-        )
+        fields = {"eval_s": eval_s, "metrics": metrics or None}
+        self._log_line("eval", clock, **results, **fields, **best or {})
 
     def save_best_model(self, tensors: Mapping[str, Tensor]) -> None:
         """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
@@ -243,9 +240,8 @@ class RunLogger:
             write_model(tensors, self._run_folder.path / BEST_MODEL_FILE)
         except OSError as error:
             if not self._best_errno:
-                log.warning(
-                    "%s: %s; the model waits in memory", BEST_MODEL_FILE, describe_error(error)
-                )
+                reason = describe_error(error)
+                log.warning("%s: %s; the model waits in memory", BEST_MODEL_FILE, reason)
             self._best_errno = get_errno(error)
             return
         self._best_errno = 0

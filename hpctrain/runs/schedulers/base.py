@@ -83,7 +83,7 @@ class Scheduler(Protocol):
         """Return a job's queue entry as text: id, state, expected start and reason to wait. Local.
 
         Returns "" if the job has left the queue, and None if the scheduler does not respond.
-        Without `get_job_id`, the user's last job called `name` is described.
+        Without `job_id`, the user's last job called `name` is described.
         """
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:

@@ -13,14 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError
+from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import (
-    TIME_LEFT_TIMEOUT_S,
-    check_output,
-    run_command,
-    run_submit,
-    try_query,
-)
+from hpctrain.runs.schedulers.commands import check_output, run_command, run_submit, try_query
 from hpctrain.units import parse_seconds
 
 _NEVER_RUNS_COMMENT = "Can Never Run"
@@ -50,9 +45,8 @@ class PbsScheduler:
         closed for the day.
         """
         time.sleep(_COMMENT_DELAY_S)
-        comment = " ".join(
-            str(job.get("comment", "")) for job in _query_jobs(job_id).values()
-        ).strip()
+        jobs = _query_jobs(job_id).values()
+        comment = " ".join(str(job.get("comment", "")) for job in jobs).strip()
         if _NEVER_RUNS_COMMENT not in comment:
             return None
         return (
@@ -102,7 +96,8 @@ class PbsScheduler:
         return pending
 
     def get_time_left_s(self, job_id: str) -> float:
-        stdout = check_output("qstat", "-f", "-F", "json", job_id, limit_s=TIME_LEFT_TIMEOUT_S)
+        argv = ("qstat", "-f", "-F", "json", job_id)
+        stdout = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
         try:
             job = next(iter(json.loads(stdout)["Jobs"].values()))
             used = job.get("resources_used", {}).get("walltime", "0")

@@ -9,14 +9,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from hpctrain.errors import BackendError
+from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import (
-    TIME_LEFT_TIMEOUT_S,
-    check_output,
-    run_command,
-    run_submit,
-    try_query,
-)
+from hpctrain.runs.schedulers.commands import check_output, run_command, run_submit, try_query
 from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
@@ -43,9 +38,8 @@ class SlurmScheduler:
         if not shutil.which("sbatch"):
             return None
         try:
-            code, output, stderr = run_command(
-                "sbatch", "--test-only", text=script, limit_s=_TEST_TIMEOUT_S
-            )
+            argv = ("sbatch", "--test-only")
+            code, output, stderr = run_command(*argv, text=script, limit_s=_TEST_TIMEOUT_S)
         except BackendError:
             return f"{_NOT_TESTED}: sbatch --test-only gave no answer in {_TEST_TIMEOUT_S:g} s"
         output = (stderr + output).strip()
@@ -61,9 +55,8 @@ class SlurmScheduler:
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         queued = self.describe_job(job_id, cluster=cluster) or ""
-        return (
-            f"{queued}: cancel it, and ask for less (--nodes)" if _NEVER_STARTS in queued else None
-        )
+        advice = f"{queued}: cancel it, and ask for less (--nodes)"
+        return advice if _NEVER_STARTS in queued else None
 
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
@@ -78,9 +71,8 @@ class SlurmScheduler:
         return _explain_pending_reason(matching[-1], cluster) if matching else ""
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
-        states = check_output(
-            "squeue", "--noheader", "--me", f"--name={name}", *_cluster_args(cluster), "--format=%T"
-        )
+        filters = ["--me", f"--name={name}", *_cluster_args(cluster)]
+        states = check_output("squeue", "--noheader", *filters, "--format=%T")
         if "RUNNING" in states or "COMPLETING" in states:
             return "running"
         return "waiting" if states.strip() else None
@@ -89,9 +81,7 @@ class SlurmScheduler:
         lines = try_query("squeue", "--noheader", "--me", "--format=%A %T %j") or []
         rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
         active = ("RUNNING", "COMPLETING")
-        return [
-            QueuedJob(job, name, "running" if s in active else "waiting") for job, s, name in rows
-        ]
+        return [QueuedJob(i, name, "running" if s in active else "waiting") for i, s, name in rows]
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         filters = ["--me", f"--name={name}", "--states=PENDING", *_cluster_args(cluster)]
@@ -106,9 +96,8 @@ class SlurmScheduler:
         return pending
 
     def get_time_left_s(self, job_id: str) -> float:
-        stdout = check_output(
-            "squeue", "--noheader", f"--jobs={job_id}", "--format=%L", limit_s=TIME_LEFT_TIMEOUT_S
-        )
+        argv = ("squeue", "--noheader", f"--jobs={job_id}", "--format=%L")
+        stdout = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
         try:
             return parse_walltime(stdout)
         except ValueError:
@@ -179,9 +168,8 @@ def _explain_pending_reason(queued: str, cluster: str) -> str:
     job = f"--jobs={queued.split()[0]}"
     request = try_query("squeue", "--noheader", job, *_cluster_args(cluster), "--format=%D %P")
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
-    counts = try_query(
-        "sinfo", "--noheader", f"--partition={partition}", *_cluster_args(cluster), "--format=%D"
-    )
+    filters = [f"--partition={partition}", *_cluster_args(cluster)]
+    counts = try_query("sinfo", "--noheader", *filters, "--format=%D")
     nodes = sum(int(line) for line in counts or () if line.isdecimal())
     if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued
@@ -224,9 +212,8 @@ def _describe_site(rows: list[str], environment: Mapping[str, str]) -> Iterator[
     yield from (f"  {_format_partition(row)}" for row in rows[:_MAX_ROWS])
     if len(rows) > _MAX_ROWS:
         yield f"  and {len(rows) - _MAX_ROWS} more: sinfo"
-    fields = [
-        line.split("=", 1) for line in check_output("scontrol", "show", "config").splitlines()
-    ]
+    config = check_output("scontrol", "show", "config")
+    fields = [line.split("=", 1) for line in config.splitlines()]
     settings = {pair[0].strip(): pair[1].strip() for pair in fields if len(pair) == 2}
     for key in ("DefMemPerCPU", "DefMemPerNode", "DefMemPerGPU"):
         if settings.get(key, "UNLIMITED") not in ("UNLIMITED", "0"):

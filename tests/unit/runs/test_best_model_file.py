@@ -66,7 +66,7 @@ def test_the_best_model_is_written_again_after_a_full_disk(disk, tmp_path, monke
     def keep_on_a_full_disk(self, tensors):
         disk.free = False
         keep(self, tensors)
-        self._writer.wait()
+        self._writer.wait_for_tasks()
         disk.free = True
 
     monkeypatch.setattr(run_logger.RunLogger, "save_best_model", keep_on_a_full_disk)

@@ -11,6 +11,7 @@ import pickle
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -449,7 +450,7 @@ def test_a_manifest_cannot_name_files_outside(tmp_path):
     content = json.loads((folder / "manifest.json").read_text())
     files = content["files"] | {"../secret.json": manifest.hash_file(tmp_path / "secret.json")}
     manifest.write_manifest(folder, 1, 1, files)
-    with pytest.raises(DataError, match="no part of the format"):
+    with pytest.raises(DataError, match="not part of the format"):
         manifest.verify_checkpoint(folder)
 
 
@@ -591,25 +592,27 @@ def test_due_by_steps_waits_for_the_save_under_way(tmp_path, monkeypatch):
     assert not saver.should_save(7)
 
 
+@pytest.fixture
+def now(monkeypatch):
+    """Return a list whose only element is the time that the checkpointer sees."""
+    seconds = [0.0]
+    fake_time = SimpleNamespace(monotonic=lambda: seconds[0])
+    monkeypatch.setattr("hpctrain.runs.checkpoint.checkpointer.time", fake_time)
+    return seconds
+
+
 @pytest.mark.parametrize(("options", "after_s"), [({}, 600.0), ({"every_steps": 50}, None)])
-def test_the_default_checkpoint_interval_is_ten_minutes(options, after_s, tmp_path):
-    now = [0.0]
+def test_the_default_checkpoint_interval_is_ten_minutes(options, after_s, tmp_path, now):
     config = CheckpointConfig(**options)
-    saver = Checkpointer(tmp_path, config, rank=0, size=1, attempt=1, clock=lambda: now[0])
+    saver = Checkpointer(tmp_path, config, rank=0, size=1, attempt=1)
     for now[0] in (599.0, 600.0, 1e6):
         saver.advance(saver.progress_values())
         assert saver.should_save(1) == (after_s is not None and now[0] >= after_s)
 
 
-def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path):
-    now = [0.0]
-    savers = [
-        Checkpointer(
-            tmp_path, CheckpointConfig(every_s=10.0), rank=rank, size=2, attempt=1,
-            clock=lambda: now[0],
-        )
-        for rank in range(2)
-    ]  # fmt: skip
+def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path, now):
+    config = CheckpointConfig(every_s=10.0)
+    savers = [Checkpointer(tmp_path, config, rank=rank, size=2, attempt=1) for rank in range(2)]
 
     def step_all(stale: list[float] | None = None) -> list[bool]:
         reduced = stale or np.max([saver.progress_values() for saver in savers], axis=0).tolist()

@@ -54,7 +54,7 @@ def find_endless_waits(source: str) -> Iterator[tuple[int, str]]:
 
     for part in ast.walk(ast.parse(source)):
         if isinstance(part, ast.FunctionDef) and "sleep(" in (block := text(part)):
-            timed = "monotonic()" in block or "silent_s" in block
+            timed = "monotonic()" in block or "unresponsive_s" in block
             for node in ast.walk(part):
                 if isinstance(node, ast.While) and "sleep(" in text(node) and not timed:
                     yield node.lineno, "sleeps in a loop that looks at no clock"
@@ -114,7 +114,9 @@ def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
         time.sleep(0.2)
         return SimpleNamespace(train=[1], test=[], spec=SimpleNamespace(task="own"))
 
-    data = SimpleNamespace(load=load, described=lambda: 'kind = "idx"', in_pairs=lambda: data)
+    data = SimpleNamespace(
+        load=load, format_summary=lambda: 'kind = "idx"', with_pair_items=lambda: data
+    )
     run = SimpleNamespace(data=data, model=None, seed=0)
     run_threads(1, lambda comm: load_data(run, comm))
     assert caplog.messages == ['still reading the data: kind = "idx"']

@@ -35,7 +35,7 @@ from hpctrain.runs.lock.lease import RunLockedError, LeaseTiming, acquire_lease
 print("ready", flush=True)
 sys.stdin.readline()
 try:
-    lease = acquire_lease(Path(sys.argv[1]), lambda text: None, pace=LeaseTiming(beat_s=0.1))
+    lease = acquire_lease(Path(sys.argv[1]), lambda _: None, timing=LeaseTiming(heartbeat_s=0.1))
 except RunLockedError as error:
     print("refused", error, flush=True)
 else:
@@ -319,9 +319,7 @@ def test_waiting_for_an_invisible_lease_times_out(tmp_path, messages, monkeypatc
     monkeypatch.setattr(lease, "_try_create_lease", lambda run, number, me: False)
     with pytest.raises(OSError, match="00000001"):
         acquire_lease(tmp_path, messages.append, timing=QUICK)
-    assert messages == [
-        f"{tmp_path}: waiting for an existing lease that the file system has and does not show"
-    ]
+    assert messages == [f"{tmp_path}: waiting for an existing lease to become visible on this node"]
 
 
 def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, messages):

@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -141,7 +142,7 @@ def summary(**changes) -> RunSummary:
         "duration_s": 20.0, "compute_s": 14.0, "exchange_s": 4.0, "sync_s": 0.0, "input_s": 1.0,
         "bytes_sent_intra": 12_345_678, "bytes_sent_inter": 0, "bytes_source": "formula",
         "folder": "/scratch/[group]/" + "long/" * 40 + "digits-001",
-        "following": ["hpctrain status X", "and [that]"],
+        "next_steps": ["hpctrain status X", "and [that]"],
     }  # fmt: skip
     return RunSummary(**values | changes)
 
@@ -206,11 +207,12 @@ def test_none_shows_the_summary_only_and_other_ranks_nothing():
     silent.print_summary(summary())
 
 
-def test_plain_lines_come_every_few_seconds():
+def test_plain_lines_come_every_few_seconds(monkeypatch):
     now = [0.0]
+    monkeypatch.setattr(progress_display, "time", SimpleNamespace(monotonic=lambda: now[0]))
     stream = Stream()
     out = Console(file=stream, width=200)
-    shows = ProgressDisplay(out, "plain", plain_every_s=5.0, clock=lambda: now[0], fraction=0.5)
+    shows = ProgressDisplay(out, "plain", plain_every_s=5.0, fraction=0.5)
     for tick in range(100):
         now[0] = tick / 10
         if tick % 10 == 0:

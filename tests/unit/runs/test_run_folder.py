@@ -274,7 +274,7 @@ def test_a_disk_that_fails_does_not_end_the_run_but_is_logged(tmp_path, monkeypa
         raise OSError(5, os.strerror(5))
 
     monkeypatch.setattr(run_folder, "write_atomic", broken)
-    run.end("complete", 1, 2, 3.0, 0)
+    run.write_final_status("complete", 1, 2, 3.0, 0)
     assert "Input/output error" in caplog.text
     assert (run.path / "status.json").read_text() == before
     with pytest.raises(WriteError, match="Input/output error"):
@@ -415,8 +415,8 @@ def test_unknown_runs_name_those_nearby(tmp_path):
 
 def test_logs(tmp_path):
     run = make_run(tmp_path / "a")
-    run.log(0).write_text("".join(f"line {n}\n" for n in range(100)))
-    run.log(3).write_text("three\n")
+    run.rank_log_path(0).write_text("".join(f"line {n}\n" for n in range(100)))
+    run.rank_log_path(3).write_text("three\n")
     assert status_text.tail_log(run.path, 0, 2) == "line 98\nline 99"
     assert status_text.tail_log(run.path, 3) == "three"
     with pytest.raises(UsageError, match="no log of rank 1; there are logs of rank 0, 3"):
