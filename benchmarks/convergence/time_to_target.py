@@ -180,7 +180,8 @@ def main() -> None:
         "table": tabulate,
     }  # fmt: skip
     of_plans = {
-        "missing": plan_commands.list_missing, "rest": plan_commands.run_missing, "compare": plan_commands.compare,
+        "missing": plan_commands.list_missing, "rest": plan_commands.run_missing,
+        "compare": plan_commands.compare,
     }  # fmt: skip
     parser.add_argument("command", choices=[*commands, *of_plans])
     parser.add_argument("--log", type=Path, required=True)

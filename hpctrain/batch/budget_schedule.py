@@ -13,7 +13,7 @@ much work it lost or on how many nodes it resumed: `used` accounts for all of th
 
 The reserve, `RESERVE_FRACTION` of the budget plus the time of one evaluation, pays for the final
 checkpoint and evaluation. A run that was killed near its end with nothing left may overspend by up
-to `LEAST` of the budget to finish the decay.
+to `MIN_DECAY_FRACTION` of the budget to finish the decay.
 
 This module does not import torch. Its inputs are identical on all ranks, so its decisions are too.
 """

@@ -256,6 +256,7 @@ class BatchController:
         return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
 
     def _measures_epoch(self, epoch: int) -> bool:
+        """Return True if the policy needs the gradient diversity of this epoch."""
         batch = self._decision.batch_global if self._decision else self._config.batch_global
         return self._config.measures(epoch, batch)
 

@@ -71,8 +71,10 @@ class BatchGrowthGuard:
         return BatchOverride(batch, "the loss fell in the test", "shrink")
 
     def state(self) -> State:
+        """Return the state of the rollback and of the plateau test for the checkpoint."""
         return State.nested({"retreat": self.rollback.state(), "plateau": self.plateau.state()})
 
     def load_state(self, state: State) -> None:
+        """Restore the rollback and the plateau test from a checkpoint."""
         self.rollback.load_state(state.below("retreat"))
         self.plateau.load_state(state.below("plateau"))

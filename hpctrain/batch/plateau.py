@@ -93,9 +93,11 @@ class PlateauTest:
         return bool(fmean(values) < self.level - SIGMAS * error_sq**0.5)
 
     def state(self) -> State:
+        """Return the running test and the time of the next one for the checkpoint."""
         return State(counters=dict(vars(self)))
 
     def load_state(self, state: State) -> None:
+        """Restore the running test and the time of the next one from a checkpoint."""
         counters = state.counters
         self.tested = None if counters["tested"] is None else int(counters["tested"])
         self.level, self.error_sq = float(counters["level"] or 0), float(counters["error_sq"] or 0)

@@ -101,11 +101,13 @@ class GrowthRollback:
         return batch == self.blocked_batch and samples >= self.blocked_until
 
     def state(self) -> State:
+        """Return the history of increases and the blocked batch size for the checkpoint."""
         blocked = {"barred": self.blocked_batch, "until": self.blocked_until}
         growths = json.dumps(self.growths)
         return State(counters={**blocked, "went_back": self.rolled_back, "growths": growths})
 
     def load_state(self, state: State) -> None:
+        """Restore the history of increases and the blocked batch size from a checkpoint."""
         counters = state.counters
         self.blocked_batch = None if counters["barred"] is None else int(counters["barred"])
         self.blocked_until = int(counters["until"] or 0)

@@ -71,7 +71,7 @@ def estimate_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew 
         within_n: (n,) the within-rank variance at each step.
 
     Returns:
-        None with fewer than `FEWEST` steps, or if there is no noise within ranks.
+        None with fewer than `MIN_MEASURED_STEPS` steps, or if there is no noise within ranks.
     """
     n = len(within_n)
     if n < MIN_MEASURED_STEPS:

@@ -74,10 +74,12 @@ class EpochDiversity:
         self.sum_sq, self.samples = 0.0, 0
 
     def state(self) -> State:
+        """Return the epoch's accumulated sums for the checkpoint."""
         counters = {"sum_sq": self.sum_sq, "samples": self.samples}
         return State({"vec_P": Placed(self.vec_P)}, dict(counters))
 
     def load_state(self, state: State) -> None:
+        """Restore the epoch's accumulated sums from a checkpoint."""
         self.vec_P.copy_(state.tensors["vec_P"].tensor)
         self.sum_sq = float(state.counters["sum_sq"] or 0.0)
         self.samples = int(state.counters["samples"] or 0)

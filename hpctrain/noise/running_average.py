@@ -91,7 +91,7 @@ class NoiseAverage:
     def estimate(self) -> NoiseEstimate | None:
         """Estimate B_S at the current parameters, without changing any state. Local.
 
-        Returns None before `FEWEST` steps have been measured, and while all gradients are zero.
+        Returns None with fewer than `MIN_MEASURED_STEPS` steps, and while all gradients are zero.
         """
         s2_n, mu2_n, weight_n = self._recent_rows().T
         n = len(s2_n)

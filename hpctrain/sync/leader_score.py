@@ -40,9 +40,11 @@ class ElectionScore(Protocol):
         """
         ...
 
-    def state(self) -> State: ...
+    def state(self) -> State:
+        """Return the recorded losses, if any, for the checkpoint. Local."""
 
-    def load_state(self, state: State) -> None: ...
+    def load_state(self, state: State) -> None:
+        """Restore the recorded losses from a checkpoint. Local."""
 
 
 class TrainLossScore:

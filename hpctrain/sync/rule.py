@@ -149,9 +149,11 @@ class Rule(Protocol):
         """Return a warning message for the user, or "" if there is none. Local."""
         ...
 
-    def state(self) -> State: ...
+    def state(self) -> State:
+        """Return the rule's state for the checkpoint; call it after `finish_pending`."""
 
-    def load_state(self, state: State) -> None: ...
+    def load_state(self, state: State) -> None:
+        """Restore the rule's state from a checkpoint."""
 
 
 class PeriodicRule:

@@ -24,7 +24,7 @@ PLAN = dataclasses.replace(
 def add(log, run, **result):
     """Append a run to the log as if it had been measured."""
     line = {"job": vars(run.job), "diverged": False, "wall_s": 60.0, "load_average": 0.0} | result
-    log.append(log_key(run.what, run.job, run.rate) | line)
+    log.append(log_key(run.stage, run.job, run.rate) | line)
 
 
 def falling(last, *, to=2000):

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
-import tempfile
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 from benchmarks.convergence.ablation.cases import (
@@ -20,15 +15,11 @@ from benchmarks.convergence.ablation.cases import (
     Case,
     Line,
 )
+from benchmarks.convergence.threaded_run import train_on_threads
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import LoadedConfig
-from hpctrain.errors import NonFinite
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.threads import RankError, run_threads
 
 
 def count_steps(case: Case, times: StepTimes | None) -> Line:
@@ -39,7 +30,7 @@ def count_steps(case: Case, times: StepTimes | None) -> Line:
         times: The step times to give to its batch size policy.
     """
     loaded = case.load_config("data.prefetch=0", "record.every_steps=25")
-    return train_on_threads(loaded, range(NODES), times, read_training)
+    return train_on_threads(loaded, NODES, times, StopAtTarget, read_training, range(NODES))
 
 
 def count_bytes(variant: str, per_node: int) -> Line:
@@ -47,39 +38,10 @@ def count_bytes(variant: str, per_node: int) -> Line:
     overrides = (*UNMEASURED, f"batch.batch_global={NODES * per_node}")
     overrides += ("data.limit_train=4000", "data.limit_test=8", "data.prefetch=0")
     overrides += ("record.every_steps=1", "evaluate.every_epochs=0")
-    loaded = Case(variant, 1e-4).load_config(
-        *overrides, length=f"train.steps={SKIPPED + ROUND + 16}"
-    )
+    length = f"train.steps={SKIPPED + ROUND + 16}"
+    loaded = Case(variant, 1e-4).load_config(*overrides, length=length)
     node_of = [rank // per_node for rank in range(NODES * per_node)]
-    return train_on_threads(loaded, node_of, None, read_bytes)
-
-
-def train_on_threads(
-    loaded: LoadedConfig,
-    node_of: Sequence[int],
-    times: StepTimes | None,
-    read_results: Callable[[Path], Line],
-) -> Line:
-    """Train until the target is reached, and return `read_results` of the run directory."""
-    began, diverged = time.process_time(), False
-
-    def rank(folder: Path, comm: Communicator) -> None:
-        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
-            trainer.ctx.run_manager.stop = StopAtTarget(trainer)  # type: ignore[assignment]
-            if times is not None:
-                trainer.ctx.batch_controller.override_step_times(times)
-            trainer.train()
-
-    with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
-        folder = Path(name) / "run"
-        try:
-            run_threads(len(node_of), partial(rank, folder), node_of=node_of, only_waits=True)
-        except RankError as error:
-            if not isinstance(error.__cause__, NonFinite):
-                raise
-            diverged = True
-        result = read_results(folder)
-    return result | {"diverged": diverged, "cpu_s": round(time.process_time() - began, 1)}
+    return train_on_threads(loaded, len(node_of), None, StopAtTarget, read_bytes, node_of)
 
 
 @dataclass

@@ -74,9 +74,8 @@ def summarise_task(log: Log, task: str) -> Record:
         ]
         ran = [line for line in lines if line is not None]
         if ran:
-            record["methods"][name] = {"family": method.family} | summarise_method(
-                ran, target, times
-            )
+            summary = summarise_method(ran, target, times)
+            record["methods"][name] = {"family": method.family} | summary
     record["chosen"] = choose_baselines(record["methods"])
     ours = record["methods"].get(OURS)
     record["gains"] = {}
@@ -86,9 +85,7 @@ def summarise_task(log: Log, task: str) -> Record:
             for name, chosen in record["chosen"].items()
         }
     record["final"] = compare_final(log, task, lr, times)
-    record["shaped"] = [
-        summarise_cluster_run(line, times) for line in log.lines("shaped", task)[-1:]
-    ]
+    record["shaped"] = [summarise_cluster_run(x, times) for x in log.lines("shaped", task)[-1:]]
     return record
 
 
@@ -189,7 +186,7 @@ def summarise_cluster_run(line: Line, times: StepTimes) -> Record:
     }
 
 
-def lower_bound_mark(result: Record, method: str) -> str:
+def bound_mark(result: Record, method: str) -> str:
     """Return "≥ " if the baseline missed the target on some seed, else ""."""
     reached = result["methods"].get(method, {}).get("reached", [True])
     return "" if all(reached) else "≥ "
@@ -205,12 +202,9 @@ def format_table(record: Record) -> str:
         for task, entry in tasks.items():
             ratio, chosen = gain["each"].get(task), entry["chosen"].get(name, "")
             cells.append(
-                "" if ratio is None else f"{lower_bound_mark(entry, chosen)}{ratio:.2f} ({chosen})"
+                "" if ratio is None else f"{bound_mark(entry, chosen)}{ratio:.2f} ({chosen})"
             )
-        least = max(
-            (lower_bound_mark(entry, entry["chosen"].get(name, "")) for entry in tasks.values()),
-            key=len,
-        )
+        least = max((bound_mark(t, t["chosen"].get(name, "")) for t in tasks.values()), key=len)
         mean = "" if gain["mean"] is None else f"{least}{gain['mean']:.2f}"
         rows.append(f"| {name} | {' | '.join(cells)} | {mean} | {gain['goal']} |")
     texts = ["\n".join(rows)]

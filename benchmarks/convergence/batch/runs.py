@@ -105,9 +105,8 @@ class Log:
 def fingerprint(case: Case, times: StepTimes | None) -> str:
     """Return a hash of the configuration and of the step times given to the policy."""
     times_key = [f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}"] if times else []
-    return (
-        f"{zlib.crc32(json.dumps([case.build_config(), times_key], sort_keys=True).encode()):08x}"
-    )
+    text = json.dumps([case.build_config(), times_key], sort_keys=True)
+    return f"{zlib.crc32(text.encode()):08x}"
 
 
 def run_once(log: Log, case: Case, *, times: StepTimes | None = None, target: float = 0.0) -> Line:

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
-import tempfile
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.convergence.batch.target import Point, smoothed_loss
+from benchmarks.convergence.threaded_run import train_on_threads
 from hpctrain.batch import StepTimes
-from hpctrain.config.loader import LoadedConfig, load_config_from_dict
-from hpctrain.errors import NonFinite
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.threads import RankError, run_threads
 
 Tree = dict[str, Any]
 
@@ -73,39 +67,9 @@ def train(
         curve: (step, samples, loss, accuracy) of every evaluation; plan: the policy's decisions
         that changed the batch size; diverged.
     """
-    began = time.process_time()
     loaded = load_config_from_dict(tree | {"data": {"prefetch": 0} | tree["data"]})
-    with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
-        folder, diverged = Path(name) / "run", False
-        try:
-            run_threads(
-                ranks,
-                lambda comm: run_rank(comm, loaded, folder, times, target, span),
-                only_waits=True,
-            )
-        except RankError as error:
-            if not isinstance(error.__cause__, NonFinite):
-                raise
-            diverged = True
-        result = read_run(folder)
-    cpu_s = round(time.process_time() - began, 1)
-    return result | {"diverged": diverged, "cpu_s": cpu_s}
-
-
-def run_rank(
-    comm: Communicator,
-    loaded: LoadedConfig,
-    folder: Path,
-    times: StepTimes | None,
-    target: float,
-    span: float,
-) -> None:
-    """Run the training on one rank. Collective."""
-    with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
-        trainer.ctx.run_manager.stop = StopAtTarget(trainer, target, span)  # type: ignore[assignment]
-        if times is not None:
-            trainer.ctx.batch_controller.override_step_times(times)
-        trainer.train()
+    make_stop = partial(StopAtTarget, target=target, span=span)
+    return train_on_threads(loaded, ranks, times, make_stop, read_run)
 
 
 def read_run(folder: Path) -> dict[str, Any]:

@@ -118,11 +118,8 @@ def run_job(
         config.write_text(config_to_toml(load_config_from_dict(job.build_config()).run))
         began = time.monotonic()
         ours = job.of_system.family == "hpctrain"
-        argv = (
-            _hpctrain_argv(job, config, path, cluster)
-            if ours
-            else _baseline_argv(job, config, path, cluster)
-        )
+        build_argv = _hpctrain_argv if ours else _baseline_argv
+        argv = build_argv(job, config, path, cluster)
         with open(path / "log", "w") as log:
             process = _start(job, argv, log, cluster)
             watch = _RunMonitor(job, path / "run", cluster) if ours else None

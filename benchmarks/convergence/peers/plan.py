@@ -177,9 +177,8 @@ class Progress:
 
     def losses_by_lr(self, name: str) -> dict[float, float | None]:
         """Return the first seed's final loss by learning rate; inf if diverged, None if missing."""
-        losses = {
-            lr: self._final_loss(name, lr) for lr in self.plan.lrs or TASKS[self.plan.task].lrs
-        }
+        lrs = self.plan.lrs or TASKS[self.plan.task].lrs
+        losses = {lr: self._final_loss(name, lr) for lr in lrs}
         while not self.plan.lrs and None not in losses.values():
             best = min(losses, key=lambda lr: losses[lr] or math.inf)
             if min(losses) < best < max(losses):

@@ -171,7 +171,7 @@ class System:
     by one rank with the whole batch: dense float32 sums, and PowerSGD, whose factors and residuals
     add up over ranks (Vogels et al. 2019); up to rounding."""
     dense_steps: int = 0
-    """For DDP, the number of uncompressed steps before the method starts; 10 in timings."""
+    """Number of uncompressed steps before a DDP method starts; 10 in timings."""
     every: int = 1
     """Number of steps between two exchanges; timings average over whole rounds."""
     wire_bits: float = 1.0

@@ -41,7 +41,7 @@ class FakeNoiseMonitor:
     def __init__(self, b_s: float | None = None, comm: Any = ALONE) -> None:
         self.b_s, self.comm = b_s, comm
 
-    def estimate(self) -> Any:
+    def estimate_noise(self) -> Any:
         return make_noise(self.b_s) if self.b_s else None
 
 
@@ -52,7 +52,7 @@ def make_controller(
         "lr": LrConfig(base=0.1),
         "replicas": 1,
         "flat": None,
-        "whole_set": lambda: 0.0,
+        "exact_diversity": lambda: 0.0,
     } | overrides
     return BatchController(
         table,
@@ -163,7 +163,9 @@ class CustomPolicy:
         self.batch = int(state.counters["batch"])
 
 
-OWN = CustomBatch(kind=f"{__name__}:Own", batch_global=32, batch_max=64, goes_by=["oracle"])
+OWN = CustomBatch(
+    kind=f"{__name__}:CustomPolicy", batch_global=32, batch_max=64, goes_by=["oracle"]
+)
 TABLES = [
     Fixed(batch_global=32),
     Goodput(batch_global=32, batch_max=64),
@@ -190,7 +192,7 @@ def test_a_run_resumes_with_another_policy(after):
 
 def test_the_diversity_of_the_last_epoch_is_known_after_a_resume():
     clock = TrainingClock(640, 6400, None, step=20, samples=640)
-    first = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)), whole_set=lambda: math.inf)
+    first = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)), exact_diversity=lambda: math.inf)
     first.next_batch(clock)
     again = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)))
     again.load_state(first.state())

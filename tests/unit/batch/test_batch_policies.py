@@ -120,10 +120,10 @@ def test_a_restored_policy_decides_as_if_never_stopped(table, bounds, sequence, 
 
 def test_a_restored_policy_stays_within_lower_bounds():
     policy = wide().build()
-    policy.batch = 4096
+    policy.batch_size = 4096
     narrow = Goodput(batch_global=96, batch_max=400).build()
     narrow.load_state(policy.state())
-    assert narrow.batch == 384
+    assert narrow.batch_size == 384
 
 
 # fixed

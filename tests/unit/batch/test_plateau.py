@@ -84,7 +84,7 @@ def run_on_stiff_problem(longest: float) -> list[int]:
     history: list[tuple[int, float]] = []
     batches, samples = [], 0
     for step in range(1, 3000):
-        batch = policy.batch
+        batch = policy.batch_size
         floor = 0.5 + 0.3 * max(math.log2(0.001 * batch / longest), 0.0)
         loss = max(floor, 3.0 - samples / 10_000) + 0.05 * random.standard_normal()
         history.append((step, loss))

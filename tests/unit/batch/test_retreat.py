@@ -81,12 +81,12 @@ def test_goodput_rolls_back_blocks_the_size_and_retries_it():
     times = StepTimes(fixed_s=0.1, per_sample_s=1e-4)
     batches, samples = [], 0
     for step in range(1, 2000):
-        batch = policy.batch
+        batch = policy.batch_size
         b_s = 500.0 if batch <= 128 else 20.0
         noise = NoiseEstimate(b_s, b_s / 1.3, b_s * 1.3, True, b_s, 1.0, 100)
         policy.decide(Seen(step, samples, samples / 1e4, 10_000, 4, noise, times=times))
-        samples += policy.batch
-        batches.append(policy.batch)
+        samples += policy.batch_size
+        batches.append(policy.batch_size)
     assert batches.count(128) > 0.97 * len(batches)
     tries = sum(b > 128 >= a for a, b in zip(batches, batches[1:], strict=False))
     assert 2 <= tries <= 8

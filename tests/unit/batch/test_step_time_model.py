@@ -46,7 +46,7 @@ def test_nothing_before_the_third_step_and_then_the_one_size_rule():
 
 @pytest.mark.parametrize("batches", [(64, 256), (32, 64, 128, 512), (96, 10)])
 def test_two_sizes_give_the_line_itself(batches):
-    line = fitted(row(batch) for batch in batches for _ in range(5)).times
+    line = fitted(row(batch) for batch in batches for _ in range(5)).step_times
     assert line.fixed_s == pytest.approx(FIXED + PER_PASS)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE)
     assert line.b_half == pytest.approx(240.0)
@@ -54,38 +54,42 @@ def test_two_sizes_give_the_line_itself(batches):
 
 
 def test_sizes_too_near_give_no_slope():
-    line = fitted(row(batch) for batch in (100, 120) for _ in range(5)).times
+    line = fitted(row(batch) for batch in (100, 120) for _ in range(5)).step_times
     assert line.fixed_s == pytest.approx(FIXED)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE + PER_PASS / 120)
 
 
 def test_slow_steps_now_and_then_do_not_count():
     rows = [row(b, slow=50.0 if i % 3 == 0 else 1.0) for b in (64, 256) for i in range(10)]
-    assert fitted(rows).times == fitted(row(b) for b in (64, 256) for _ in range(10)).times
+    assert (
+        fitted(rows).step_times == fitted(row(b) for b in (64, 256) for _ in range(10)).step_times
+    )
 
 
 def test_a_line_that_is_not_positive_gives_way_to_the_latest_size():
     falling = [(64, 0.05, 0.01)] * 3 + [(256, 0.04, 0.03)] * 3
-    assert fitted(falling).times == StepTimes(pytest.approx(0.01), pytest.approx(0.03 / 256), True)
+    assert fitted(falling).step_times == StepTimes(
+        pytest.approx(0.01), pytest.approx(0.03 / 256), True
+    )
     from_below = [(64, 0.001, 0.0009)] * 3 + [(256, 0.1, 0.09)] * 3
-    assert fitted(from_below).times == StepTimes(
+    assert fitted(from_below).step_times == StepTimes(
         pytest.approx(0.01), pytest.approx(0.09 / 256), True
     )
-    assert fitted([(64, 0.05, 0.05)] * 3).times is None
-    assert fitted([(64, 0.05, 0.06)] * 3).times is None
+    assert fitted([(64, 0.05, 0.05)] * 3).step_times is None
+    assert fitted([(64, 0.05, 0.06)] * 3).step_times is None
 
 
 def test_recent_sizes_weigh_more():
     old = [(64, 0.10, 0.05)] * 16 + [(128, 0.14, 0.1)] * 16
     now = [(256, 0.15, 0.1)] * 300 + [(512, 0.25, 0.2)] * 300
-    line = fitted(old + now).times
+    line = fitted(old + now).step_times
     latest = (0.25 - 0.15) / 256
-    unweighted = fitted(old + now[290:310]).times
+    unweighted = fitted(old + now[290:310]).step_times
     assert abs(line.per_sample_s - latest) < abs(unweighted.per_sample_s - latest)
 
 
 def test_the_only_other_size_is_not_forgotten():
-    line = fitted([row(64)] * 5 + [row(256)] * (30 * HALF_LIFE_STEPS)).times
+    line = fitted([row(64)] * 5 + [row(256)] * (30 * HALF_LIFE_STEPS)).step_times
     assert line.fixed_s == pytest.approx(FIXED + PER_PASS)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE)
 
@@ -105,7 +109,7 @@ ROWS = st.lists(
 
 @given(ROWS)
 def test_both_numbers_are_positive_or_there_is_no_line(rows):
-    line = fitted(rows).times
+    line = fitted(rows).step_times
     assert line is None or (0 < line.fixed_s < math.inf and 0 < line.per_sample_s < math.inf)
 
 
@@ -114,9 +118,9 @@ def test_a_restored_estimator_continues_identically(before, after):
     uninterrupted, half = fitted(before), fitted(before)
     fresh = StepTimeEstimator()
     fresh.load_state(half.state())
-    assert fresh.step_times == uninterrupted.times
+    assert fresh.step_times == uninterrupted.step_times
     for entry in after:
-        assert fresh.record_step(*entry) == uninterrupted.add(*entry)
+        assert fresh.record_step(*entry) == uninterrupted.record_step(*entry)
 
 
 def test_another_number_of_ranks_starts_afresh():

@@ -177,7 +177,7 @@ def test_a_sketch_preserves_squared_norms_in_expectation(vector):
         ({"exact": False}, "off"),
         ({"exact": False, "measure": "on"}, "sketch"),
         ({"replicas": 2, "needed": True}, "sketch"),
-        ({"replicas": 2, "own_pace": True}, "off"),
+        ({"replicas": 2, "asynchronous": True}, "off"),
     ],
 )
 def test_the_estimator_is_chosen_by_exchange_and_replicas(change, form):
@@ -187,7 +187,7 @@ def test_the_estimator_is_chosen_by_exchange_and_replicas(change, form):
         "exact": True,
         "ranks": 4,
         "replicas": 1,
-        "own_pace": False,
+        "asynchronous": False,
     }
     assert choose_noise_estimator(**usual | change) == form
 

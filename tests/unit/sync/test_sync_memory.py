@@ -92,7 +92,7 @@ def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fit
         RuleChain([NamedRule(after.kind, *again)]).load_state(saved)
         step(*again, ElapsedProgress(50, 0.0))
 
-    with nullcontext() if fits else pytest.raises(RankError, match=f'rule "{after.kind}" rem'):
+    with nullcontext() if fits else pytest.raises(RankError, match=f'rule "{after.kind}". Res'):
         run_threads(2, body)
 
 
@@ -194,7 +194,7 @@ def test_the_centre_restarts_at_the_average_after_regrouping(config):
         nn.init.constant_(module.weight, comm.rank)
         again, _ = build_rule(comm, module, config)
         restore_from(again, first, payload)
-        return float(again.centre.gather()[0])
+        return float(again.centre.gather_shards()[0])
 
     assert run_threads(4, body) == [1.5] * 4
 
@@ -264,7 +264,7 @@ def test_an_attention_mask_is_not_synchronized(config):
         module = nn.Linear(2, 1)
         module.register_buffer("mask", mask.clone())
         step(*build_rule(comm, module, config), ElapsedProgress(1, 0.0))
-        return torch.equal(module.on_dropout, mask)
+        return torch.equal(module.mask, mask)
 
     assert run_threads(2, body) == [True, True]
 
