@@ -55,9 +55,8 @@ class LocalTrial:
     def mounted_disk(self) -> Iterator[None]:
         """Mount the trial's tmpfs, and unmount it on exit."""
         self.disk.mkdir(parents=True)
-        subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", TMPFS_OPTIONS, "tmpfs", str(self.disk)], check=True
-        )
+        mount = ["mount", "-t", "tmpfs", "-o", TMPFS_OPTIONS, "tmpfs", str(self.disk)]
+        subprocess.run(mount, check=True)
         try:
             yield
         finally:
@@ -261,12 +260,8 @@ def main() -> None:
     random.Random(args.seed).shuffle(faults)
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
-        expected = {
-            ranks: train_with_fault(LocalTrial(folder / str(ranks), ranks, random.Random(0)), None)[
-                "digest"
-            ]
-            for ranks in (1, 2)
-        }
+        references = [LocalTrial(folder / str(ranks), ranks, random.Random(0)) for ranks in (1, 2)]
+        expected = {trial.ranks: train_with_fault(trial, None)["digest"] for trial in references}
         for number in range(len(trials), len(trials) + args.count):
             rng = random.Random(f"{args.seed} {number}")
             training = LocalTrial(folder / f"trial-{number}", rng.choice([1, 2]), rng)

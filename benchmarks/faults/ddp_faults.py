@@ -38,15 +38,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.faults.harness import fault_injection
+from benchmarks.faults.harness import fault_injection, script_trial
 from benchmarks.faults.harness.disk import enter_mount_namespace, small_disk
-from benchmarks.faults.harness.script_trial import (
-    LARGE_CHECKPOINT,
-    LOADER_WORKER,
-    BaselineTrial,
-    Edit,
-    ReadmeTrial,
-)
+from benchmarks.faults.harness.script_trial import BaselineTrial, Edit, ReadmeTrial
 from benchmarks.machine import describe_machine
 from tests.cluster.cluster import ROOT, Cluster, ClusterError
 from tests.cluster.site import Site
@@ -102,9 +96,9 @@ FAULTS = {
     "rank 1 killed, --launcher mpirun": Fault(
         fault_injection.kill_ranks, options=("--launcher=mpirun",)
     ),
-    "rank 0 killed during a save": Fault(kill_during_save, edits=(LARGE_CHECKPOINT,)),
+    "rank 0 killed during a save": Fault(kill_during_save, edits=(script_trial.LARGE_CHECKPOINT,)),
     "DataLoader worker killed": Fault(
-        lambda trial: trial.signal("KILL", 1, worker=True), edits=(LOADER_WORKER,)
+        lambda trial: trial.signal("KILL", 1, worker=True), edits=(script_trial.LOADER_WORKER,)
     ),
     "rank 1 stopped": Fault(lambda trial: trial.signal("STOP", 1)),
     "node unreachable": Fault(fault_injection.cut_off_node),
@@ -148,9 +142,7 @@ def run_trial(trial: AnyTrial, fault: Fault) -> Result:
         until = time.monotonic() + START_TIMEOUT_S
         while trial.progress() < FAULT_AT:
             if time.monotonic() > until or (trial.has_ended() and trial.progress() < FAULT_AT):
-                raise ClusterError(
-                    f"the job did not reach the step of its fault:\n{trial.read_logs()}"
-                )
+                raise ClusterError(f"the job did not reach its fault's step:\n{trial.read_logs()}")
             time.sleep(0.5)
         fault.inject(trial)
     state = trial.wait_until_trained()["JobState"]
@@ -158,14 +150,13 @@ def run_trial(trial: AnyTrial, fault: Fault) -> Result:
         trial.slurm.until_idle(timeout_s=120)
     reports = trial.step_reports()
     pauses = [later["time"] - earlier["time"] for earlier, later in pairwise(reports)]
+    exit_codes = re.findall(r"attempt \d+ ended with (\d+)", trial.read_logs())
     return {
         "state": state,
         "complete": trial.is_complete(),
         "resubmissions": trial.resubmissions,
         "starts": len({report["started"] for report in reports}),
-        "exit_codes": [
-            int(n) for n in re.findall(r"attempt \d+ ended with (\d+)", trial.read_logs())
-        ],
+        "exit_codes": [int(code) for code in exit_codes],
         "steps_repeated": len(reports) - len({report["step"] for report in reports}),
         "longest_pause_s": round(max(pauses, default=0)),
     }
@@ -233,7 +224,7 @@ def read_results(record: Path) -> list[Result]:
     return [json.loads(line) for line in record.read_text().splitlines()] if record.exists() else []
 
 
-def _format_outcome(result: Result, *, codes: bool) -> str:
+def _outcome_text(result: Result, *, codes: bool) -> str:
     if "error" in result:
         return "fault not injected"
     if not result["complete"]:
@@ -254,18 +245,14 @@ def _format_table(
     }
     rows = [["fault", *columns], ["---"] * (len(columns) + 1)]
     for name in faults:
-        cells = (
-            [_format_outcome(r, codes=codes) for r in trials[key, name]] for key in columns.values()
-        )
+        cells = ([_outcome_text(r, codes=codes) for r in trials[k, name]] for k in columns.values())
         rows.append([name, *("; then ".join(cell) for cell in cells)])
     injected = [
         [r for name in faults for r in trials[key, name] if "error" not in r]
         for key in columns.values()
     ]
-    for title, good in (
-        ("completed unattended", completed_unattended),
-        ("with the same weights", recovered_same_weights),
-    ):
+    criteria = {"completed unattended": completed_unattended}
+    for title, good in (criteria | {"with the same weights": recovered_same_weights}).items():
         counts = (f"**{sum(map(good, column))} of {len(column)}**" for column in injected)
         rows.append([f"**{title}**", *counts])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
@@ -275,9 +262,8 @@ def format_tables(results: list[Result]) -> tuple[str, str]:
     """Return the recovery table and the comparison table of the documentation, in Markdown."""
     by_ranks = {f"{ranks} ranks": ("hpctrain", ranks) for ranks in (2, 4)}
     by_system = {title: (system, 4) for system, title in SYSTEMS.items()}
-    return _format_table(results, by_ranks, RECOVERY, True), _format_table(
-        results, by_system, COMPARISON, False
-    )
+    recovery = _format_table(results, by_ranks, RECOVERY, True)
+    return recovery, _format_table(results, by_system, COMPARISON, False)
 
 
 def main() -> None:
@@ -304,20 +290,16 @@ def _run_trials(args: argparse.Namespace) -> None:
         setups, faults = [("hpctrain", ranks) for ranks in args.ranks], RECOVERY
     else:
         setups, faults = [(system, 4) for system in args.system], COMPARISON
-    done = {
-        (r["system"], r["ranks"], r["fault"]) for r in read_results(args.record) if "error" not in r
-    }
+    earlier = read_results(args.record)
+    done = {(r["system"], r["ranks"], r["fault"]) for r in earlier if "error" not in r}
     pending = [(*setup, name) for name in args.fault or faults for setup in setups]
     pending = [trial for trial in pending if args.fault or trial not in done]
     setups = sorted({trial[:2] for trial in pending})
     versions = {system: system_version(system) for system, _ in setups}
     with ThreadPoolExecutor(args.parallel) as pool:
-        expected = dict(
-            zip(setups, pool.map(lambda setup: train_undisturbed(*setup), setups), strict=True)
-        )
-        trials = [
-            pool.submit(measure_recovery, *key, expected[key[:2]], args.logs) for key in pending
-        ]
+        references = pool.map(lambda setup: train_undisturbed(*setup), setups)
+        expected = dict(zip(setups, references, strict=True))
+        trials = [pool.submit(measure_recovery, *k, expected[k[:2]], args.logs) for k in pending]
         for trial in as_completed(trials):
             result = trial.result()
             weights = expected[result["system"], result["ranks"]]

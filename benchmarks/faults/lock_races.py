@@ -34,13 +34,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.harness.results_file import load_results, save_results
-from hpctrain.errors import (
-    EXIT_CANNOT_WRITE,
-    EXIT_COMPLETE,
-    EXIT_STOPPED,
-    EXIT_USAGE,
-    HpctrainError,
-)
+from hpctrain import errors
+from hpctrain.errors import EXIT_CANNOT_WRITE, EXIT_COMPLETE, EXIT_STOPPED, EXIT_USAGE
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.lock import open_run, owner
 from hpctrain.runs.lock.lease import LeaseTiming
@@ -124,23 +119,16 @@ def train(run: Path, step_log: int, name: str) -> int:
         writer = BackgroundWriter(place.check_lease)
         folder.submit = writer.submit
         folder.start_attempt("", {})
-        with (
-            writer,
-            JsonlWriter(
-                folder.metrics, step=step, submit=writer.submit, check_lease=place.check_lease
-            ) as record,
-        ):
+        open_metrics = partial(JsonlWriter, submit=writer.submit, check_lease=place.check_lease)
+        with writer, open_metrics(folder.metrics, step=step) as record:
 
             def save() -> None:
-                staging = (
-                    folder.checkpoints / f"{manifest.step_folder_name(step)}.tmp-{folder.attempt}"
-                )
+                final_name = manifest.step_folder_name(step)
+                staging = folder.checkpoints / f"{final_name}.tmp-{folder.attempt}"
                 staging.mkdir()
                 files = {}
-                for file in (
-                    staging / manifest.STATE_FILE,
-                    staging / f"{manifest.rank_stem(0)}.json",
-                ):
+                rank_file = staging / f"{manifest.rank_stem(0)}.json"
+                for file in (staging / manifest.STATE_FILE, rank_file):
                     file.write_text("{}")
                     files[file.name] = manifest.hash_file(file)
                 manifest.write_manifest(staging, step, 1, files)
@@ -159,9 +147,8 @@ def train(run: Path, step_log: int, name: str) -> int:
             if step % SAVE_EVERY:
                 save()
             code = EXIT_COMPLETE if step == STEPS else EXIT_STOPPED
-            folder.write_final_status(
-                "complete" if step == STEPS else "stopped", step, step, 0.0, code
-            )
+            state = "complete" if step == STEPS else "stopped"
+            folder.write_final_status(state, step, step, 0.0, code)
     return code
 
 
@@ -183,7 +170,7 @@ def fork_training(
         owner.socket.gethostname = lambda: f"node{node}"
         owner._get_machine_id = lambda: f"boot {node}"
         code = train(folder / "run", step_log, name)
-    except (HpctrainError, OSError) as error:
+    except (errors.HpctrainError, OSError) as error:
         print(f"{name}: {error}", file=sys.stderr, flush=True)
         code = getattr(error, "exit_code", EXIT_CANNOT_WRITE)
     except BaseException:
@@ -225,9 +212,7 @@ def run_pair(folder: Path, seed: str, kind: str, nodes: int) -> dict[str, Any]:
     second = fork_training(folder, f"{seed} second", nodes, case.second)
     if case.first_signal:
         time.sleep(rng.uniform(0.0, 0.5))
-        os.kill(
-            first, case.first_signal
-        )  # nothing where it has just ended: nobody waited for it yet
+        os.kill(first, case.first_signal)  # harmless if it has exited: it is not reaped yet
         if case.first_signal == signal.SIGSTOP:
             time.sleep(2 * PACE.expiry_s)
             os.kill(first, signal.SIGCONT)

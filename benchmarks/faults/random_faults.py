@@ -113,10 +113,8 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
-        with (
-            start_clusters(args.beside, folder) as started,
-            ThreadPoolExecutor(args.beside) as pool,
-        ):
+        clusters = start_clusters(args.beside, folder)
+        with clusters as started, ThreadPoolExecutor(args.beside) as pool:
             free: SimpleQueue[tuple[Slurm, Path]] = SimpleQueue()
             for cluster in started:
                 free.put(cluster)

@@ -54,7 +54,9 @@ checkpoint = {{every_steps = 40}}
 record = {{every_steps = 1, progress = "none"}}
 """
 
-CommandStarter = Callable[[int, list[str], Mapping[str, str], Path], "subprocess.Popen[str]"]
+Variables = Mapping[str, str]
+Process = subprocess.Popen[str]
+CommandStarter = Callable[[int, list[str], Variables, Path], Process]
 """Starts a command on a node, numbered from 0, with more variables and a file for its output."""
 
 
@@ -124,11 +126,8 @@ def run_concurrent_jobs(place: TrialFolder, nodes: int, delay_s: float) -> dict[
     second = place.start_job(nodes - 1, "second")
     codes = [first.wait(LIMIT_S), second.wait(LIMIT_S)]
     attempts = len({attempt for attempt, _ in place.logged_steps()})
-    good = (
-        sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE]
-        and attempts == 1
-        and place.is_complete_and_intact()
-    )
+    one_trained = sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE] and attempts == 1
+    good = one_trained and place.is_complete_and_intact()
     logs = {} if good else {name: place.log_tail(name) for name in ("first", "second")}
     return {"delay_s": delay_s, "codes": codes, "attempts": attempts, "good": good, **logs}
 
@@ -154,9 +153,7 @@ def kill_and_resume(place: TrialFolder, after_s: float) -> dict[str, Any]:
     return {"killed_at": killed_at, "goes_on_s": resume_s, "code": code, "good": good, **logs}
 
 
-def start_locally(
-    node: int, argv: list[str], environment: Mapping[str, str], output: Path
-) -> subprocess.Popen[str]:
+def start_locally(node: int, argv: list[str], environment: Variables, output: Path) -> Process:
     """Start a command on this machine."""
     env = os.environ | environment
     with output.open("w") as log:
@@ -166,9 +163,7 @@ def start_locally(
 def cluster_starter(cluster: Cluster) -> CommandStarter:
     """Return a function that starts commands on the nodes of a virtual cluster."""
 
-    def start(
-        node: int, argv: list[str], environment: Mapping[str, str], output: Path
-    ) -> subprocess.Popen[str]:
+    def start(node: int, argv: list[str], environment: Variables, output: Path) -> Process:
         command = ["env", *(f"{name}={value}" for name, value in environment.items()), *argv]
         with output.open("w") as log:
             return cluster.start(command, node=cluster.plan.names[node], stdout=log, stderr=log)
@@ -209,9 +204,8 @@ def main() -> None:
             place = TrialFolder(folder / str(number), start)
             if args.what == "kills":
                 return kill_and_resume(place, rng.uniform(0.0, 10.0))
-            return run_concurrent_jobs(
-                place, nodes, LATEST_START_S * number / max(args.count - 1, 1)
-            )
+            delay_s = LATEST_START_S * number / max(args.count - 1, 1)
+            return run_concurrent_jobs(place, nodes, delay_s)
 
         with ThreadPoolExecutor(args.beside) as pool:
             for result in pool.map(trial, range(args.count)):

@@ -82,11 +82,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         def keep_training() -> None:  # an expired Timer would end `fit` before the model is loaded
             trainer.should_stop = False
 
-        _run_after_next_call(
-            trainer._checkpoint_connector, "_restore_modules_and_callbacks", call_load_hooks
-        )
+        connector = trainer._checkpoint_connector
+        _run_after_next_call(connector, "_restore_modules_and_callbacks", call_load_hooks)
         _run_after_next_call(trainer.strategy, "setup", save_schedulers)
-        _run_after_next_call(trainer._checkpoint_connector, "restore_training_state", keep_training)
+        _run_after_next_call(connector, "restore_training_state", keep_training)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start tracking, which restores the model, the optimizers and the loaders. Collective."""
@@ -123,11 +122,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._is_resumed = state.saved is not None
         if self._is_resumed:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        _run_after_next_call(
-            trainer.strategy,
-            "on_train_start",
-            partial(_start_data_fetcher, trainer, state, tracker),
-        )
+        start_fetcher = partial(_start_data_fetcher, trainer, state, tracker)
+        _run_after_next_call(trainer.strategy, "on_train_start", start_fetcher)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Log the metrics that Lightning computed at the end of the previous epoch. Local."""
@@ -207,9 +203,7 @@ def _start_data_fetcher(trainer: Any, state: TrainerState, tracker: FrameworkTra
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
         for callback in trainer.callbacks:
-            _prepare_callback_for_resume(
-                callback, trainer, repeats_epoch_start=state.resumes_mid_epoch
-            )
+            _patch_builtin_callback(callback, trainer, repeats_epoch_start=state.resumes_mid_epoch)
     if state.resumes_mid_epoch:
         # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
         _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
@@ -219,7 +213,7 @@ def _start_data_fetcher(trainer: Any, state: TrainerState, tracker: FrameworkTra
     iter(fetcher)
 
 
-def _prepare_callback_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
+def _patch_builtin_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.
@@ -233,7 +227,7 @@ def _run_after_next_call(owner: Any, method: str, action: Callable[[], object]) 
     """Run an action after the next call of a method, where no callback hook exists. Local."""
     original, patched = getattr(owner, method), method in vars(owner)
 
-    def once(*args: Any, **kwargs: Any) -> None:
+    def call_once(*args: Any, **kwargs: Any) -> None:
         if patched:
             setattr(owner, method, original)
         else:
@@ -241,7 +235,7 @@ def _run_after_next_call(owner: Any, method: str, action: Callable[[], object]) 
         original(*args, **kwargs)
         action()
 
-    setattr(owner, method, once)
+    setattr(owner, method, call_once)
 
 
 def _get_lr_schedulers(trainer: Any) -> list[Any]:
@@ -275,7 +269,5 @@ def _check_trainer_supported(trainer: Any) -> None:
 def _is_accumulating_gradients(trainer: Any) -> bool:
     """Return True if the last batch accumulated gradients without an optimizer step. Local."""
     progress = trainer.fit_loop.epoch_loop.batch_progress
-    return (
-        bool(progress.current.ready % trainer.accumulate_grad_batches)
-        and not progress.is_last_batch
-    )
+    is_mid_update = bool(progress.current.ready % trainer.accumulate_grad_batches)
+    return is_mid_update and not progress.is_last_batch

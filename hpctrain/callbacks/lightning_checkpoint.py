@@ -32,9 +32,7 @@ def run_save_hooks(trainer: Any) -> dict[str, Any]:
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
     if not has_load_hook(trainer):  # nothing would read what the save hooks add
         return checkpoint
-    context = _standard_checkpoint_entries(
-        trainer, optimizer_and_scheduler_states(trainer), trainer.fit_loop.state_dict()
-    )
+    context = _standard_entries(trainer, optimizer_states(trainer), trainer.fit_loop.state_dict())
     checkpoint |= context | {"state_dict": module.state_dict()}
     trainer.precision_plugin.on_save_checkpoint(checkpoint)
     for callback in trainer.callbacks:
@@ -59,9 +57,8 @@ def run_load_hooks(
         states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
-    checkpoint = _standard_checkpoint_entries(
-        trainer, states, state["loops"]
-    ) | resolve_tensor_names(state["told"], tensors)
+    checkpoint = _standard_entries(trainer, states, state["loops"])
+    checkpoint |= resolve_tensor_names(state["told"], tensors)
     if "state_dict" not in checkpoint:
         checkpoint["state_dict"] = module.state_dict()
     module.on_load_checkpoint(checkpoint)
@@ -82,7 +79,7 @@ def has_load_hook(trainer: Any) -> bool:
     return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
 
 
-def optimizer_and_scheduler_states(trainer: Any) -> dict[str, Any]:
+def optimizer_states(trainer: Any) -> dict[str, Any]:
     """Return the current optimizer and scheduler states, under Lightning's keys. Local."""
     # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
     optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
@@ -92,14 +89,10 @@ def optimizer_and_scheduler_states(trainer: Any) -> dict[str, Any]:
     }
 
 
-def _standard_checkpoint_entries(
-    trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]
-) -> dict[str, Any]:
+def _standard_entries(trainer: Any, states: dict[str, Any], fit_loop: Any) -> dict[str, Any]:
     """Return Lightning's standard checkpoint entries, which hooks may read but are not stored."""
-    context = states | {
-        "pytorch-lightning_version": lightning.__version__,
-        "loops": {"fit_loop": fit_loop},
-    }
+    context = states | {"pytorch-lightning_version": lightning.__version__}
+    context["loops"] = {"fit_loop": fit_loop}
     for owner in (trainer.lightning_module, trainer.datamodule):
         if owner and owner.hparams:
             context[owner.CHECKPOINT_HYPER_PARAMS_KEY] = dict(owner.hparams)
@@ -109,13 +102,9 @@ def _standard_checkpoint_entries(
 def model_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
     persistent = module.state_dict().keys()
-    tensors: dict[str, Tensor] = {
-        f"param.{strip_wrappers(n)}": p for n, p in module.named_parameters()
-    }
-    tensors |= {
-        f"buffer.{strip_wrappers(n)}": b for n, b in module.named_buffers() if n in persistent
-    }
-    return {name: tensor.detach() for name, tensor in tensors.items() if not is_lazy(tensor)}
+    tensors: list[tuple[str, str, Tensor]] = [("param", n, p) for n, p in module.named_parameters()]
+    tensors += [("buffer", n, b) for n, b in module.named_buffers() if n in persistent]
+    return {f"{kind}.{strip_wrappers(n)}": t.detach() for kind, n, t in tensors if not is_lazy(t)}
 
 
 def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
@@ -123,12 +112,12 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
     names = {_tensor_memory_key(tensor): name for name, tensor in model_tensors(module).items()}
     names.pop(None, None)
 
-    def referenced(entry: Any) -> Any:
+    def replace_entry(entry: Any) -> Any:
         if isinstance(entry, Tensor) and (name := names.get(_tensor_memory_key(entry))):
             return {_TENSOR_REFERENCE_KEY: name}
-        return _map_container(entry, referenced)
+        return _map_container(entry, replace_entry)
 
-    return referenced(value)
+    return replace_entry(value)
 
 
 def resolve_tensor_names(value: Any, tensors: Callable[[str], Tensor]) -> Any:
@@ -170,7 +159,7 @@ def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
     present = set(list_pruned_tensors(module))
     for path, name in saved:
         if (path, name) not in present:
-            prune.fingerprint(module.get_submodule(path), name)
+            prune.identity(module.get_submodule(path), name)
 
 
 def lottery_ticket_weights(trainer: Any) -> list[nn.Parameter]:

@@ -39,11 +39,8 @@ class TrainerState:
         self._trainer = trainer
         self.saved: dict[str, Any] | None = None
         self._attributes: AttributeTracker | None = None
-        self._default_dirpath_callbacks = [
-            callback
-            for callback in trainer.checkpoint_callbacks
-            if getattr(callback, "dirpath", "") is None
-        ]
+        callbacks = trainer.checkpoint_callbacks
+        self._default_dir_callbacks = [c for c in callbacks if getattr(c, "dirpath", "") is None]
 
     @property
     def resumes_mid_epoch(self) -> bool:
@@ -56,7 +53,7 @@ class TrainerState:
     def call_load_hooks(self, parts: Mapping[str, State]) -> None:
         """Call Lightning's `on_load_checkpoint` hooks with a checkpoint's content (stage 1)."""
         trainer, saved = self._trainer, unpack_state_dict(parts[COMPONENT_NAME])
-        for callback in self._default_dirpath_callbacks:
+        for callback in self._default_dir_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
             folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
             if folder and os.path.isdir(folder):
@@ -70,9 +67,8 @@ class TrainerState:
             "optimizer_states": state_dicts("optimizer.", "another."),
             "lr_schedulers": state_dicts("schedule."),
         }
-        checkpoint.run_load_hooks(
-            trainer, saved, lambda name: parts["model.0"].tensors[name].tensor, states
-        )
+        model = parts["model.0"]
+        checkpoint.run_load_hooks(trainer, saved, lambda name: model.tensors[name].tensor, states)
         self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
 
     def restore_pruning_masks(self) -> None:
@@ -92,21 +88,12 @@ class TrainerState:
         self._attributes = attributes = AttributeTracker(module, warn)
         attributes.watch_scalar_attributes("trainer", trainer)
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
-        attributes.watch_object(
-            "the LightningModule",
-            module,
-            None
-            if _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
-            else remedy,
-            vars(lightning.LightningModule()).keys() - {"training"},
-        )
+        has_hook = _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
+        ignore = vars(lightning.LightningModule()).keys() - {"training"}
+        attributes.watch_object("the LightningModule", module, None if has_hook else remedy, ignore)
         remedy = "give the callback state_dict() and load_state_dict()"
-        for index, callback in enumerate(
-            filter(_is_user_callback_without_state_dict, trainer.callbacks)
-        ):
-            attributes.watch_object(
-                f"callback {index} ({type(callback).__name__})", callback, remedy
-            )
+        for i, callback in enumerate(filter(_is_unsaved_user_callback, trainer.callbacks)):
+            attributes.watch_object(f"callback {i} ({type(callback).__name__})", callback, remedy)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
@@ -119,6 +106,7 @@ class TrainerState:
         if self._attributes is None:
             return {}
         trainer, module = self._trainer, self._trainer.lightning_module
+        lottery = checkpoint.lottery_ticket_weights(trainer)
         state = {
             "told": checkpoint.run_save_hooks(trainer),
             "data": trainer.datamodule and trainer.datamodule.state_dict(),
@@ -129,13 +117,10 @@ class TrainerState:
             "attributes": self._attributes.state_dict(),
             "epoch_sums": _get_epoch_metric_state(trainer),
             "pruned": checkpoint.list_pruned_tensors(module),
-            "lottery": checkpoint.replace_tensors_with_names(
-                checkpoint.lottery_ticket_weights(trainer), module
-            ),
+            "lottery": checkpoint.replace_tensors_with_names(lottery, module),
         }
-        serialize(
-            [state["told"], state["data"]], "Lightning's checkpoint"
-        )  # stage 1 needs plain values
+        # Raises unless these are plain values, which stage 1 needs.
+        serialize([state["told"], state["data"]], "Lightning's checkpoint")
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -147,7 +132,7 @@ class TrainerState:
         if self._attributes is None:
             self._restore_fit_loop(state["loops"])
         else:
-            self._reload_before_first_batch(state, self._attributes)
+            self._reload_before_batch(state, self._attributes)
         trainer.precision_plugin.load_state_dict(state["precision"])
         trainer.callback_metrics.update(state["logged"])
         trainer.should_stop = state.get("should_stop", False)  # as after early stopping
@@ -165,21 +150,15 @@ class TrainerState:
         for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
             epochs.reset_on_restart()
 
-    def _reload_before_first_batch(
-        self, state: dict[str, Any], attributes: AttributeTracker
-    ) -> None:
+    def _reload_before_batch(self, state: dict[str, Any], attributes: AttributeTracker) -> None:
         """Reload the saved state, to undo side effects of the repeated `on_train_epoch_start`."""
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
-        checkpoint.run_load_hooks(
-            trainer, state, tensors, checkpoint.optimizer_and_scheduler_states(trainer)
-        )
+        checkpoint.run_load_hooks(trainer, state, tensors, checkpoint.optimizer_states(trainer))
         attributes.load_state_dict(state.get("attributes", {}))
         lottery = checkpoint.resolve_tensor_names(state.get("lottery", []), tensors)
-        for parameter, saved in zip(
-            checkpoint.lottery_ticket_weights(trainer), lottery, strict=False
-        ):
-            parameter.data = saved  # ModelPruning shares this memory with the model once it rewinds
+        for weight, saved in zip(checkpoint.lottery_ticket_weights(trainer), lottery, strict=False):
+            weight.data = saved  # ModelPruning shares this memory with the model once it rewinds
         epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # undo its reset
         if self.resumes_mid_epoch and epoch_loop.batch_progress.current.ready:
             _load_epoch_metric_state(trainer, state.get("epoch_sums", {}))
@@ -190,7 +169,7 @@ def _overrides_method(value: Any, base: type, method: str) -> bool:
     return getattr(type(value), method) is not getattr(base, method)
 
 
-def _is_user_callback_without_state_dict(callback: Any) -> bool:
+def _is_unsaved_user_callback(callback: Any) -> bool:
     """Return True for a user-defined callback that does not save its own state."""
     save_methods = ("state_dict", "on_save_checkpoint")
     if any(_overrides_method(callback, lightning.Callback, method) for method in save_methods):

@@ -46,7 +46,7 @@ def track(
     ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
 ) -> str | None:
-    """Make a Hugging Face Trainer checkpoint, stop in time, resume and log metrics. Collective.
+    """Add checkpointing, graceful stop, resume and metrics to a Hugging Face Trainer. Collective.
 
     Call it before `trainer.train`; see help(hpctrain.track) for the other arguments.
 
@@ -117,17 +117,15 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self.resume_dir.cleanup()
         if state.global_step != self.resume_step:
             raise UsageError(
-                f"the Trainer begins after step {state.global_step}, and its run folder resumes "
-                f"after step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
+                f"the Trainer begins after step {state.global_step}, and the run resumes after "
+                f"step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
         self._tracker = FrameworkTracker(
             kwargs["model"],
             kwargs["optimizer"],
             self._comm,
-            lambda: (
-                loader.batch % n_accumulated != 0
-            ),  # it fetches the batches of an update at once
+            lambda: loader.batch % n_accumulated != 0,  # it fetches an update's batches at once
             loader=loader,
             schedule=kwargs["lr_scheduler"],
             trainer=self,
@@ -137,21 +135,20 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self._attributes = self._watch_attributes(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
-            self._tracker.finish_restore()  # the next on_epoch_begin is no repetition, and must stay
+            self._tracker.finish_restore()  # the next on_epoch_begin is new, and must not be undone
             self._ended = False
         if self._stopped_early or state.global_step >= state.max_steps:
             control.should_training_stop = True  # the Trainer reads this only after an epoch
             tracked.is_finished = True
         elif self.resume_step and not _transformers.trainer_utils.has_length(loader):
-            self._trainer._run_epoch = partial(
-                _run_streaming_epoch, self._trainer._run_epoch, tracked
-            )
+            run_epoch = self._trainer._run_epoch
+            self._trainer._run_epoch = partial(_run_streaming_epoch, run_epoch, tracked)
 
     def _watch_attributes(self, model: Any, tracker: FrameworkTracker) -> AttributeTracker:
         attributes = AttributeTracker(model, tracker.warn)
         attributes.watch_scalar_attributes("model", model)
         remedy = "give the callback state_dict() and load_state_dict()"
-        for name, callback in self._other_callbacks_by_name().items():
+        for name, callback in self._other_callbacks().items():
             classes = set(type(callback).__mro__) - {TrainerCallback}
             is_builtin = any(kind.__module__.startswith("transformers.") for kind in classes)
             if not is_builtin and not hasattr(callback, "load_state_dict"):
@@ -161,10 +158,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Write the numbers that the Trainer logs to the run's metrics file. Local."""
         if self._tracker:
-            numbers = {n: value for n, value in logs.items() if isinstance(value, (int, float))}
-            self._tracker.log_metrics(
-                {n: v for n, v in numbers.items() if n not in _RESERVED_LOG_KEYS}
-            )
+            logs = {n: v for n, v in logs.items() if n not in _RESERVED_LOG_KEYS}
+            self._tracker.log_metrics({n: v for n, v in logs.items() if isinstance(v, int | float)})
 
     def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Write the final checkpoint and mark the run as complete. Collective."""
@@ -177,10 +172,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the Trainer, its loss scaler and its other callbacks. Local."""
-        callbacks, scaler = (
-            self._other_callbacks_by_name().items(),
-            self._trainer.accelerator.scaler,
-        )
+        callbacks, scaler = self._other_callbacks().items(), self._trainer.accelerator.scaler
         exportable = _transformers.trainer_callback.ExportableState
         return {
             "state": asdict(self._trainer.state),
@@ -204,7 +196,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self._ended = state.get("ended", False)
         if state.get("scaler") and self._trainer.accelerator.scaler is not None:
             self._trainer.accelerator.scaler.load_state_dict(state["scaler"])
-        for name, callback in self._other_callbacks_by_name().items():
+        for name, callback in self._other_callbacks().items():
             for attribute, value in state["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
             if name in state.get("state_dicts", {}):
@@ -212,7 +204,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         if self._attributes:  # only at the second restore, after on_epoch_begin has been repeated
             self._attributes.load_state_dict(state.get("attributes", {}))
 
-    def _other_callbacks_by_name(self) -> dict[str, Any]:
+    def _other_callbacks(self) -> dict[str, Any]:
         """Return the Trainer's other callbacks by class name; duplicates get a number."""
         by_name, counts = {}, Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:

@@ -87,7 +87,7 @@ class AttributeTracker:
             if path and not _is_torchmetrics_metric(module):
                 of_torch = type(module).__module__.startswith("torch.")
                 limit = 0 if of_torch else _MAX_SUBMODULE_BYTES
-                self._snapshot_attributes(
+                self._register(
                     f"model.{path}", _WatchedObject(module, _MODULE_INTERNALS, limit, None)
                 )
 
@@ -103,22 +103,20 @@ class AttributeTracker:
             ignored: Attributes that belong to the library.
         """
         watched = _WatchedObject(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
-        watched.stateful = [
-            key for key, member in watched.read_attributes().items() if _is_stateful_object(member)
-        ]
-        self._snapshot_attributes(name, watched)
+        attributes = watched.read_attributes()
+        watched.stateful = [key for key, item in attributes.items() if _is_stateful_object(item)]
+        self._register(name, watched)
+        package = _top_level_package(value)
         for attribute, member in watched.read_attributes().items():
-            is_helper = _top_level_package(member) == _top_level_package(value) and hasattr(
-                member, "__dict__"
-            )
+            is_helper = _top_level_package(member) == package and hasattr(member, "__dict__")
             if is_helper and not isinstance(member, (nn.Module, Dataset)):
-                self._snapshot_attributes(
+                self._register(
                     f"{name}.{attribute}", _WatchedObject(member, (), _MAX_BYTES, remedy)
                 )
 
     def watch_scalar_attributes(self, name: str, value: Any) -> None:
         """Watch only the public numbers, flags and strings of an object."""
-        self._snapshot_attributes(name, _WatchedObject(value, (), 0, None))
+        self._register(name, _WatchedObject(value, (), 0, None))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the changed attributes by object, and the states of torchmetrics' metrics."""
@@ -131,9 +129,7 @@ class AttributeTracker:
                 if attribute not in initial
                 or self._fingerprint_value(value, watched, weights) != initial[attribute][0]
             }
-            sizes = {
-                attribute: _serialized_size(value, weights) for attribute, value in changed.items()
-            }
+            sizes = {key: _serialized_size(value, weights) for key, value in changed.items()}
             if sum(sizes.values()) > watched.max_bytes:
                 if watched.remedy:
                     self._warn("state", _format_unsaved_warning(name, sizes, watched.remedy))
@@ -155,14 +151,14 @@ class AttributeTracker:
         device = next(self._model.parameters()).device
         for name in state.keys() & objects.keys():
             for attribute, (value, on_gpu) in state[name].items():
-                _restore_attribute(
-                    objects[name], attribute, _move_to_device(value, device if on_gpu else "cpu")
-                )
+                moved = _move_to_device(value, device if on_gpu else "cpu")
+                _restore_attribute(objects[name], attribute, moved)
                 self._initial.get(name, {}).pop(attribute, None)  # later checkpoints need it too
         for metric in metrics.values():
             metric._computed = None
 
-    def _snapshot_attributes(self, name: str, watched: _WatchedObject) -> None:
+    def _register(self, name: str, watched: _WatchedObject) -> None:
+        """Start watching an object, with a fingerprint of each attribute's current value."""
         weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
         self._watched[name] = watched
         self._initial[name] = {
@@ -172,9 +168,7 @@ class AttributeTracker:
 
     def _torchmetrics_modules(self) -> Iterator[tuple[str, Any]]:
         modules = self._model.named_modules()
-        return (
-            (f"model.{path}", module) for path, module in modules if _is_torchmetrics_metric(module)
-        )
+        return ((f"model.{path}", m) for path, m in modules if _is_torchmetrics_metric(m))
 
     def _model_data_pointers(self) -> set[int]:
         """Return the addresses of the tensors that are saved with the model."""
@@ -184,9 +178,8 @@ class AttributeTracker:
             for module in self._model.modules()
             for name in torch_compat.non_persistent_buffers(module)
         }
-        return {t.data_ptr() for t in tensors if _is_dense_tensor(t) and id(t) not in transient} - {
-            0
-        }
+        saved = (t for t in tensors if _is_dense_tensor(t) and id(t) not in transient)
+        return {t.data_ptr() for t in saved} - {0}
 
     def _fingerprint_value(
         self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
@@ -198,9 +191,7 @@ class AttributeTracker:
             if len(value) > _MAX_ENTRIES or depth > 4:
                 return id(value), len(value)
             entries = [*value, *value.values()] if isinstance(value, dict) else value
-            return [
-                self._fingerprint_value(entry, watched, weights, depth + 1) for entry in entries
-            ]
+            return [self._fingerprint_value(item, watched, weights, depth + 1) for item in entries]
         if isinstance(value, np.ndarray) and value.nbytes <= watched.max_bytes:
             return hash(value.tobytes())
         if watched.max_bytes < _MAX_BYTES:
@@ -209,11 +200,8 @@ class AttributeTracker:
             return checksum_each([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
         unsaved = [t for t in tensors if _is_dense_tensor(t) and t.data_ptr() not in weights]
-        return (
-            checksum_each(unsaved)
-            if unsaved and _is_dense_tensor(value)
-            else (id(value), checksum_each(unsaved))
-        )
+        checksums = checksum_each(unsaved)
+        return checksums if unsaved and _is_dense_tensor(value) else (id(value), checksums)
 
 
 def _format_unsaved_warning(name: str, sizes: dict[str, float], remedy: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from hpctrain.config_base import Table
 from hpctrain.errors import ConfigError
 
+_LABEL = "the given dictionary"
 _TOML_TYPES = (bool, int, float, str, date, time, Table, type(None))
 
 
@@ -29,10 +30,7 @@ def to_toml_types(value: Any, key: str = "") -> Any:
     if isinstance(value, _TOML_TYPES):
         return value
     if isinstance(value, Mapping):
-        return {
-            str(name): to_toml_types(item, f"{key}.{name}".strip("."))
-            for name, item in value.items()
-        }
+        return {str(k): to_toml_types(v, f"{key}.{k}".strip(".")) for k, v in value.items()}
     if isinstance(value, list | tuple):
         return [to_toml_types(item, f"{key}.{i}") for i, item in enumerate(value)]
     if isinstance(value, os.PathLike):
@@ -45,16 +43,14 @@ def to_toml_types(value: Any, key: str = "") -> Any:
     factory = inspect.isroutine(value) or isinstance(value, type | functools.partial)
     if factory and not in_args:
         return _import_path_of(value, key)
-    label = (
-        _describe_callable(value) if factory else f"an object of the class {type(value).__name__}"
-    )
+    label = _callable_name(value) if factory else f"an object of the class {type(value).__name__}"
     if in_args:
         raise ConfigError(
-            f"{_format_key_location(key)} is {label}. A run writes its settings into config.toml, which holds "
+            f"{_LABEL}: {key} is {label}. A run writes its settings into config.toml, which holds "
             "numbers, texts and lists: give one of these, and let your function choose by it"
         )
     raise ConfigError(
-        f'{_format_key_location(key)} is {label}. Give a function that returns it, as {{"kind": make}}: each '
+        f'{_LABEL}: {key} is {label}. Give a function that returns it, as {{"kind": make}}: each '
         "rank makes its own, and a resumed run makes it again"
     )
 
@@ -70,23 +66,19 @@ def _import_path_of(value: Any, key: str) -> str:
         return f"{_import_path_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
-    if _describe_callable(value) == name:
+    if _callable_name(value) == name:
         raise ConfigError(
-            f"{_format_key_location(key)} is an earlier {name}, which has been replaced since: make the "
+            f"{_LABEL}: {key} is an earlier {name}, which has been replaced since: make the "
             "dictionary again"
         )
     raise ConfigError(
-        f"{_format_key_location(key)} is {_describe_callable(value)}. A run saves the name of its function, to import it "
-        "again on resume: define it with def, outside of other functions and classes; "
+        f"{_LABEL}: {key} is {_callable_name(value)}. A run saves the name of its function, to "
+        "import it again on resume: define it with def, outside of other functions and classes; "
         "arguments of its own go into args"
     )
 
 
-def _format_key_location(key: str) -> str:
-    return f"the given dictionary: {key}"
-
-
-def _describe_callable(value: Any) -> str:
+def _callable_name(value: Any) -> str:
     """Return a readable name of a function for an error message."""
     name = str(getattr(value, "__qualname__", "a functools.partial"))
     return "a lambda" if name.endswith("<lambda>") else name.replace("<locals>.", "")

@@ -48,11 +48,8 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         kind = f"{section}.kind"
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
         ignored = key in _PLACEMENT_KEYS or not affects_training(key)
-        if (
-            old.get(key) == new.get(key)
-            or ignored
-            or (kind_changed and not (key in old and key in new))
-        ):
+        is_kind_specific = kind_changed and not (key in old and key in new)
+        if old.get(key) == new.get(key) or ignored or is_kind_specific:
             continue
         differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
     return differences

@@ -22,6 +22,9 @@ from hpctrain.errors import ConfigError
 
 ConfigTree = dict[str, Any]
 KeyPath = tuple[str | int, ...]
+Origins = Mapping[KeyPath, str]
+"""Maps each key to the name of the layer that set it."""
+ModelType = type[BaseModel]
 
 _TYPE_ERROR_MESSAGES = {
     "bool_type": "must be true or false",
@@ -44,26 +47,21 @@ _EXAMPLE_KEYS = {
 
 
 def format_validation_errors(
-    error: ValidationError,
-    root: type[BaseModel],
-    tree: ConfigTree,
-    label: str,
-    origins: Mapping[KeyPath, str],
+    error: ValidationError, root: ModelType, tree: ConfigTree, label: str, origins: Origins
 ) -> str:
-    """Format all errors, one per line and up to a limit; arguments as for `explain`. Local."""
+    """Format a configuration's validation errors, one per line and up to a limit. Local.
+
+    The arguments are those of `format_validation_error`.
+    """
     by_path: dict[KeyPath, Any] = {}
     overflow = []
     for entry in error.errors(include_url=False):
         path = resolve_error_location(root, tree, entry["loc"])[0]
         if len(by_path) == MAX_LISTED_MISTAKES and path not in by_path:
-            overflow = [
-                f"{label}: has more mistakes; only the first {MAX_LISTED_MISTAKES} are listed"
-            ]
+            overflow = [f"{label}: has more mistakes; only the first {len(by_path)} are listed"]
             break
         first = by_path.setdefault(path, entry)
-        if (
-            first is not entry and entry["type"] == "string_pattern_mismatch"
-        ):  # or a custom function
+        if first is not entry and entry["type"] == "string_pattern_mismatch":  # a custom function
             first["ctx"]["expected"] += ", package.module:function"
     # A key under another program's name is one mistake, not a missing and an unknown key.
     suggested = {
@@ -80,7 +78,7 @@ def format_validation_errors(
 
 
 def format_validation_error(
-    error: Any, root: type[BaseModel], tree: ConfigTree, label: str, origins: Mapping[KeyPath, str]
+    error: Any, root: ModelType, tree: ConfigTree, label: str, origins: Origins
 ) -> str:
     """Format one pydantic error as a line for the author of the configuration. Local.
 
@@ -105,21 +103,18 @@ def format_validation_error(
     message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
         case "extra_forbidden":
-            return f"{origin}: unknown key {dotted}" + _format_unknown_key_hint(
-                path, owner, root, tree, origin
-            )
+            hint = _unknown_key_hint(path, owner, root, tree, origin)
+            return f"{origin}: unknown key {dotted}{hint}"
         case "missing" if len(path) == 1 and dotted in root.model_fields:
-            example = (
-                f", such as [{dotted}] with {_EXAMPLE_KEYS[dotted]}"
-                if dotted in _EXAMPLE_KEYS
-                else ""
-            )
+            first_line = _EXAMPLE_KEYS.get(dotted)
+            example = f", such as [{dotted}] with {first_line}" if first_line else ""
             return f"{origin}: table {dotted} is missing{example}"
         case "missing":
             return f"{origin}: key {dotted} is missing"
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
-            return f"{origin}: {dotted} = {_format_value(value)}{format_suggestion(value, expected.split(', '))}"
+            hint = format_suggestion(value, expected.split(", "))
+            return f"{origin}: {dotted} = {_format_value(value)}{hint}"
         case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
             first_key = _EXAMPLE_KEYS.get(dotted, "kind = ").partition(" =")[0]
             literal = _format_value(value)
@@ -128,13 +123,11 @@ def format_validation_error(
                 f"{dotted}.{first_key} = {literal}"
             )
         case "list_type" if isinstance(value, Mapping):
-            return (
-                f"{origin}: {dotted} may appear several times: write [[{dotted}]], not [{dotted}]"
-            )
+            return f"{origin}: {dotted} may be repeated: write [[{dotted}]], not [{dotted}]"
         case "union_tag_not_found":
             key = max(at for at, part in enumerate(path) if isinstance(part, str))
             parent = resolve_error_location(root, tree, path[: key + 1])[1] or root
-            models = _iter_annotation_models(parent.model_fields[str(path[key])].annotation)
+            models = _iter_models(parent.model_fields[str(path[key])].annotation)
             kinds = [_kind_of_model(model) for model in models]
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
@@ -145,7 +138,7 @@ def format_validation_error(
             return f"{origin}: {message}"
         case "value_error" if isinstance(value, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {_format_value(value)}: {_format_value_requirement(error, value, message)}"
+    return f"{origin}: {dotted} = {_format_value(value)}: {_value_hint(error, value, message)}"
 
 
 def _respell_as_import_path(name: str) -> str:
@@ -175,9 +168,7 @@ def format_suggestion(value: object, allowed: Sequence[str]) -> str:
     return f"{hint} (allowed: {', '.join(allowed)})"
 
 
-def suggest_key(
-    path: KeyPath, root: type[BaseModel], tree: ConfigTree
-) -> tuple[KeyPath, str] | None:
+def suggest_key(path: KeyPath, root: ModelType, tree: ConfigTree) -> tuple[KeyPath, str] | None:
     """Find the intended key for another tool's name, or for a key in the wrong section. Local.
 
     Returns:
@@ -188,11 +179,7 @@ def suggest_key(
     known = KEY_SYNONYMS.get(f"{path[0]}.{word}") or KEY_SYNONYMS.get(word, "")
     other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
-    sections = [
-        name
-        for name, kind in kinds.items()
-        if get_origin(kind) is not list and [*_iter_annotation_models(kind)]
-    ]
+    sections = [n for n, k in kinds.items() if get_origin(k) is not list and [*_iter_models(k)]]
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 
@@ -206,12 +193,8 @@ def suggest_key(
     return (same[0], "") if len(same) == 1 else None
 
 
-def _format_unknown_key_hint(
-    path: KeyPath,
-    owner: type[BaseModel] | None,
-    root: type[BaseModel],
-    tree: ConfigTree,
-    origin: str,
+def _unknown_key_hint(
+    path: KeyPath, owner: ModelType | None, root: ModelType, tree: ConfigTree, origin: str
 ) -> str:
     """Return the hint that follows "unknown key" in a message."""
     *section, name = path
@@ -234,15 +217,14 @@ def _format_origin_with_line(origin: str, path: KeyPath) -> str:
     """Return the name of the layer that set a key, with the line number if it is a file."""
     aliases = [(alias, *path[1:]) for alias, name in SECTION_ALIASES.items() if name in path[:1]]
     with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
+        text = read_config_text(Path(origin)) if Path(origin).is_file() else ""
         for spelling in (path, *aliases):
-            if Path(origin).is_file() and (
-                line := find_key_line(read_config_text(Path(origin)), spelling)
-            ):
+            if line := find_key_line(text, spelling):
                 return f"{origin}, line {line}"
     return origin
 
 
-def _format_value_requirement(error: Any, value: Any, message: str) -> str:
+def _value_hint(error: Any, value: Any, message: str) -> str:
     """Describe what a value must be, and how to correct this one if that is clear."""
     kind = error["type"]
     rule = _TYPE_ERROR_MESSAGES.get(kind) or message.replace("Input should", "must", 1)
@@ -272,11 +254,11 @@ def _format_value(value: Any) -> str:
 
 
 def resolve_error_location(
-    root: type[BaseModel], tree: ConfigTree, loc: Sequence[str | int]
-) -> tuple[KeyPath, type[BaseModel] | None]:
+    root: ModelType, tree: ConfigTree, loc: Sequence[str | int]
+) -> tuple[KeyPath, ModelType | None]:
     """Convert a pydantic error location to a key path and the model that owns the key."""
-    owner: type[BaseModel] | None = root
-    models: list[type[BaseModel]] = []
+    owner: ModelType | None = root
+    models: list[ModelType] = []
     node: Any = tree
     path: list[str | int] = []
     for position, part in enumerate(loc):
@@ -288,7 +270,7 @@ def resolve_error_location(
         else:
             node = node.get(part) if isinstance(node, Mapping) else None
             if position < len(loc) - 1 and owner is not None and part in owner.model_fields:
-                models = list(_iter_annotation_models(owner.model_fields[part].annotation))
+                models = list(_iter_models(owner.model_fields[part].annotation))
         if position < len(loc) - 1 and models and not isinstance(node, list):
             kind = node.get("kind") if isinstance(node, Mapping) else None
             tag = _CUSTOM_KIND if ":" in str(kind) else kind
@@ -298,7 +280,7 @@ def resolve_error_location(
     return tuple(path), owner
 
 
-def _kind_of_model(model: type[BaseModel]) -> str:
+def _kind_of_model(model: ModelType) -> str:
     """Return the `kind` that selects this pydantic model in a union of sections."""
     field = model.model_fields.get("kind")
     if field is None:
@@ -306,9 +288,9 @@ def _kind_of_model(model: type[BaseModel]) -> str:
     return _CUSTOM_KIND if field.is_required() else str(field.default or _CUSTOM_KIND)
 
 
-def _iter_annotation_models(annotation: Any) -> Iterator[type[BaseModel]]:
+def _iter_models(annotation: Any) -> Iterator[ModelType]:
     """Yield the pydantic models that a type annotation contains, at any depth."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for part in getattr(annotation, "__args__", ()):
-        yield from _iter_annotation_models(part)
+        yield from _iter_models(part)

@@ -18,22 +18,13 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from hpctrain.config import error_messages, size_limits
 from hpctrain.config.aliases import add_aliases_to_schema, canonical_key, resolve_aliases
 from hpctrain.config.dict_conversion import to_toml_types
-from hpctrain.config.error_messages import (
-    ConfigTree,
-    KeyPath,
-    format_validation_errors,
-    resolve_error_location,
-)
+from hpctrain.config.error_messages import ConfigTree, KeyPath, resolve_error_location
 from hpctrain.config.run_config import IS_SAVED_CONFIG, Run
 from hpctrain.config.schema_docs import add_field_descriptions
-from hpctrain.config.size_limits import (
-    MAX_BASE_FILES,
-    MAX_SET_CHARACTERS,
-    check_value_limits,
-    truncate_for_message,
-)
+from hpctrain.config.size_limits import MAX_BASE_FILES, MAX_SET_CHARACTERS, check_value_limits
 from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import ConfigError, check_format
@@ -44,13 +35,14 @@ from hpctrain.runs.run_names import make_run_name
 DEFAULT_CONFIG_FILE = "digits.toml"
 """The packaged configuration that is used when no CONFIG argument is given."""
 _PATH_MAX = 4096
+ConfigPath = str | os.PathLike[str]
 
 EXCLUSIVE_KEYS: dict[KeyPath, tuple[str, ...]] = {
     ("train",): ("epochs", "samples", "steps", "budget"),
     ("lr",): ("warmup_epochs", "warmup_samples"),
     ("data",): ("test", "test_fraction"),
 }
-"""For each section, the mutually exclusive keys of which a run has only one."""
+"""Maps a section to its mutually exclusive keys, of which a run has only one."""
 SECTIONS_WITH_SHARED_KEYS: tuple[KeyPath, ...] = (("lr",),)
 """Sections whose kinds all have the same keys, which are kept if a later layer changes the kind."""
 
@@ -77,9 +69,7 @@ class LoadedConfig:
         return "default"
 
 
-def load_config(
-    source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()
-) -> LoadedConfig:
+def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> LoadedConfig:
     """Read, merge and validate a configuration. Local; touches neither MPI nor data.
 
     Args:
@@ -90,10 +80,8 @@ def load_config(
         ConfigError: The message names file, section, key, allowed values and the nearest name.
     """
     tree, origins, label = merge_config_layers(source, overrides)
-    raw_overrides: dict[KeyPath, str] = {
-        canonical_key(key): text.strip()
-        for key, _, text in (override.partition("=") for override in overrides)
-    }
+    pairs = (override.partition("=") for override in overrides)
+    raw_overrides: dict[KeyPath, str] = {canonical_key(key): text.strip() for key, _, text in pairs}
     path = Path(source or "")
     is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
     run = validate_config(tree, label, origins, raw_overrides, is_saved=is_saved)
@@ -101,7 +89,7 @@ def load_config(
 
 
 def merge_config_layers(
-    source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()
+    source: ConfigPath | None, overrides: Sequence[str] = ()
 ) -> tuple[ConfigTree, dict[KeyPath, str], str]:
     """Merge a file, its bases and the overrides, without validating the result. Local.
 
@@ -112,9 +100,7 @@ def merge_config_layers(
         ConfigError: A file cannot be read, or an override is malformed.
     """
     if source is None:
-        text = (
-            importlib.resources.files("hpctrain").joinpath(DEFAULT_CONFIG_FILE).read_text("utf-8")
-        )
+        text = (importlib.resources.files("hpctrain") / DEFAULT_CONFIG_FILE).read_text("utf-8")
         label = f"embedded {DEFAULT_CONFIG_FILE}"
         layers = [(label, parse_toml(text, DEFAULT_CONFIG_FILE))]
     else:
@@ -167,12 +153,9 @@ def validate_config(
     try:
         return Run.model_validate(tree, context={IS_SAVED_CONFIG: is_saved})
     except ValidationError as error:
-        errors = [
-            (e["type"], resolve_error_location(Run, tree, e["loc"])[0]) for e in error.errors()
-        ]
-        string_paths = [
-            path for kind, path in errors if kind == "string_type" and path in raw_overrides
-        ]
+        locations = [entry["loc"] for entry in error.errors() if entry["type"] == "string_type"]
+        paths = [resolve_error_location(Run, tree, location)[0] for location in locations]
+        string_paths = [path for path in paths if path in raw_overrides]
         for path in string_paths:
             section: Any = tree
             for key in path[:-1]:
@@ -180,7 +163,8 @@ def validate_config(
             section[path[-1]] = raw_overrides[path]
         if string_paths:
             return validate_config(tree, label, origins, is_saved=is_saved)
-        raise ConfigError(format_validation_errors(error, Run, tree, label, origins)) from None
+        message = error_messages.format_validation_errors(error, Run, tree, label, origins)
+        raise ConfigError(message) from None
 
 
 def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
@@ -192,7 +176,7 @@ def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
     """
     tree: ConfigTree = {}
     for text in overrides:
-        label = f"--set {truncate_for_message(text)}"
+        label = f"--set {size_limits.truncate_for_message(text)}"
         if len(text) > MAX_SET_CHARACTERS:
             raise ConfigError(
                 f"{label}: is longer than {MAX_SET_CHARACTERS:,} characters, the limit; put the "
@@ -237,12 +221,10 @@ def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, C
     except ValueError as error:  # a NUL, or a character that the locale cannot encode
         raise ConfigError(f"{path}: cannot be used as a file name here: {error}") from None
     if path.suffix in (".py", ".yaml", ".yml", ".json"):
-        advice = (
-            "`mpirun -n 4 python ...` and `hpctrain submit ... -- python ...` start your program"
-        )
+        tip = "`mpirun -n 4 python ...` and `hpctrain submit ... -- python ...` start your program"
         raise ConfigError(
             f"{path}: a configuration is a TOML file; `hpctrain config > my.toml` writes one"
-            + (f". {advice}" if path.suffix == ".py" else "")
+            + (f". {tip}" if path.suffix == ".py" else "")
         )
     if resolved in includers:
         chain = " -> ".join(str(p.name) for p in [*includers, resolved])
@@ -262,10 +244,8 @@ def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, C
         return [(str(path), tree)]
     if not isinstance(base, str) or "\0" in base or len(base) > _PATH_MAX:
         raise ConfigError(f'{path}: base must be one file name, as in base = "common.toml"')
-    base_layers = _read_file_and_bases(
-        path.parent / os.path.expanduser(base), [*includers, resolved]
-    )
-    return [*base_layers, (str(path), tree)]
+    base_path = path.parent / os.path.expanduser(base)
+    return [*_read_file_and_bases(base_path, [*includers, resolved]), (str(path), tree)]
 
 
 def _sibling_toml_files(path: Path) -> list[str]:

@@ -41,9 +41,8 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
     """
     try:
         if config_toml:
-            return validate_config(
-                parse_toml(config_toml, "the checkpoint"), "the checkpoint", {}, is_saved=True
-            )
+            tree = parse_toml(config_toml, "the checkpoint")
+            return validate_config(tree, "the checkpoint", {}, is_saved=True)
         return load_config(run / "config.toml").run
     except (FileNotFoundError, ConfigError):
         return None
@@ -97,9 +96,8 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
     changed = diff_configs(trained.run, requested.run)
-    if _TRAINING_LENGTH_KEYS.intersection(c.key for c in changed) and not _has_reached_length(
-        status, requested.run.train
-    ):
+    length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
+    if length_changed and not _has_reached_length(status, requested.run.train):
         return False
     check_completed_run_settings(run, changed)
     return True

@@ -22,7 +22,7 @@ from hpctrain.transport.hierarchy import check_groups_config
 
 IS_SAVED_CONFIG = "of a run"
 """Validation context key; True for a started run's settings, which skip the newer checks."""
-_BUILTIN_EVAL_METRICS = ("loss", "accuracy", "rmse")
+_EVAL_METRICS = ("loss", "accuracy", "rmse")
 
 
 def _validate_run_name(name: str) -> str:
@@ -127,12 +127,8 @@ class Run(Table):
                 f'lr.kind = "adascale" is a rule for optimiser.kind = "sgd"; with '
                 f'"{self.optimiser.kind}" set lr.kind = "sqrt"'
             )
-        self.batch.require_fit(
-            self.train,
-            self.lr,
-            exact=self.has_full_mean_gradient and self.exchange.scope == "world",
-            own_pace=self.is_asynchronous,
-        )
+        exact = self.has_full_mean_gradient and self.exchange.scope == "world"
+        self.batch.require_fit(self.train, self.lr, exact=exact, own_pace=self.is_asynchronous)
         if not (info.context or {}).get(IS_SAVED_CONFIG):
             self._check_startup_requirements()
         return self
@@ -156,9 +152,9 @@ class Run(Table):
                 "unit to steps and asynchronous to false"
             )
         best = self.evaluate.keep_best
-        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_BUILTIN_EVAL_METRICS):
+        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_EVAL_METRICS):
             raise ValueError(
-                f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_BUILTIN_EVAL_METRICS)}; '
+                f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other numbers need a function in evaluate.metrics"
             )
         if "group" in self.communication_scopes():

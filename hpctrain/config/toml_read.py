@@ -9,14 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.size_limits import (
-    MAX_TOML_BYTES,
-    TOO_DEEP,
-    TOO_MANY_DIGITS,
-    check_key_depth,
-    check_value_limits,
-    truncate_for_message,
-)
+from hpctrain.config import size_limits
+from hpctrain.config.size_limits import TOO_DEEP, check_key_depth, truncate_for_message
 from hpctrain.errors import ConfigError
 from hpctrain.runs.bounded_read import RejectedFileError, read_bounded
 
@@ -74,9 +68,7 @@ def explain_syntax_error(text: str, error: str) -> str:
         return f": not valid TOML: {truncate_for_message(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
         heads = [other.partition("=")[0].strip() for other in lines[:number]]
-        first = (
-            heads.index(heads[-1]) + 1 if line[0] == "[" else _previous_line_with_same_key(heads)
-        )
+        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _previous_duplicate_line(heads)
         return f"{start}{heads[-1]} is given twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
@@ -89,7 +81,7 @@ def explain_syntax_error(text: str, error: str) -> str:
     return f": not valid TOML: {error}: {shown}"
 
 
-def _previous_line_with_same_key(heads: list[str]) -> int:
+def _previous_duplicate_line(heads: list[str]) -> int:
     """Return the 1-based number of the previous line with the last line's key, else its own."""
     return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
 
@@ -129,7 +121,7 @@ def read_config_text(path: Path) -> str:
         ConfigError: It cannot be read, is too large, or has another encoding.
     """
     try:
-        text = read_bounded(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
+        text = read_bounded(path, size_limits.MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
     except FileNotFoundError:
         raise
     except RejectedFileError as error:
@@ -155,8 +147,8 @@ def parse_toml(text: str, label: str) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError(f"{label}: {TOO_DEEP}") from None
     except ValueError:  # Python's own limit on the digits of an integer
-        raise ConfigError(f"{label}: {TOO_MANY_DIGITS}") from None
-    check_value_limits(tree, label)
+        raise ConfigError(f"{label}: {size_limits.TOO_MANY_DIGITS}") from None
+    size_limits.check_value_limits(tree, label)
     return tree
 
 

@@ -39,11 +39,10 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
         if used & {"switch", "numa"}:
             return []
         replica_of = scopes(run.exchange.scope)
-        by_rule = resolve_rule_groups(
-            [rule.scope for rule in run.sync], scopes, topology, replica_of
-        )
+        rule_scopes = [rule.scope for rule in run.sync]
+        by_rule = resolve_rule_groups(rule_scopes, scopes, topology, replica_of)
         for rule, group_of in zip(run.sync, by_rule, strict=True):
-            for count in _distinct_members_per_group(replica_of, group_of):
+            for count in _count_group_members(replica_of, group_of):
                 rule.require_replicas(count)
     except (ConfigError, UsageError) as error:
         return [f"a start on {topology.describe()} will be refused: {error}"]
@@ -71,10 +70,8 @@ def ineffective_method_warnings(
     if topology.size == 1:
         remedy = "start several ranks, as with mpirun -n 4"
         return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
-    return [
-        *_ineffective_exchange_warnings(run, topology, replica_of, on_cpu=on_cpu),
-        *_ineffective_sync_warnings(run, topology, replica_of, by_rule),
-    ]
+    warnings = _ineffective_exchange_warnings(run, topology, replica_of, on_cpu=on_cpu)
+    return [*warnings, *_ineffective_sync_warnings(run, topology, replica_of, by_rule)]
 
 
 def _ineffective_exchange_warnings(
@@ -85,7 +82,7 @@ def _ineffective_exchange_warnings(
     if exchange.scope == "rank":
         return
     one_per_node = topology.n_nodes == topology.size
-    if max(_distinct_members_per_group(ranks, replica_of)) == 1:
+    if max(_count_group_members(ranks, replica_of)) == 1:
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
         remedy = "start two or more ranks per node (--ranks-per-node 2), or " * one_per_node
         yield (
@@ -94,13 +91,13 @@ def _ineffective_exchange_warnings(
         )
         return
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
-    if by_horovod and max(_distinct_members_per_group(ranks, by_horovod)) == 1:
+    if by_horovod and max(_count_group_members(ranks, by_horovod)) == 1:
         yield (
             "one rank per node: Horovod has no dense all-reduce to run here; start two or more "
             "ranks per node (--ranks-per-node 2)"
         )
     by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
-    if by_node and max(_distinct_members_per_group(topology.node_of, replica_of)) == 1:
+    if by_node and max(_count_group_members(topology.node_of, replica_of)) == 1:
         also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
         yield (
             "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
@@ -124,7 +121,7 @@ def _ineffective_sync_warnings(
         )
         return
     for rule, group_of in zip(run.sync, by_rule, strict=True):
-        if max(_distinct_members_per_group(replica_of, group_of)) == 1:
+        if max(_count_group_members(replica_of, group_of)) == 1:
             wider = "widen the rule's scope"
             if rule.scope == "group" and run.exchange.scope != "group":
                 wider = f'set topology.groups = "size:{2 * replica_of.count(0)}"'
@@ -136,9 +133,7 @@ def _ineffective_sync_warnings(
             )
 
 
-def _distinct_members_per_group(
-    members: Sequence[Hashable], groups: Sequence[Hashable]
-) -> list[int]:
+def _count_group_members(members: Sequence[Hashable], groups: Sequence[Hashable]) -> list[int]:
     """Return the number of distinct members of each group; both lists have an entry per rank."""
     pairs = dict.fromkeys(zip(members, groups, strict=True))
     return list(Counter(group for _, group in pairs).values())

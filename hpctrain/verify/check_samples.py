@@ -8,36 +8,27 @@ from hpctrain.doctor.finding import Finding
 from hpctrain.verify.diagnoses import report_fault
 from hpctrain.verify.trace import EpochRecord, StepRecord, Trace
 
+Epochs = Sequence[EpochRecord]
+
 
 def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
     """Check the sharding of the epochs that start at this update, and its inputs. Local."""
     step = ranks[0].steps[number]
-    by_trace = [
-        [epoch for epoch in trace.epochs if epoch.had_backward] for trace in (*ranks, alone)
-    ]
+    by_trace = [[e for e in trace.epochs if e.had_backward] for trace in (*ranks, alone)]
     for index, (*epochs, reference) in enumerate(zip(*by_trace, strict=False)):
-        if epochs[0].step == number:
-            finding = _check_sharding(step, epochs, reference) or _check_reshuffling(
-                step, by_trace[0][:index], epochs[0]
-            )
-            if finding:
+        if epochs[0].first_step == number:
+            finding = _check_sharding(step, epochs, reference)
+            if finding := finding or _check_reshuffling(step, by_trace[0][:index], epochs[0]):
                 return finding
     return _check_inputs_differ(ranks, number)
 
 
-def _check_sharding(
-    step: StepRecord, epochs: Sequence[EpochRecord], alone: EpochRecord
-) -> Finding | None:
+def _check_sharding(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:
     """Return a fault if the ranks' shards of an epoch overlap or leave samples out."""
-    data, line = epochs[0].dataset_fingerprint, epochs[0].line
+    data, line = epochs[0].dataset_hash, epochs[0].line
     parts = [epoch.sample_indices() for epoch in epochs]
-    if not data or any(
-        epoch.batches is None
-        or epoch.dataset_fingerprint != data
-        or not epoch.ended
-        or len({*part}) < len(part)
-        for epoch, part in zip(epochs, parts, strict=True)
-    ):
+    is_known = all(e.batches is not None and e.dataset_hash == data and e.ended for e in epochs)
+    if not data or not is_known or any(len({*part}) < len(part) for part in parts):
         return None  # each rank has its own dataset, or samples with replacement
     union = {*parts[0]}.union(*parts)
     batch = sum(len(epoch.batches[0]) for epoch in epochs if epoch.batches)
@@ -45,18 +36,14 @@ def _check_sharding(
     if doubles > batch:
         cause = "undivided" if all(len(part) == len(union) for part in parts) else "doubles"
         return report_fault(cause, step, line, samples=len(union), doubles=doubles)
-    missing = {*alone.sample_indices()} - union if alone.dataset_fingerprint == data else {*()}
+    missing = {*alone.sample_indices()} - union if alone.dataset_hash == data else {*()}
     if len(missing) > batch:
-        n_reference = len({*alone.sample_indices()})
-        return report_fault(
-            "gaps", step, line, missing=len(missing), such=min(missing), alone=n_reference
-        )
+        n = len({*alone.sample_indices()})
+        return report_fault("gaps", step, line, missing=len(missing), such=min(missing), alone=n)
     return None
 
 
-def _check_reshuffling(
-    step: StepRecord, before: Sequence[EpochRecord], epoch: EpochRecord
-) -> Finding | None:
+def _check_reshuffling(step: StepRecord, before: Epochs, epoch: EpochRecord) -> Finding | None:
     """Return a fault if an epoch starts in the same order as the previous one."""
     before = [e for e in before if e.line == epoch.line and len(e.batches or ()) > 1]
     if not before or not epoch.has_set_epoch:

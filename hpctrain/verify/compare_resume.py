@@ -8,17 +8,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from hpctrain.doctor.finding import Finding, join_truncated
-from hpctrain.verify.lost_state import (
-    LostValue,
-    diff_snapshots,
-    format_lost_values,
-    keep_one_per_owner,
-    suggest_fixes,
-)
+from hpctrain.verify import lost_state
+from hpctrain.verify.lost_state import LostValue, diff_snapshots, format_lost_values, suggest_fixes
 from hpctrain.verify.resume_job import JobTrace, UpdateRecord
 from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
 
-_CHECK_NAME = "resume"
+Mismatch = tuple[str, str]
+"""The cause of a difference, and a sentence that describes it."""
+NamedPair = tuple[str, ValueSummary, ValueSummary]
+UpdatePair = tuple[UpdateRecord, UpdateRecord]
+_CHECK_ID = "resume"
 _EXACT_TOLERANCE = 1e-6
 """Relative tolerance while the two runs have been bitwise identical so far."""
 _DRIFT_JUMP_FACTOR = 100.0
@@ -36,7 +35,7 @@ def report_resume_not_tested(jobs: Sequence[JobTrace], reason: str = "") -> Find
     """Return the warning that resume was not tested: a job failed or was too short. Local."""
     error, values = _first_error(jobs)
     reason = reason or error or "it makes fewer than two updates in a loop that track follows"
-    return Finding(_CHECK_NAME, "warning", f"not rehearsed: {reason}", values=values)
+    return Finding(_CHECK_ID, "warning", f"not rehearsed: {reason}", values=values)
 
 
 def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
@@ -65,27 +64,24 @@ def compare_resumed_run(
     if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
         return [min(differences, key=lambda finding: finding.values["update"])]
     error, values = _first_error(jobs[-1])
-    done, first = sum(len(job[0].update_records) for job in jobs[:-1]), ranks[0]
+    done, first = sum(len(job[0].history) for job in jobs[:-1]), ranks[0]
     if len(jobs) == 1:
         if error or jobs[0][0].at_stop is None:
-            return [
-                report_resume_not_tested(
-                    jobs[0], error or "it goes on after SIGUSR1, and saves nothing"
-                )
-            ]
+            reason = error or "it goes on after SIGUSR1, and saves nothing"
+            return [report_resume_not_tested(jobs[0], reason)]
         return []
-    n_made, n_expected = (
-        done + len(jobs[-1][0].update_records),
-        min(len(trace.update_records) for trace in baseline),
-    )
+    n_made = done + len(jobs[-1][0].history)
+    n_expected = min(len(trace.history) for trace in baseline)
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
         problem = error or f"it ends after update {n_made}, and without the stop it goes on"
         text = f"resumed after update {done}, {problem}"
         return [first.report_fault("", text, n_made + 1, values)]
-    lost = keep_one_per_owner(d for rank in ranks for d in rank.lost if d.baseline.kind != "data")
+    all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")
+    lost = lost_state.keep_one_per_owner(all_lost)
     findings = [_report_agreement(ranks)]
     if lost:
-        text = f"lost at the stop, without an effect on the compared updates: {format_lost_values(lost)}"
+        text = "lost at the stop, without an effect on the compared updates: "
+        text += format_lost_values(lost)
         fix = f"if more than logging depends on it: {suggest_fixes(lost)}"
         findings.append(Finding("variables", "note", text, fix, {"lost": [d.name for d in lost]}))
     return findings
@@ -94,31 +90,25 @@ def compare_resumed_run(
 def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
     """Return the finding that the runs agree, listing what was and was not compared."""
     first, compared = ranks[0], min(rank.n_compared for rank in ranks)
-    updates = first.baseline.update_records
+    updates = first.baseline.history
     stops = [stop for stop in first.stops if stop < compared]
     if not stops:
         return report_resume_not_tested([], "two runs drift apart by rounding before the stop")
-    stop_list = " and ".join(
+    points = " and ".join(
         f"{stop}" + (f" (epoch {math.ceil(epoch)})" if (epoch := updates[stop - 1].epoch) else "")
         for stop in stops
     )
     state = updates[compared - 1].state.values()
     objects = [*dict.fromkeys(leaf.owner for leaf in state if leaf.kind in _STATEFUL_KINDS)]
-    subjects = ["batches"] * any(update.inputs for update in updates) + [
-        "learning rates",
-        "weights",
-    ]
-    text = (
-        f"stopped after update {stop_list}: {join_truncated([*subjects, *objects], 9)} are as without a "
-        f"stop up to update {compared}" + ", but for rounding" * any(rank.drift for rank in ranks)
-    )
+    inputs = ["batches"] * any(update.inputs for update in updates)
+    names = join_truncated([*inputs, "learning rates", "weights", *objects], 9)
+    text = f"stopped after update {points}: {names} are as without a stop up to update {compared}"
+    text += ", but for rounding" * any(rank.drift for rank in ranks)
     text += "; long epochs were shortened" * first.baseline.shortened
     values = {"stops": stops, "updates": compared, "objects": objects}
     if 0 < updates[compared - 1].epoch <= 1:
-        return Finding(
-            _CHECK_NAME, "note", f"{text}. A second epoch was not compared", values=values
-        )
-    return Finding(_CHECK_NAME, "ok", text, values=values)
+        return Finding(_CHECK_ID, "note", f"{text}. A second epoch was not compared", values=values)
+    return Finding(_CHECK_ID, "ok", text, values=values)
 
 
 @dataclass
@@ -140,43 +130,34 @@ class _RankComparison:
     """Paths of values that differ even without a stop, such as times, or since an earlier stop."""
 
     @property
-    def _max_rounding_error(self) -> float:
+    def _rounding_limit(self) -> float:
         """The largest relative difference that rounding can explain at the run's precision."""
         return 2e-2 if self.baseline.half_precision else 1e-4
 
     @property
     def _tolerance(self) -> float:
-        return self._max_rounding_error if self.reorders_sums or self.drift else _EXACT_TOLERANCE
+        return self._rounding_limit if self.reorders_sums or self.drift else _EXACT_TOLERANCE
 
     def find_first_difference(self) -> Finding | None:
         """Compare the jobs' updates in order, and return the first mismatch, if any."""
         for job_index, job in enumerate(self.jobs):
-            pairs = [
-                *zip(
-                    self.baseline.update_records[self.n_compared :],
-                    job.update_records,
-                    strict=False,
-                )
-            ]
+            pairs = [*zip(self.baseline.history[self.n_compared :], job.history, strict=False)]
             if job_index:
                 self._collect_lost_state(self.jobs[job_index - 1], job)
             for index, (expected, actual) in enumerate(pairs):
                 mismatch = next(self._compare_update(expected, actual), None)
                 if mismatch and not job_index:
                     return self._report_nondeterminism(mismatch[1])
-                mismatch = mismatch or (
-                    self._compare_script_state(pairs, index) if job_index else None
-                )
+                if not mismatch and job_index:
+                    mismatch = self._compare_script_state(pairs, index)
                 if mismatch:
                     return self.report_fault(*mismatch, self.n_compared + 1, {"line": actual.line})
-                if self.drift > self._max_rounding_error:
+                if self.drift > self._rounding_limit:
                     return None
                 self.n_compared += 1
-            for expected, actual in pairs[-3:]:
-                noisy = diff_snapshots(
-                    expected.state, actual.state, 10 * self._max_rounding_error * bool(self.drift)
-                )
-                self.ignored |= {d.path for d in noisy}
+            noise = 10 * self._rounding_limit * bool(self.drift)
+            for a, b in pairs[-3:]:
+                self.ignored |= {diff.path for diff in diff_snapshots(a.state, b.state, noise)}
         return None
 
     def _collect_lost_state(self, stopped: JobTrace, job: JobTrace) -> None:
@@ -188,13 +169,12 @@ class _RankComparison:
             d._replace(is_constant=d.path not in changed and d.path in created)
             for d in diff_snapshots(before, job.at_start)
         ]
-        if job.update_records and self.n_compared < len(self.baseline.update_records):
-            after_update = diff_snapshots(
-                self.baseline.update_records[self.n_compared].state, job.update_records[0].state
-            )
+        if job.history and self.n_compared < len(self.baseline.history):
+            expected = self.baseline.history[self.n_compared]
+            after_update = diff_snapshots(expected.state, job.history[0].state)
             paths = {d.path for d in after_update}
             # What the loop assigns before it reads it is not lost. A loop index appears only now.
-            lost = [d for d in lost if d.path in paths or d.path not in job.update_records[0].state]
+            lost = [d for d in lost if d.path in paths or d.path not in job.history[0].state]
             lost += [
                 d._replace(is_index=True)
                 for d in after_update
@@ -203,41 +183,34 @@ class _RankComparison:
             ]  # fmt: skip
         self.lost += [d for d in lost if d.path not in self.ignored]
 
-    def _compare_update(
-        self, expected: UpdateRecord, actual: UpdateRecord
-    ) -> Iterator[tuple[str, str]]:
+    def _compare_update(self, expected: UpdateRecord, actual: UpdateRecord) -> Iterator[Mismatch]:
         """Yield (cause, description) for each difference: inputs, learning rate, loss, weights."""
         # An input may be computed from the weights, and then it has their rounding.
         limit = self._tolerance + _DRIFT_JUMP_FACTOR * self.drift
         if len(actual.inputs) != len(expected.inputs):
             counts = len(actual.inputs), len(expected.inputs)
-            yield (
-                "batches",
-                _format_value_pair("the number of the model's inputs for this update", *counts),
-            )
+            subject = "the number of the model's inputs for this update"
+            yield "batches", _format_pair(subject, *counts)
         for a, b in zip(actual.inputs, expected.inputs, strict=False):
             if relative_difference(a, b) > limit:
-                yield "batches", _format_value_pair("the batch that the model gets", a.text, b.text)
+                yield "batches", _format_pair("the batch that the model gets", a.text, b.text)
         for a, b in zip(actual.learning_rates, expected.learning_rates, strict=False):
             if relative_difference(a, b) > (limit if self.drift else 1e-9):
-                yield "learning rate", _format_value_pair("the learning rate", a.text, b.text)
+                yield "learning rate", _format_pair("the learning rate", a.text, b.text)
         if len(actual.weights) != len(expected.weights):
             counts = len(actual.weights), len(expected.weights)
-            yield "weights", _format_value_pair("the number of the optimizer's parameters", *counts)
+            yield "weights", _format_pair("the number of the optimizer's parameters", *counts)
         losses = [("the loss", *pair) for pair in zip(actual.losses, expected.losses, strict=False)]
-        weights = [
-            (n, a, b) for (n, a), (_, b) in zip(actual.weights, expected.weights, strict=False)
-        ]
+        weight_pairs = zip(actual.weights, expected.weights, strict=False)
+        weights = [(name, a, b) for (name, a), (_, b) in weight_pairs]
         for cause, values in (("loss", losses), ("weights", weights)):
             if text := self._describe_mismatch(values, limit):
                 yield cause, text
         if self.stops and len(actual.files) > len(expected.files):
             saved = (join_truncated(update.files) or "nothing" for update in (actual, expected))
-            yield "files", _format_value_pair("what the script saves before this update", *saved)
+            yield "files", _format_pair("what the script saves before this update", *saved)
 
-    def _describe_mismatch(
-        self, values: Sequence[tuple[str, ValueSummary, ValueSummary]], limit: float
-    ) -> str:
+    def _describe_mismatch(self, values: Sequence[NamedPair], limit: float) -> str:
         """Describe the worst mismatch among these values; "" if all are within the limit."""
         gaps = [relative_difference(a, b) for _, a, b in values] or [0.0]
         # Adam turns the rounding of a gradient that should be 0 into whole steps of a few tensors.
@@ -246,11 +219,9 @@ class _RankComparison:
             self.drift = max(self.drift, gap)
             return ""
         name, a, b = values[gaps.index(max(gaps))]
-        return _format_value_pair(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
+        return _format_pair(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
 
-    def _compare_script_state(
-        self, pairs: Sequence[tuple[UpdateRecord, UpdateRecord]], index: int
-    ) -> tuple[str, str] | None:
+    def _compare_script_state(self, pairs: list[UpdatePair], index: int) -> Mismatch | None:
         """Return a mismatch in a stateful object, or in a script's tensor that stays different."""
         expected, actual = pairs[index]
         lost = {d.path for d in self.lost}
@@ -266,11 +237,9 @@ class _RankComparison:
             if index == 0 and leaf.is_array and diff.path in lost and leaf.kind != "data":
                 # An EMA of the weights is a result; an epoch's logging sums reset with the next.
                 later = pairs[min(2, len(pairs) - 1) if leaf.value.exact in shapes else -1]
-                stays = {
-                    d.path for d in diff_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
-                }
+                diffs = diff_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
                 is_constant = any(d.is_constant for d in self.lost if d.path == diff.path)
-                if diff.path in stays and not is_constant:
+                if any(d.path == diff.path for d in diffs) and not is_constant:
                     self.lost.append(diff)
                     return "state", str(diff)
         return None
@@ -279,19 +248,17 @@ class _RankComparison:
         """Return the warning that two launches of the script differ even before any stop."""
         text = text.replace("after the resume", "in one")
         text = text.replace("without the stop", "in the other")
-        return Finding(
-            _CHECK_NAME,
-            "warning",
-            f"not rehearsed: two starts differ before any stop. At update {self.n_compared + 1}, "
-            f"{text}",
+        update = self.n_compared + 1
+        text = f"not rehearsed: two starts differ before any stop. At update {update}, {text}"
+        fix = (
             "seed every generator that the script creates, and let no clock or file of an earlier "
-            "start decide what is trained",
-            {"update": self.n_compared + 1},
+            "start decide what is trained"
         )
+        return Finding(_CHECK_ID, "warning", text, fix, {"update": update})
 
     def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
         """Return the fault for a difference, naming the lost state that can explain it."""
-        lost = keep_one_per_owner(self.lost)
+        lost = lost_state.keep_one_per_owner(self.lost)
         if cause:
             rank = f" on rank {self.rank}" * bool(self.rank)
             place = f"{values['line']}, update {update}{rank}"
@@ -305,8 +272,8 @@ class _RankComparison:
             fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
         fields = {"cause": cause, "update": update, "rank": self.rank}
         names = {"lost": [d.name for d in lost]}
-        return Finding(_CHECK_NAME, "fault", text, "; ".join(fixes), fields | names | values)
+        return Finding(_CHECK_ID, "fault", text, "; ".join(fixes), fields | names | values)
 
 
-def _format_value_pair(subject: str, resumed: object, baseline: object) -> str:
+def _format_pair(subject: str, resumed: object, baseline: object) -> str:
     return f"{subject} is {resumed} after the resume, and {baseline} without the stop"

@@ -8,8 +8,10 @@ from hpctrain.doctor.finding import Finding
 from hpctrain.verify.check_gradient import TraceSet, check_gradient
 from hpctrain.verify.check_samples import check_samples
 from hpctrain.verify.diagnoses import LR_CHECK, report_fault
-from hpctrain.verify.fingerprint import total_norm, unequal_indices
+from hpctrain.verify.fingerprint import l2_norm, unequal_indices
 from hpctrain.verify.trace import StepRecord, Trace
+
+Steps = Sequence[StepRecord]
 
 
 def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
@@ -19,51 +21,41 @@ def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
         runs: The traces of the distributed run and of its single-process replays.
         resumed: The per-rank traces of a second launch, after the script has saved a file.
     """
-    if runs.completed_replay is None:
-        errors = (
-            trace.error for trace in (*runs.per_rank_replays, runs.full_batch_replay) if trace.error
-        )
-        reason = next(errors, "it makes fewer updates there")
+    if (replay := runs.completed_replay) is None:
+        reason = runs.replay_error or "it makes fewer updates there"
         return [Finding("followed", "warning", f"in one process, {reason}")]
     passed: dict[str, Finding] = {}
-    for reference, *steps in zip(
-        runs.completed_replay.steps, *(trace.steps for trace in runs.ranks), strict=False
-    ):
-        for finding in _run_update_checks(runs, steps, reference, runs.completed_replay):
+    for reference, *steps in zip(replay.steps, *(t.steps for t in runs.ranks), strict=False):
+        for finding in _run_update_checks(runs, steps, reference, replay):
             if finding.level in ("warning", "fault"):
                 return [*(f for f in passed.values() if f.check != finding.check), finding]
             if finding.check not in passed or finding.level == "note":
                 passed[finding.check] = finding
     if reason := next((trace.unfinished for trace in runs.ranks if trace.unfinished), ""):
         return [*passed.values(), Finding("followed", "warning", reason)]
-    return [
-        *passed.values(),
-        *_note_missing_second_epoch(runs.ranks[0]),
-        *_check_script_resume(runs.ranks, resumed),
-    ]
-
-
-def _note_missing_second_epoch(trace: Trace) -> Iterator[Finding]:
-    if sum(epoch.had_backward for epoch in trace.epochs) == 1:
-        yield Finding("epochs", "note", "not compared: no second pass over a loader was seen")
+    findings = list(passed.values())
+    if sum(epoch.had_backward for epoch in runs.ranks[0].epochs) == 1:
+        text = "not compared: no second pass over a loader was seen"
+        findings.append(Finding("epochs", "note", text))
+    return [*findings, *_check_script_resume(runs.ranks, resumed)]
 
 
 def _run_update_checks(
-    runs: TraceSet, steps: Sequence[StepRecord], reference: StepRecord, trace: Trace
+    runs: TraceSet, steps: Steps, reference: StepRecord, trace: Trace
 ) -> Iterator[Finding]:
     """Yield the findings of all checks of one update, from data loading to optimizer step."""
     yield check_samples(runs.ranks, trace, reference.number)
     yield _check_rng_differs_across_ranks(steps)
     yield _check_buffers_equal(runs, steps)
     yield _check_weights_equal(runs, steps)
-    yield from _check_clipping_after_averaging(runs, steps)
+    yield from _check_clipping_order(runs, steps)
     yield check_gradient(runs, steps)
     yield _check_clipped_gradient(steps[0], reference)
     yield _check_learning_rate(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
     yield _check_parameter_update(runs, steps[0], reference)
 
 
-def _check_rng_differs_across_ranks(steps: Sequence[StepRecord]) -> Finding:
+def _check_rng_differs_across_ranks(steps: Steps) -> Finding:
     """Return a fault if several ranks draw the same random numbers in the forward pass."""
     drawn = False
     for pieces in zip(*(step.rng_hashes for step in steps), strict=False):
@@ -77,11 +69,11 @@ def _check_rng_differs_across_ranks(steps: Sequence[StepRecord]) -> Finding:
     return Finding("random draws", "ok", text)
 
 
-def _check_buffers_equal(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
+def _check_buffers_equal(runs: TraceSet, steps: Steps) -> Finding:
     """Check that the model's buffers, such as batch norm statistics, are equal on all ranks."""
     for name, buffer in steps[0].buffers.items():
-        norms = [total_norm([step.buffers.get(name, buffer)]) for step in steps]
-        gaps = [total_norm([buffer - step.buffers.get(name, buffer)]) for step in steps]
+        norms = [l2_norm([step.buffers.get(name, buffer)]) for step in steps]
+        gaps = [l2_norm([buffer - step.buffers.get(name, buffer)]) for step in steps]
         if max(gaps) > 1e-5 * max(norms):
             if runs.ranks[0].attached:
                 return Finding("statistics", "note", "of each rank until sync.join(): their mean")
@@ -89,48 +81,43 @@ def _check_buffers_equal(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding
     return Finding("statistics", "ok", "equal on all ranks" if steps[0].buffers else "none")
 
 
-def _check_weights_equal(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
+def _check_weights_equal(runs: TraceSet, steps: Steps) -> Finding:
     if wrong := unequal_indices([step.before for step in steps], runs.ranks[0].eps):
-        norms = [total_norm([step.before[wrong[0]]]) for step in steps]
+        norms = [l2_norm([step.before[wrong[0]]]) for step in steps]
         return report_fault("weights", steps[0], name=steps[0].names[wrong[0]], ranks=norms)
     return Finding("weights", "ok", "equal on all ranks")
 
 
-def _check_clipping_after_averaging(
-    runs: TraceSet, steps: Sequence[StepRecord]
-) -> Iterator[Finding]:
+def _check_clipping_order(runs: TraceSet, steps: Steps) -> Iterator[Finding]:
     """Yield a fault if the ranks clip their local gradients before these are averaged."""
     eps, step = runs.ranks[0].eps, steps[0]
     between = [s.early_clipped for s in steps]
     if all(between) and unequal_indices(between, eps):
-        yield report_fault("clipped between", step, ranks=[total_norm(grads) for grads in between])
+        yield report_fault("clipped between", step, ranks=[l2_norm(grads) for grads in between])
     clips_local = any(step.clipped) and unequal_indices([s.gradient for s in steps], eps)
-    if clips_local and (
-        step.optimizer_averages or not unequal_indices([s.applied for s in steps], eps)
-    ):
-        yield report_fault("clipped early", step, ranks=[total_norm(s.gradient) for s in steps])
+    is_averaged = step.optimizer_averages or not unequal_indices([s.applied for s in steps], eps)
+    if clips_local and is_averaged:
+        yield report_fault("clipped early", step, ranks=[l2_norm(s.gradient) for s in steps])
 
 
-def _check_clipped_gradient(s: StepRecord, reference: StepRecord) -> Finding:
+def _check_clipped_gradient(first: StepRecord, reference: StepRecord) -> Finding:
     """Check that the same gradient is clipped to the same result as in a single process."""
-    clipped = [a or b for a, b in zip(s.clipped, reference.clipped, strict=True)]
+    clipped = [a or b for a, b in zip(first.clipped, reference.clipped, strict=True)]
     actual, expected = (
         [grad for grad, is_clipped in zip(step.applied, clipped, strict=True) if is_clipped]
-        for step in (s, reference)
+        for step in (first, reference)
     )
-    apart = total_norm([a - b for a, b in zip(actual, expected, strict=True)])
-    if apart > 1e-3 * max(total_norm(actual), total_norm(expected)):
+    apart = l2_norm([a - b for a, b in zip(actual, expected, strict=True)])
+    if apart > 1e-3 * max(l2_norm(actual), l2_norm(expected)):
         return report_fault(
-            "clipped", s, ranks=total_norm(actual), threshold=s.threshold,
-            alone=total_norm(expected), threshold_alone=reference.threshold,
+            "clipped", first, ranks=l2_norm(actual), threshold=first.threshold,
+            alone=l2_norm(expected), threshold_alone=reference.threshold,
         )  # fmt: skip
-    text = f"to {s.threshold:g}, as in one process" if any(clipped) else "none"
+    text = f"to {first.threshold:g}, as in one process" if any(clipped) else "none"
     return Finding("clipping", "ok", text)
 
 
-def _check_learning_rate(
-    steps: Sequence[StepRecord], reference: StepRecord, history: Sequence[list[StepRecord]]
-) -> Finding:
+def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Steps]) -> Finding:
     """Check the learning rate across ranks, and against the single-process replay.
 
     `history` holds all updates of rank 0, and those of the replay.
@@ -161,7 +148,7 @@ def _check_learning_rate(
     return Finding(LR_CHECK, "note", text)
 
 
-def _lr_ratios(actual: Sequence[StepRecord], other: Sequence[StepRecord]) -> set[float]:
+def _lr_ratios(actual: Steps, other: Steps) -> set[float]:
     """Return the distinct ratios of two runs' learning rates; {1.0} if there are none."""
     steps = zip(actual, other, strict=False)
     pairs = [pair for a, b in steps for pair in zip(a.lr, b.lr, strict=True)]
@@ -174,26 +161,22 @@ def _round_to_five_digits(number: float) -> float:
 
 def _check_parameter_update(runs: TraceSet, step: StepRecord, reference: StepRecord) -> Finding:
     """Check that the optimizer moves each parameter as it does in a single process."""
-    for name, before, actual, expected in zip(
-        step.names, step.before, step.after, reference.after, strict=True
-    ):
-        moved = [total_norm([actual - before]), total_norm([expected - before])]
-        tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * total_norm([actual])
-        if total_norm([actual - expected]) > tolerance:
+    tensors = zip(step.names, step.before, step.after, reference.after, strict=True)
+    for name, before, actual, expected in tensors:
+        moved = [l2_norm([actual - before]), l2_norm([expected - before])]
+        tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * l2_norm([actual])
+        if l2_norm([actual - expected]) > tolerance:
             return report_fault("update", step, name=name, ranks=moved[0], alone=moved[1])
     return Finding("update", "ok", "as in one process")
 
 
 def _check_script_resume(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> Iterator[Finding]:
     """Check that a script's own checkpoint restores weights, learning rate and optimizer state."""
-    if not all(t.on_file_loaded and t.steps for t in resumed):
-        if error := next((t.error for t in resumed if t.on_file_loaded and t.error), ""):
+    if not all(t.loaded_file and t.steps for t in resumed):
+        if error := next((t.error for t in resumed if t.loaded_file and t.error), ""):
             yield Finding("resume", "note", f"started again, {error}")
         return
-    after, eps = (
-        ranks[0].on_file_saved.get(resumed[0].on_file_loaded, len(ranks[0].steps)),
-        ranks[0].eps,
-    )
+    after, eps = ranks[0].saved_files.get(resumed[0].loaded_file, len(ranks[0].steps)), ranks[0].eps
     for trace, other in zip(ranks, resumed, strict=True):
         for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
             if actual.lr != expected.lr:
@@ -202,16 +185,15 @@ def _check_script_resume(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> It
             if actual.number:
                 continue  # later updates may draw other random numbers
             if wrong := unequal_indices([actual.before, expected.before], eps):
-                norm, ref = (total_norm([step.before[wrong[0]]]) for step in (actual, expected))
+                norm, ref = (l2_norm([step.before[wrong[0]]]) for step in (actual, expected))
                 name = actual.names[wrong[0]]
                 yield report_fault("resumed weights", actual, name=name, ranks=norm, alone=ref)
                 return
-            if len(actual.state) != len(expected.state) or unequal_indices(
-                [actual.state, expected.state], eps
-            ):
+            states = actual.state, expected.state
+            if len(actual.state) != len(expected.state) or unequal_indices(states, eps):
                 yield report_fault("resumed state", actual)
                 return
     if after < len(ranks[0].steps):
-        yield Finding("resume", "ok", "started again, it goes on as without the stop")
+        yield Finding("resume", "ok", "started again, it resumes as without the stop")
     else:
         yield Finding("resume", "note", "not compared: no update has followed its last save")

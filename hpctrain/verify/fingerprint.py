@@ -32,9 +32,8 @@ def sketch_tensor(tensor: Tensor) -> Tensor:
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
     if len(flat) <= _SKETCH_SIZE:
         return flat.clone()
-    padded = torch.zeros(
-        -(-len(flat) // _SKETCH_SIZE) * _SKETCH_SIZE, dtype=torch.float64, device="cpu"
-    )
+    n_rows = -(-len(flat) // _SKETCH_SIZE)
+    padded = torch.zeros(n_rows * _SKETCH_SIZE, dtype=torch.float64, device="cpu")
     padded[: len(flat)] = flat
     return (padded * _random_signs(len(padded))).view(-1, _SKETCH_SIZE).sum(0)
 
@@ -52,20 +51,18 @@ def _random_signs(size: int) -> Tensor:
     return torch.randint(0, 2, (size,), generator=generator, device="cpu").to(torch.int8) * 2 - 1
 
 
-def total_norm(tensors: Iterable[Tensor]) -> float:
+def l2_norm(tensors: Iterable[Tensor]) -> float:
     """Return the L2 norm of several tensors taken together as one vector. Local."""
     return float(sum(tensor.square().sum() for tensor in tensors) ** 0.5)
 
 
 def unequal_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
     """Return the indices at which lists of sketches differ by more than rounding. Local."""
+    tolerance = _TOLERANCE_FACTOR * eps
     return [
         index
-        for index, group in enumerate(zip(*ranks, strict=True))
-        if any(
-            total_norm([other - group[0]]) > _TOLERANCE_FACTOR * eps * total_norm([group[0]])
-            for other in group[1:]
-        )
+        for index, (first, *others) in enumerate(zip(*ranks, strict=True))
+        if any(l2_norm([other - first]) > tolerance * l2_norm([first]) for other in others)
     ]
 
 
@@ -79,7 +76,7 @@ def hash_nested(tree: Any) -> str:
     return hasher.hexdigest()
 
 
-def hash_torch_rng_states() -> list[str]:
+def hash_rng_states() -> list[str]:
     """Return hashes of torch's CPU and CUDA RNG states, which drive dropout and noise. Local."""
     states = GLOBAL_RNG_STATE.state().tensors
     return [hash_nested(states[name].tensor) for name in ("torch", "cuda") if name in states]

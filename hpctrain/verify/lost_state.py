@@ -87,9 +87,7 @@ def _fix_template(lost: LostValue) -> str:
     owner, kind = lost.baseline.owner, lost.baseline.kind
     keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
     if lost.is_constant:
-        return (
-            "create {names} from a fixed seed and in a fixed order, since every start does so anew"
-        )
+        return "create {names} from a fixed seed and in a fixed order: every launch recreates it"
     if kind == "hook":
         return f"give track the state of the communication hook of {owner}: track(..., hook=state)"
     if kind == "data":

@@ -49,13 +49,9 @@ def install_patches(recorder: ScriptRecorder, folder: Path) -> None:
     redirect_saved_files(recorder, folder)
     _patch_attach_and_reconcile(recorder)
     _add_pre_call_hook(LRScheduler, "step", lambda *_, **__: recorder.on_scheduler_step())
-    _add_pre_call_hook(
-        ReduceLROnPlateau, "step", lambda _, metrics, *__, **___: recorder.on_plateau_step(metrics)
-    )
+    _add_pre_call_hook(ReduceLROnPlateau, "step", recorder.on_plateau_step)
     register_optimizer_step_pre_hook(recorder.before_optimizer_step)
-    register_optimizer_step_post_hook(
-        lambda optimizer, *_: recorder.after_optimizer_step(optimizer)
-    )
+    register_optimizer_step_post_hook(lambda opt, *_: recorder.after_optimizer_step(opt))
 
 
 def _add_pre_call_hook(owner: Any, name: str, hook: Callable[..., None]) -> None:
@@ -133,7 +129,7 @@ def _patch_module_call(recorder: ScriptRecorder) -> None:
 def _disable_dropout(recorder: ScriptRecorder) -> None:
     """Make dropout a recorded no-op, since a full-batch replay would draw other masks."""
 
-    def skip(f: Any, input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Any:  # noqa: A002
+    def no_op(f: Any, input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Any:  # noqa: A002
         recorder.on_dropout(bool(p and training))
         return input
 
@@ -144,7 +140,7 @@ def _disable_dropout(recorder: ScriptRecorder) -> None:
         return attend(*qkv, **arguments)
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        monkeypatch(functional, name, skip)
+        monkeypatch(functional, name, no_op)
     monkeypatch(functional, "scaled_dot_product_attention", wrap_attention)
 
 
@@ -154,9 +150,8 @@ def _patch_loss_and_clipping(recorder: ScriptRecorder) -> None:
     def wrap_clip(clip: Any, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         params = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         threshold: Any = args[0] if args else kwargs.get("max_norm", kwargs.get("clip_value"))
-        return recorder.on_clip_gradients(
-            params, float(threshold), partial(clip, params, *args, **kwargs)
-        )
+        run_clip = partial(clip, params, *args, **kwargs)
+        return recorder.on_clip_gradients(params, float(threshold), run_clip)
 
     def wrap_loss(loss: Any, *args: Any, **kwargs: Any) -> Any:
         if torch.is_grad_enabled():

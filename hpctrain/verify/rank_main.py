@@ -17,7 +17,7 @@ from hpctrain.verify import run_script, trace
 from hpctrain.verify.patches import install_patches
 from hpctrain.verify.recorder import ScriptRecorder
 
-_LOSSY_EXCHANGE_MODULES = ("delayed", "int4_allreduce", "powersgd", "quantise", "topk.exchange")
+_LOSSY_MODULES = ("delayed", "int4_allreduce", "powersgd", "quantise", "topk.exchange")
 """Modules of the gradient exchanges that compress or delay the gradient."""
 _TRACKING_MODULES = ("hpctrain.custom_loop.resume.manager", "hpctrain.callbacks.base")
 """Modules that are imported only if the script uses `track` or a framework callback."""
@@ -31,9 +31,7 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
     rank, size = launch.rank, launch.size or 1
 
     def finish() -> None:
-        recorder.trace.lossy |= any(
-            f"hpctrain.exchange.{module}" in sys.modules for module in _LOSSY_EXCHANGE_MODULES
-        )
+        recorder.trace.lossy |= any(f"hpctrain.exchange.{m}" in sys.modules for m in _LOSSY_MODULES)
         try:
             trace.save_atomic(recorder.batches, folder / f"batches-{rank}")
         except Exception as error:  # pickling the script's own classes can raise anything

@@ -21,21 +21,9 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.grad_sync.loss_checks import is_sum_over_batch
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
-from hpctrain.verify.fingerprint import (
-    GLOBAL_RNG_STATE,
-    full_tensor,
-    hash_nested,
-    hash_torch_rng_states,
-    sketch_tensor,
-)
-from hpctrain.verify.trace import (
-    EpochRecord,
-    ForwardPass,
-    OptimizerUpdate,
-    StepRecord,
-    Trace,
-    current_script_line,
-)
+from hpctrain.verify import fingerprint, trace
+from hpctrain.verify.fingerprint import GLOBAL_RNG_STATE, full_tensor, hash_nested, sketch_tensor
+from hpctrain.verify.trace import EpochRecord, ForwardPass, StepRecord, Trace, script_line
 
 _MAX_EVAL_BATCHES = 2
 """The number of batches after which an epoch that trains nothing is cut off."""
@@ -74,12 +62,8 @@ class ScriptRecorder:
         self.update_times_s: list[float] = []
         """The monotonic time of each update of the first optimizer."""
         self.end = end
-        self._n_steps, self._steps_per_epoch, self._keep_values, self._step = (
-            steps,
-            epoch,
-            keep_values,
-            StepRecord(),
-        )
+        self._n_steps, self._steps_per_epoch, self._keep_values = steps, epoch, keep_values
+        self._step = StepRecord()
         self._models: list[nn.Module] = []
         self._names: dict[int, str] = {}
         self._before_clip: dict[int, Tensor] = {}
@@ -99,9 +83,8 @@ class ScriptRecorder:
 
     def on_loader_len(self, get_length: Callable[[], int]) -> int:
         """Record and return the length of a data loader."""
-        self.trace.loader_lengths.setdefault(current_script_line(), []).append(
-            length := get_length()
-        )
+        length = get_length()
+        self.trace.loader_lengths.setdefault(script_line(), []).append(length)
         return length
 
     def on_next_indices(self, iterator: Any, draw: Callable[[], Any]) -> Any:
@@ -116,12 +99,11 @@ class ScriptRecorder:
             if epoch.trains and epoch.batches and not epoch.remaining_indices:
                 n_batches = _MAX_EPOCH_SAMPLES // max(len(epoch.batches[0]), 1)
                 rest = islice(torch_compat.remaining_indices(iterator), n_batches)
-                epoch.remaining_indices = [
-                    i for batch in rest for i in _base_dataset_indices(iterator, batch) or ()
-                ]
+                by_batch = (_base_dataset_indices(iterator, batch) or () for batch in rest)
+                epoch.remaining_indices = [index for indices in by_batch for index in indices]
             raise StopIteration
         drawn, epoch.ended = draw(), False
-        iterator.taken += 1
+        iterator.n_drawn += 1
         indices = _base_dataset_indices(iterator, drawn)
         batches = epoch.batches
         epoch.batches = None if batches is None or indices is None else [*batches, indices]
@@ -130,27 +112,23 @@ class ScriptRecorder:
     def _epoch_of_iterator(self, iterator: Any) -> EpochRecord:
         """Return the epoch record of a loader iterator, creating it at the first call."""
         if not hasattr(iterator, "epoch"):
-            epoch = EpochRecord(
-                current_script_line(), torch.is_grad_enabled(), len(self.trace.steps)
-            )
+            epoch = EpochRecord(script_line(), torch.is_grad_enabled(), len(self.trace.steps))
             if epoch.trains:
-                epoch.dataset_fingerprint = _fingerprint_dataset(
-                    torch_compat.iterator_dataset(iterator)
-                )
+                epoch.dataset_hash = _fingerprint_dataset(torch_compat.iterator_dataset(iterator))
             sampler = torch_compat.index_sampler(iterator)
             epoch.has_set_epoch = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
             same = [e for e in self.trace.epochs if e.line == epoch.line]
             iterator.epoch, iterator.key = epoch, f"{epoch.line} {len(same)}"
-            iterator.taken, iterator.timeslices = 0, self._n_updates
+            iterator.n_drawn, iterator.first_update = 0, self._n_updates
             self.trace.epochs.append(epoch)
         record: EpochRecord = iterator.epoch
         return record
 
     def _should_end_epoch(self, iterator: Any, epoch: EpochRecord) -> bool:
-        n_updates: int = self._n_updates - iterator.timeslices
+        n_updates: int = self._n_updates - iterator.first_update
         if epoch.trains and (n_updates or self._step.losses):
             return n_updates >= self._steps_per_epoch
-        return bool(iterator.taken >= _MAX_EVAL_BATCHES)
+        return bool(iterator.n_drawn >= _MAX_EVAL_BATCHES)
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Fetch a loader's next batch, and record a copy of it with the RNG state."""
@@ -158,10 +136,9 @@ class ScriptRecorder:
         if self._epoch_of_iterator(iterator).trains:
             number, key = len(self.trace.steps), iterator.key
             self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
-            self.trace.batch_rng_states.setdefault(key, []).append(
-                (number, GLOBAL_RNG_STATE.state())
-            )
-            self._rng_hashes, self._current_epoch = hash_torch_rng_states(), iterator.epoch
+            rng_state = GLOBAL_RNG_STATE.state()
+            self.trace.batch_rng_states.setdefault(key, []).append((number, rng_state))
+            self._rng_hashes, self._current_epoch = fingerprint.hash_rng_states(), iterator.epoch
             self._pending_batch_sizes.append(len((iterator.epoch.batches or [[]])[-1]))
         return batch
 
@@ -172,11 +149,11 @@ class ScriptRecorder:
 
     def on_file_saved(self, file: str, name: str) -> None:
         """Record after how many updates the script saved a file."""
-        self.trace.on_file_saved[file] = len(self.trace.steps)
+        self.trace.saved_files[file] = len(self.trace.steps)
 
     def on_file_loaded(self, file: str) -> None:
         """Record the first of its own saved files that the script loads."""
-        self.trace.on_file_loaded = self.trace.on_file_loaded or file
+        self.trace.loaded_file = self.trace.loaded_file or file
 
     # Models and losses.
 
@@ -184,7 +161,7 @@ class ScriptRecorder:
     def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Record a model's inputs, buffers and RNG state; return the arguments to call it with."""
         step, self.last_progress_s = self._step, time.monotonic()
-        step.lines["forward"] = current_script_line()
+        step.lines["forward"] = script_line()
         if not any(module is model for model in self._models):
             self._register_model(module)
         number = next(n for n, model in enumerate(self._models) if model is module)
@@ -196,10 +173,9 @@ class ScriptRecorder:
         if any(t is not None for t in inputs):
             step.inputs.append(hash_nested(inputs))
         step.n_rows += next((len(t) for t in tensors if t.ndim), 0)
-        self.trace.passes.append(
-            ForwardPass(len(self.trace.steps), inputs, GLOBAL_RNG_STATE.state())
-        )
-        self._rng_hashes = self._rng_hashes or hash_torch_rng_states()
+        rng_state = GLOBAL_RNG_STATE.state()
+        self.trace.passes.append(ForwardPass(len(self.trace.steps), inputs, rng_state))
+        self._rng_hashes = self._rng_hashes or fingerprint.hash_rng_states()
         return args, kwargs
 
     def _register_model(self, module: nn.Module) -> None:
@@ -210,9 +186,8 @@ class ScriptRecorder:
         norm_cls = torch_compat.BatchNormBase
         norms = [m for m in module.modules() if isinstance(m, norm_cls) and m.training]
         self.trace.has_batch_norm |= bool(norms)
-        self.trace.has_sync_batch_norm |= any(
-            isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms
-        )
+        synced = (isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms)
+        self.trace.has_sync_batch_norm |= any(synced)
         initial = self._copy_full_tensors(tensors.values())
         if self._keep_values:
             self.trace.initial_weights.append(dict(zip(tensors, initial, strict=True)))
@@ -220,9 +195,8 @@ class ScriptRecorder:
     def after_forward(self) -> None:
         """Record the RNG states from before and after the forward pass that has just ended."""
         self.in_forward = False
-        self._step.rng_hashes.append(
-            [*zip(self._rng_hashes, hash_torch_rng_states(), strict=False)]
-        )
+        after = fingerprint.hash_rng_states()
+        self._step.rng_hashes.append([*zip(self._rng_hashes, after, strict=False)])
         self._rng_hashes = []
 
     def on_dropout(self, drawn: bool) -> None:
@@ -235,7 +209,7 @@ class ScriptRecorder:
         if "clip" in step.lines and self._before_clip:
             step.lines["clip between"] = step.lines["clip"]
             step.early_clipped = [*self._before_clip.values()]
-        step.lines["backward"], self._before_clip = current_script_line(), {}
+        step.lines["backward"], self._before_clip = script_line(), {}
         step.losses.append(float(loss.detach().sum()))
         step.n_loaded += self._pending_batch_sizes.pop(0) if self._pending_batch_sizes else 0
         step.loss_is_sum |= is_sum_over_batch(loss)
@@ -255,11 +229,9 @@ class ScriptRecorder:
     # Updates.
 
     @torch.no_grad()
-    def on_clip_gradients(
-        self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]
-    ) -> Any:
+    def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
         """Record the gradients and the threshold, then run the script's clipping call."""
-        self._step.lines["clip"], self._step.threshold = current_script_line(), threshold
+        self._step.lines["clip"], self._step.threshold = script_line(), threshold
         self._before_clip |= {id(p): _sketch_gradient(p) for p in parameters}
         gradients = self._copy_full_tensors(p.grad for p in parameters)
         if self._keep_values:
@@ -271,10 +243,10 @@ class ScriptRecorder:
         self._step.n_scheduler_steps += 1
         self._step.uses_accelerate = "accelerate.scheduler" in sys.modules
 
-    def on_plateau_step(self, value: Any) -> None:
+    def on_plateau_step(self, scheduler: Any, metrics: Any, *_: Any, **__: Any) -> None:
         """Record the metric that the script passes to `ReduceLROnPlateau.step`."""
-        self._step.lines["schedule"] = current_script_line()
-        self._step.plateau_metrics.append(float(value))
+        self._step.lines["schedule"] = script_line()
+        self._step.plateau_metrics.append(float(metrics))
 
     def before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Record the gradients before an optimizer step, or after its closure if it has one.
@@ -286,16 +258,14 @@ class ScriptRecorder:
             return self._record_gradients(optimizer)
         first = iter([closure])
 
-        def once() -> Any:
+        def run_closure_once() -> Any:
             if not (compute := next(first, None)):
-                raise UnsupportedScript(
-                    "its optimizer computes the loss several times for an update"
-                )
+                raise UnsupportedScript("its optimizer evaluates the loss several times per update")
             loss = compute()
             self._record_gradients(optimizer)
             return loss
 
-        return args[:1], {"closure": once}
+        return args[:1], {"closure": run_closure_once}
 
     @torch.no_grad()
     def _record_gradients(self, optimizer: Optimizer) -> None:
@@ -312,18 +282,14 @@ class ScriptRecorder:
             step.rng_hashes, step.divisors = list(last.rng_hashes), list(last.divisors)
             step.n_targets, step.n_rows, step.n_loaded = last.n_targets, last.n_rows, last.n_loaded
             step.loss_is_sum, step.has_dropout = last.loss_is_sum, last.has_dropout
-        step.lines["step"], step.optimizer_averages = (
-            current_script_line(),
-            hasattr(optimizer, "synchronize"),
-        )
+        step.lines["step"] = script_line()
+        step.optimizer_averages = hasattr(optimizer, "synchronize")
         step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
         step.before = [sketch_tensor(p) for p in parameters]
         step.applied = [_sketch_gradient(p) for p in parameters]
         step.clipped = [id(p) in self._before_clip for p in parameters]
-        step.gradient = [
-            self._before_clip.get(id(p), used)
-            for p, used in zip(parameters, step.applied, strict=True)
-        ]
+        pairs = zip(parameters, step.applied, strict=True)
+        step.gradient = [self._before_clip.get(id(p), applied) for p, applied in pairs]
         step.state = [
             sketch_tensor(value)
             for p in parameters
@@ -333,9 +299,8 @@ class ScriptRecorder:
         step.lr = [float(group["lr"]) for group in optimizer.param_groups if "lr" in group]
         self.trace.eps = max(torch.finfo(p.dtype).eps for p in parameters)
         settings = [copy.deepcopy(group_hyperparameters(group)) for group in optimizer.param_groups]
-        self._update = OptimizerUpdate(
-            settings, self._copy_full_tensors(p.grad for p in parameters), []
-        )
+        gradients = self._copy_full_tensors(p.grad for p in parameters)
+        self._update = trace.OptimizerUpdate(settings, gradients, [])
 
     @torch.no_grad()
     def after_optimizer_step(self, optimizer: Optimizer) -> None:

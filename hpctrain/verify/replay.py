@@ -15,14 +15,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpctrain.data.nested_batch import concat_batches, iter_leaves, map_tensors
+from hpctrain.verify import recorder
 from hpctrain.verify.fingerprint import GLOBAL_RNG_STATE
-from hpctrain.verify.recorder import (
-    ScriptRecorder,
-    UnsupportedScript,
-    group_hyperparameters,
-    optimizer_parameters,
-)
-from hpctrain.verify.trace import Trace, current_script_line
+from hpctrain.verify.recorder import ScriptRecorder, UnsupportedScript, optimizer_parameters
+from hpctrain.verify.trace import Trace, script_line
+
+BatchesByEpoch = dict[str, list[tuple[int, Any]]]
+"""Maps an epoch's key to its recorded batches, each with the number of updates before it."""
 
 
 class Replayer(ScriptRecorder):
@@ -41,33 +40,29 @@ class Replayer(ScriptRecorder):
     def __init__(
         self,
         parts: Sequence[Trace],
-        read: Callable[[], list[dict[str, list[tuple[int, Any]]]]],
+        read: Callable[[], list[BatchesByEpoch]],
         first: Trace,
         *,
         perturb: bool = False,
         end: Callable[[], None],
     ) -> None:
         super().__init__(0, 0, keep_values=False, end=end)
-        self._rank_traces, self._load_batches, self._first_rank, self._perturb = (
-            parts,
-            read,
-            first,
-            perturb,
-        )
-        self._recorded_batches: list[dict[str, list[tuple[int, Any]]]] | None = None
+        self._rank_traces, self._load_batches = parts, read
+        self._first_rank, self._perturb = first, perturb
+        self._recorded_batches: list[BatchesByEpoch] | None = None
         self._seed_call_index: dict[str, int] = {}
         self._n_clips = self._n_forwards = 0
-        self._script_hyperparameters: list[dict[str, Any]] = []
+        self._script_settings: list[dict[str, Any]] = []
         """The script's own parameter group settings, while rank 0's replace them for an update."""
 
     def on_loader_len(self, get_length: Callable[[], int]) -> int:
         """Return the loader length that the recorded rank saw at this line."""
-        recorded, line = self._rank_traces[0].loader_lengths, current_script_line()
+        recorded, line = self._rank_traces[0].loader_lengths, script_line()
         return recorded[line].pop(0) if recorded.get(line) else get_length()
 
     def _should_end_epoch(self, iterator: Any, epoch: Any) -> bool:
         recorded = self._rank_traces[0].batch_rng_states.get(iterator.key) if epoch.trains else None
-        return bool(iterator.taken >= (2 if recorded is None else len(recorded)))
+        return bool(iterator.n_drawn >= (2 if recorded is None else len(recorded)))
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Return the ranks' recorded batches, concatenated, in place of the loader's own."""
@@ -75,18 +70,17 @@ class Replayer(ScriptRecorder):
         recorded = self._rank_traces[0].batch_rng_states.get(iterator.key)
         if not epoch.trains or recorded is None:
             return read()
-        number = iterator.__dict__.setdefault("given", 0)
+        number = iterator.__dict__.setdefault("n_replayed", 0)
         try:
             read()  # advance the real loader too, so that its counters stay right
         except StopIteration:
             if number >= len(recorded):
                 raise
-        iterator.given += 1
+        iterator.n_replayed += 1
         if self._recorded_batches is None:
             self._recorded_batches = self._load_batches()
-        batch = _concatenate_batches(
-            [part[iterator.key][number][1] for part in self._recorded_batches]
-        )
+        parts = [part[iterator.key][number][1] for part in self._recorded_batches]
+        batch = _concatenate_batches(parts)
         GLOBAL_RNG_STATE.load_state(recorded[number][1])
         self._current_epoch = epoch
         return batch
@@ -120,9 +114,7 @@ class Replayer(ScriptRecorder):
         """Return the model's arguments, with the ranks' tensors wherever this process's differ."""
         tensors = [t for t in iter_leaves(arguments) if isinstance(t, Tensor)]
         if any(len(inputs) != len(tensors) for inputs in by_rank):
-            raise UnsupportedScript(
-                "its models get other inputs in one process than on several ranks"
-            )
+            raise UnsupportedScript("its model inputs differ between one process and several ranks")
         replacements = dict[int, Tensor]()
         for tensor, *same in zip(tensors, *by_rank, strict=True):
             if any(t is None for t in same) or _equals_all(tensor, same):
@@ -141,20 +133,16 @@ class Replayer(ScriptRecorder):
         return substituted
 
     @torch.no_grad()
-    def on_clip_gradients(
-        self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]
-    ) -> Any:
+    def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
         """Replace the gradients with rank 0's recorded ones, then run the script's clipping."""
         number, self._n_clips = self._n_clips, self._n_clips + 1
 
-        def repeat() -> Any:
-            if number < len(self._first_rank.gradients_before_clip):
-                self._load_recorded_gradients(
-                    parameters, self._first_rank.gradients_before_clip[number]
-                )
+        def clip_recorded() -> Any:
+            if number < len(recorded := self._first_rank.gradients_before_clip):
+                self._load_recorded_gradients(parameters, recorded[number])
             return clip()
 
-        return super().on_clip_gradients(parameters, threshold, repeat)
+        return super().on_clip_gradients(parameters, threshold, clip_recorded)
 
     @torch.no_grad()
     def _record_gradients(self, optimizer: Optimizer) -> None:
@@ -167,7 +155,7 @@ class Replayer(ScriptRecorder):
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
             raise UnsupportedScript("its optimizers have other parameters in one process")
         self._load_recorded_gradients(parameters, update.gradients)
-        self._script_hyperparameters = [group_hyperparameters(group) for group in groups]
+        self._script_settings = [recorder.group_hyperparameters(group) for group in groups]
         for group, settings in zip(groups, update.settings, strict=True):
             group.update(settings)
 
@@ -176,9 +164,7 @@ class Replayer(ScriptRecorder):
         super().after_optimizer_step(optimizer)
         if self._optimizer_stack:
             return
-        for group, settings in zip(
-            optimizer.param_groups, self._script_hyperparameters, strict=True
-        ):
+        for group, settings in zip(optimizer.param_groups, self._script_settings, strict=True):
             group.update(settings)
         update, self._n_forwards = self._first_rank.updates[len(self.trace.steps) - 1], 0
         for parameter, value in zip(optimizer_parameters(optimizer), update.after, strict=True):
@@ -234,14 +220,10 @@ def merge_as_micro_batches(ranks: Sequence[Trace]) -> Trace:
     return trace
 
 
-def merge_batches_by_update(
-    ranks: Sequence[dict[str, list[tuple[int, Any]]]],
-) -> dict[str, list[tuple[int, Any]]]:
+def merge_batches_by_update(ranks: Sequence[BatchesByEpoch]) -> BatchesByEpoch:
     """Merge the ranks' recorded batches, ordered by update and then by rank."""
     return {
-        key: sorted(
-            (pair for rank in ranks for pair in rank.get(key, ())), key=lambda pair: pair[0]
-        )
+        key: sorted((pair for rank in ranks for pair in rank.get(key, ())), key=lambda p: p[0])
         for key in ranks[0]
     }
 

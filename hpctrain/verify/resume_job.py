@@ -30,17 +30,11 @@ from hpctrain import torch_compat
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.launch import torch_env
 from hpctrain.transport.launcher_env import launch_from_environment
-from hpctrain.verify import run_script, trace
+from hpctrain.verify import run_script, state_snapshot, trace
 from hpctrain.verify.recorder import optimizer_parameters
 from hpctrain.verify.save_redirect import monkeypatch, redirect_saved_files
 from hpctrain.verify.short_epochs import shorten_epochs
-from hpctrain.verify.state_snapshot import (
-    SnapshotBuilder,
-    StateSnapshot,
-    ValueSummary,
-    iter_script_variables,
-    summarize_value,
-)
+from hpctrain.verify.state_snapshot import SnapshotBuilder, StateSnapshot, ValueSummary
 from hpctrain.verify.trace import Trace
 
 _MAX_EPOCHS, _MAX_UPDATES = 12, 400
@@ -85,7 +79,7 @@ class UpdateRecord:
 class JobTrace(Trace):
     """The updates and state snapshots that one rank recorded in one job of the resume test."""
 
-    update_records: list[UpdateRecord] = field(default_factory=list)
+    history: list[UpdateRecord] = field(default_factory=list)
     at_start: StateSnapshot = field(default_factory=dict)
     """The script's state just before the first batch, after everything was restored."""
     at_stop: StateSnapshot | None = None
@@ -113,20 +107,14 @@ class JobRecorder:
         from hpctrain.custom_loop.resume.manager import ResumeManager
 
         monkeypatch(ResumeManager, "__init__", self._wrap_manager_init)
-        monkeypatch(
-            ResumeManager, ResumeManager.on_batch_boundary.__name__, self._wrap_batch_boundary
-        )
+        monkeypatch(ResumeManager, "on_batch_boundary", self._wrap_batch_boundary)
         monkeypatch(nn.Module, "__call__", self._wrap_module_call)
         monkeypatch(Tensor, "backward", self._wrap_backward)
         register_optimizer_step_pre_hook(self._before_optimizer_step)
         register_optimizer_step_post_hook(self._after_optimizer_step)
         redirect_saved_files(self, self._plan.save_dir)
-        if self._plan.updates_per_epoch:
-            shorten_epochs(
-                self._plan.updates_per_epoch,
-                self._plan.batches_per_update,
-                self._on_epoch_shortened,
-            )
+        if updates := self._plan.updates_per_epoch:
+            shorten_epochs(updates, self._plan.batches_per_update, self._on_epoch_shortened)
         _seed_unseeded_rngs(self._plan.seed + self._rank)
 
     def on_file_saved(self, file: str, name: str) -> None:
@@ -141,7 +129,7 @@ class JobRecorder:
 
     def _snapshot_state(self) -> SnapshotBuilder:
         with torch.no_grad():
-            return SnapshotBuilder(iter_script_variables(), self._tracked_objects)
+            return SnapshotBuilder(state_snapshot.iter_script_variables(), self._tracked_objects)
 
     def _wrap_manager_init(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
         """Wrap the resume manager's constructor to capture the objects given to `track`."""
@@ -150,7 +138,7 @@ class JobRecorder:
             self.end()  # a second training; the scratch run folder holds one
         self._manager, self._tracked_objects = manager, dict(objects)
         for number, model in enumerate(models):  # a trainer may hold them out of sight
-            self._tracked_objects.setdefault(f"model{number or ''}", model.given)
+            self._tracked_objects.setdefault(f"model{number or ''}", model.user_model)
             self._tracked_objects.setdefault(f"optimizer{number or ''}", model.optimizer)
         create(manager, *args, **kwargs)
 
@@ -195,17 +183,15 @@ class JobRecorder:
         if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
             return
         update, self._update, walk = self._update, UpdateRecord(), self._snapshot_state()
-        update.epoch, update.line = self._manager.epoch, trace.current_script_line()
+        update.epoch, update.line = self._manager.epoch, trace.script_line()
         update.state = walk.snapshot
-        update.learning_rates = _summarize_values(
-            group.get("lr") for group in optimizer.param_groups
-        )
+        update.learning_rates = _summarize_values(g.get("lr") for g in optimizer.param_groups)
         for number, parameter in enumerate(optimizer_parameters(optimizer)):
             name = walk.parameter_names.get(id(parameter), f"parameter {number}")
             update.weights += [(name, value) for value in _summarize_values([parameter])]
             self.trace.half_precision |= parameter.element_size() < 4
-        self.trace.update_records.append(update)
-        self.last_progress_s, count = time.monotonic(), len(self.trace.update_records)
+        self.trace.history.append(update)
+        self.last_progress_s, count = time.monotonic(), len(self.trace.history)
         if count == self._plan.stop_after:
             signal.raise_signal(signal.SIGUSR1)
         self._last_update = self._last_update or self._decide_last_update(count, update.epoch)
@@ -219,17 +205,14 @@ class JobRecorder:
         """
         spent_s = time.monotonic() - self._loop_start_s
         is_long = spent_s > (_MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S) and count >= 4
+        path = self._last_update_file
         if self._rank == 0 and (is_long or epoch >= _MAX_EPOCHS or count + 2 >= _MAX_UPDATES):
-            trace.save_atomic(count + 2, self._last_update_file)
-        return (
-            int(trace.load_pickled(self._last_update_file))
-            if self._last_update_file.exists()
-            else 0
-        )
+            trace.save_atomic(count + 2, path)
+        return int(trace.load_pickled(path)) if path.exists() else 0
 
 
 def _summarize_values(values: Any) -> list[ValueSummary]:
-    return [value for value in map(summarize_value, values) if value is not None]
+    return [value for value in map(state_snapshot.summarize_value, values) if value is not None]
 
 
 def _seed_unseeded_rngs(seed: int) -> None:

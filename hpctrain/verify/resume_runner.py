@@ -46,19 +46,18 @@ def run_resume_test(
     if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
         plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
         baseline = run("whole", "whole", plan)
-    total = min(len(job.update_records) for job in baseline)
+    total = min(len(job.history) for job in baseline)
     if any(job.error for job in baseline) or total < 2:
         return [report_resume_not_tested(baseline)]
     jobs: list[list[JobTrace]] = []
-    for stop in [*choose_stop_points(baseline[0].update_records[:total]), 0]:
-        done = sum(len(job[0].update_records) for job in jobs)
+    for stop in [*choose_stop_points(baseline[0].history[:total]), 0]:
+        done = sum(len(job[0].history) for job in jobs)
         plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
         plan = replace(plan, stop_after=max(stop - done, 0), last_update=total - done)
         jobs.append(run(f"job-{len(jobs)}", "stopped", plan))
         findings = compare_resumed_run(baseline, jobs)
-        if findings and findings[-1].level in ("warning", "fault"):
-            break
-        if jobs[-1][0].at_stop is None:
+        has_failed = findings and findings[-1].level in ("warning", "fault")
+        if has_failed or jobs[-1][0].at_stop is None:
             break
     warned = [
         Finding("run's warning", "note", text, values={"category": category})

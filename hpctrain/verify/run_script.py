@@ -15,7 +15,7 @@ from typing import Protocol
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.transport.thread_stacks import thread_stacks
 from hpctrain.verify.recorder import UnsupportedScript
-from hpctrain.verify.trace import Trace, current_script_line, save_atomic
+from hpctrain.verify.trace import Trace, save_atomic, script_line
 
 _HARNESS_PATHS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
 _PEER_TIMEOUT_S = 30.0
@@ -71,11 +71,10 @@ def _record_script_error(error: BaseException, recorder: Recorder) -> None:
     """Store the script's exception in the trace, with the line at which it was raised."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     summary = f"{type(error).__name__}: {error}".splitlines()[0]
-    text = f"it ends at {current_script_line(frames[-1])} with {summary}"
+    text = f"it ends at {script_line(frames[-1])} with {summary}"
     if recorder.almost_done:
-        recorder.trace.unfinished = (
-            f"the last updates were not compared: after a shortened epoch {text}"
-        )
+        prefix = "the last updates were not compared: after a shortened epoch"
+        recorder.trace.unfinished = f"{prefix} {text}"
         return
     recorder.trace.error = text
     if frames[-1].f_code.co_filename.startswith(_HARNESS_PATHS[0]):
@@ -99,9 +98,7 @@ def _format_user_traceback(error: BaseException) -> str:
     summary = traceback.TracebackException.from_exception(error)
     part: traceback.TracebackException | None = summary
     while part:
-        part.stack[:] = [
-            frame for frame in part.stack if not frame.filename.startswith(_HARNESS_PATHS)
-        ]
+        part.stack[:] = [f for f in part.stack if not f.filename.startswith(_HARNESS_PATHS)]
         part = part.__cause__ or part.__context__
     return "".join(summary.format())
 
@@ -118,5 +115,5 @@ def _exit_on_hang(recorder: Recorder, limit_s: float) -> None:
     while time.monotonic() - recorder.last_progress_s < limit_s:
         time.sleep(0.5)
     frame = thread_stacks()[threading.main_thread().ident or 0][0]
-    recorder.trace.error = f"it has stood still for {limit_s:g} s at {current_script_line(frame)}"
+    recorder.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
     recorder.end()

@@ -70,25 +70,21 @@ def verify_script(
         folder = Path(name)
         launch, launcher_env = local_mpirun_command(ranks)
 
-        def run_on_ranks(module: str, where: Path, args: Sequence[object], **variables: str) -> str:
+        def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
             command = [*launch, *python, "-m", f"hpctrain.verify.{module}", str(where)]
             command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
-            overrides = (
-                environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
-            )  # the user's hash seed stays
-            return _run_and_capture_output(command, variables | overrides, folder, traces)
+            # The user's environment wins, as for the hash seed, except for the run directory.
+            overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
+            return _run_and_capture(command, variables | overrides, folder, traces)
 
         def record(where: str, updates: int, epoch: int, *args: str) -> str:
             arguments = [updates, epoch, limit_s, *script, *args]
-            return run_on_ranks(
-                "rank_main", folder / where, arguments, **{RUN_DIR_VAR: str(folder / "run")}
-            )
+            variables = {RUN_DIR_VAR: str(folder / "run")}
+            return run_on_ranks("rank_main", folder / where, arguments, variables)
 
         output = record("once", steps, max(steps - 2, 1))
-        if _read_script_facts(folder).get(
-            "is_short"
-        ):  # it has a single epoch, which must give all updates
+        if _read_script_facts(folder).get("is_short"):  # a single epoch must give all updates
             for subfolder in ("once", "run", "saved"):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
             output = record("once", steps, steps)
@@ -99,10 +95,8 @@ def verify_script(
                 record("again", 2, 2, *again)
             replay = [*python, "-m", "hpctrain.verify.single_process", name]
             replay += [str(ranks), str(limit_s), *script]
-            replay_output = _run_and_capture_output(
-                replay, environment, folder, [folder / "found.json"]
-            )
-            findings = _read_replay_findings(folder, output, replay_output, again=bool(again))
+            replay_output = _run_and_capture(replay, environment, folder, [folder / "found.json"])
+            findings = _read_findings(folder, output, replay_output, again=bool(again))
             if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
@@ -112,17 +106,14 @@ def verify_script(
             from hpctrain.verify.resume_runner import run_resume_test
 
             def launch_job(where: Path, variables: dict[str, str]) -> str:
-                return run_on_ranks("resume_job", where, [limit_s, *script], **variables)
+                return run_on_ranks("resume_job", where, [limit_s, *script], variables)
 
-            findings += run_resume_test(
-                launch_job, folder, ranks, facts["update_s"], facts["passes"]
-            )
+            update_s, passes = facts["update_s"], facts["passes"]
+            findings += run_resume_test(launch_job, folder, ranks, update_s, passes)
     return VerifyReport(" ".join(argv), ranks, tuple(findings))
 
 
-def _read_replay_findings(
-    folder: Path, output: str, replay_output: str, *, again: bool
-) -> list[Finding]:
+def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
     """Read the findings that the single-process replay has written."""
     if not (folder / "found.json").exists():
         raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
@@ -167,7 +158,7 @@ def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return python, rest
 
 
-def _run_and_capture_output(
+def _run_and_capture(
     command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
 ) -> str:
     """Run a command and return its last 30 lines of output.

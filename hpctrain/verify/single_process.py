@@ -46,27 +46,20 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     if not errors:
         parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
         names = parts | {"shaken": [0], "whole": all_ranks}
-        *per_rank, perturbed, full = _run_replays_in_parallel(folder, names, limit_s, argv)
+        *per_rank, perturbed, full = _fork_replays(folder, names, limit_s, argv)
         passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
         if passes[0] == ranks * passes[1]:
-            per_rank, [full] = (
-                [],
-                _run_replays_in_parallel(folder, {"in turn": all_ranks}, limit_s, argv),
-            )
+            per_rank, [full] = [], _fork_replays(folder, {"in turn": all_ranks}, limit_s, argv)
         findings = compare_traces(TraceSet(recorded, per_rank, perturbed, full), resumed)
     (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
 
 
 def _read_trace(path: Path) -> Trace:
-    loaded: Trace = (
-        trace.load_pickled(path, map_location="cpu") if path.exists() else Trace(error=_ENDED_EARLY)
-    )
-    return loaded
+    loaded: Trace | None = trace.load_pickled(path, map_location="cpu") if path.exists() else None
+    return loaded or Trace(error=_ENDED_EARLY)
 
 
-def _run_replays_in_parallel(
-    folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]
-) -> list[Trace]:
+def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]) -> list[Trace]:
     """Fork one process per replay, wait for all of them, and return their traces."""
     children = []
     for name, ranks in names.items():
@@ -78,14 +71,11 @@ def _run_replays_in_parallel(
     return [_read_trace(folder / name) for name in names]
 
 
-def _run_replay(
-    folder: Path, name: str, rank_ids: list[int], limit_s: float, argv: list[str]
-) -> None:
+def _run_replay(folder: Path, name: str, ranks: list[int], limit_s: float, argv: list[str]) -> None:
     """Replay the script on these ranks' data in a forked process; does not return."""
     scratch = folder / f"of {name}"
-    os.environ.update(
-        torch_env.rendezvous_torchrun_env(LaunchInfo("none", 0, 1, 0, False), scratch)
-    )
+    launch = LaunchInfo("none", 0, 1, 0, False)
+    os.environ.update(torch_env.rendezvous_torchrun_env(launch, scratch))
     os.environ[RUN_DIR_VAR] = str(scratch / "run")
 
     def end() -> None:
@@ -94,11 +84,11 @@ def _run_replay(
         run_script.exit_immediately()
 
     def load_batches() -> list[dict[str, list[tuple[int, Any]]]]:
-        by_rank = [trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in rank_ids]
+        by_rank = [trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in ranks]
         return [merge_batches_by_update(by_rank)] if name == "in turn" else by_rank
 
-    traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *rank_ids}}
-    parts = [traces[rank] for rank in rank_ids]
+    traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *ranks}}
+    parts = [traces[rank] for rank in ranks]
     parts = [merge_as_micro_batches(parts)] if name == "in turn" else parts
     replayer = Replayer(parts, load_batches, traces[0], perturb=name == "shaken", end=end)
     install_patches(replayer, scratch)

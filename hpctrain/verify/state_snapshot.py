@@ -31,7 +31,7 @@ OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "dat
 attribute outside the `state_dict()`, a plain variable, or a loader with its sampler and dataset.
 """
 
-_N_SAMPLED_ELEMENTS = 64
+_SAMPLE_SIZE = 64
 """The number of elements of a tensor that a snapshot keeps."""
 _MAX_NORM_ELEMENTS = 1 << 26
 """The maximum number of elements over which a tensor's norm is computed."""
@@ -72,6 +72,8 @@ class SnapshotEntry(NamedTuple):
     """True for a floating-point tensor or array with several elements."""
 
 
+Child = tuple[str, Any, str, OwnerKind]
+"""A value inside an object: the suffix of its path, the value, its owner and the owner's kind."""
 StateSnapshot = dict[str, SnapshotEntry]
 """Maps the expression by which the script would reach a value to that value's entry."""
 
@@ -99,11 +101,8 @@ def summarize_value(obj: Any) -> ValueSummary | None:
         return ValueSummary(f"the random state {bits:08x}", bits)
     with suppress(TypeError, ValueError, RuntimeError):  # a type without numbers, or freed storage
         if isinstance(obj, np.ndarray):
-            return _summarize_tensor(
-                torch.tensor(
-                    obj if obj.size <= _MAX_HASHED_ELEMENTS else obj.flat[:_MAX_HASHED_ELEMENTS]
-                )
-            )
+            head = obj if obj.size <= _MAX_HASHED_ELEMENTS else obj.flat[:_MAX_HASHED_ELEMENTS]
+            return _summarize_tensor(torch.tensor(head))
         if isinstance(obj, Tensor):
             return _summarize_tensor(obj)
     return None
@@ -128,17 +127,14 @@ def _summarize_tensor(tensor: Tensor) -> ValueSummary:
     if local.numel() and not local.untyped_storage().nbytes():
         raise ValueError("FSDP has freed it")
     flat = (torch.view_as_real(local) if local.is_complex() else local).reshape(-1)
-    sample = flat[:: max(len(flat) // _N_SAMPLED_ELEMENTS, 1) | 1].cpu()
+    sample = flat[:: max(len(flat) // _SAMPLE_SIZE, 1) | 1].cpu()
     if not flat.is_floating_point():
-        bits = zlib.crc32(
-            (flat if len(flat) <= _MAX_HASHED_ELEMENTS else sample).cpu().numpy().tobytes()
-        )
+        hashed = flat if len(flat) <= _MAX_HASHED_ELEMENTS else sample
+        bits = zlib.crc32(hashed.cpu().numpy().tobytes())
         text = str(flat[:6].tolist())[1:-1] + ", ..." * (len(flat) > 6)
         return ValueSummary(f"[{text}]" if shape else text, (shape, bits))
     norm = float(torch.linalg.vector_norm(flat[:_MAX_NORM_ELEMENTS].float()))
-    numbers = np.nan_to_num(
-        np.append(sample.double().numpy(), norm * (len(flat) > _N_SAMPLED_ELEMENTS))
-    )
+    numbers = np.nan_to_num(np.append(sample.double().numpy(), norm * (len(flat) > _SAMPLE_SIZE)))
     if len(flat) == 1:
         return ValueSummary(f"{numbers[0]:.7g}", "float", numbers[:1])
     return ValueSummary(f"a tensor of norm {norm:.7g}", shape, numbers)
@@ -218,9 +214,8 @@ class SnapshotBuilder:
             self._visited[id(obj)] = obj
             children = torch_compat.child_dict(obj) if isinstance(obj, nn.Module) else {}
             inner = children.get("module")  # the model inside a DDP wrapper
-            tracked |= id(obj) in self._tracked_ids or (
-                inner is not None and id(inner) in self._tracked_ids
-            )
+            ids = self._tracked_ids
+            tracked |= id(obj) in ids or (inner is not None and id(inner) in ids)
             if not is_generator:
                 for step, part, holder, role in self._iter_children(path, obj, owner, kind):
                     self._queue.append((path + step, part, holder, role, tracked, depth + 1))
@@ -232,14 +227,10 @@ class SnapshotBuilder:
             is_array = value.numbers is not None and len(value.numbers) > 1
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
-    def _iter_children(
-        self, path: str, obj: Any, owner: str, kind: OwnerKind
-    ) -> Iterator[tuple[Any, ...]]:
+    def _iter_children(self, path: str, obj: Any, owner: str, kind: OwnerKind) -> Iterator[Child]:
         """Yield (path suffix, value, owner, kind) for each value that an object holds."""
         if isinstance(obj, dict | list | tuple | deque | set):
-            yield from (
-                (step, part, owner, kind) for step, part in _iter_container_items(obj, kind)
-            )
+            yield from ((key, item, owner, kind) for key, item in _iter_container_items(obj, kind))
             return
         if isinstance(obj, FunctionType | MethodType | partial):
             yield from ((step, part, owner, kind) for step, part in _iter_closure_variables(obj))
@@ -271,7 +262,7 @@ class SnapshotBuilder:
             if kind == "hook" or _is_script_class(type(obj)) or name in _LIBRARY_ATTRIBUTES:
                 yield f".{name}", part, owner, kind
 
-    def _iter_module_children(self, path: str, module: nn.Module) -> Iterator[tuple[Any, ...]]:
+    def _iter_module_children(self, path: str, module: nn.Module) -> Iterator[Child]:
         """Yield a module's parameters, buffers, hook states and mutable attributes, recursively."""
         for prefix, part in module.named_modules():
             if part is not module and id(part) in self._visited:
@@ -288,13 +279,12 @@ class SnapshotBuilder:
             for number, (_, state) in enumerate(torch_compat.ddp_comm_hooks(part)):
                 yield f"{at}hook_state[{number}]", state, path, "hook"
             for name, value in vars(part).items():
-                if name not in _MODULE_INTERNALS and (
-                    _is_script_class(type(part)) or _is_mutable_module_setting(name, value)
-                ):
+                is_relevant = _is_script_class(type(part)) or _is_mutable_setting(name, value)
+                if name not in _MODULE_INTERNALS and is_relevant:
                     yield at + name, value, path, "attribute"
 
 
-def _is_mutable_module_setting(name: str, value: Any) -> bool:
+def _is_mutable_setting(name: str, value: Any) -> bool:
     """Return True for a library module's attribute that loops may set, like a dropout rate."""
     return isinstance(value, float) and not name.startswith("_")
 
@@ -304,9 +294,8 @@ def _iter_container_items(container: Any, kind: OwnerKind) -> Iterator[tuple[str
     if isinstance(container, set):
         return
     pairs = container.items() if isinstance(container, dict) else enumerate(container)
-    for number, (key, part) in zip(
-        range(16 if kind == "data" else _MAX_CONTAINER_ITEMS), pairs, strict=False
-    ):
+    limit = 16 if kind == "data" else _MAX_CONTAINER_ITEMS
+    for number, (key, part) in zip(range(limit), pairs, strict=False):
         yield f"[{key if isinstance(key, int | str) else number!r}]", part
 
 

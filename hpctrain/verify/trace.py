@@ -32,7 +32,7 @@ class EpochRecord:
     trains: bool
     first_step: int
     """The number of updates before this epoch."""
-    dataset_fingerprint: str = ""
+    dataset_hash: str = ""
     """A fingerprint that tells datasets apart; "" if unknown."""
     batches: list[list[int]] | None = field(default_factory=list)
     """The dataset indices of each batch; None if the samples have no integer indices."""
@@ -149,15 +149,13 @@ class Trace:
     """True if gradients are quantized, sparsified or delayed in the exchange."""
     eps: float = 0.0
     """The machine epsilon of the parameters' dtype."""
-    on_file_saved: dict[str, int] = field(default_factory=dict)
+    saved_files: dict[str, int] = field(default_factory=dict)
     """The number of updates that had been made when each file was saved."""
-    on_file_loaded: str = ""
+    loaded_file: str = ""
     """The first of the saved files that the script loaded."""
     passes: list[ForwardPass] = field(default_factory=list)
     batch_rng_states: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
-    """For each epoch key and batch: the number of earlier updates, and the RNG state at its
-    arrival.
-    """
+    """Maps an epoch's key to each batch's count of earlier updates and RNG state at its arrival."""
     seeds: dict[str, list[Any]] = field(default_factory=dict)
     loader_lengths: dict[str, list[int]] = field(default_factory=dict)
     """The results of `len(loader)`, by the source line that called it."""
@@ -184,7 +182,7 @@ def is_user_file(file: str) -> bool:
     return not file.startswith(_LIBRARY_PATHS)
 
 
-def current_script_line(frame: FrameType | None = None) -> str:
+def script_line(frame: FrameType | None = None) -> str:
     """Return the innermost stack frame in the user's code, formatted as "train.py:31"."""
     frame = frame or sys._getframe(1)
     while frame is not None and not is_user_file(frame.f_code.co_filename):

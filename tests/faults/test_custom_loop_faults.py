@@ -72,7 +72,7 @@ for step in range(10**9):
 def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
     done = run_ranks(2, "-c", ALONE)
     assert done.returncode == 3, done.stderr
-    assert "exits with code 3 while other ranks go on" in done.stderr
+    assert "exits with code 3 while other ranks continue" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -44,11 +44,12 @@ FAILURES = {
         "boom",
     ),
     "one rank exits": (
-        "with mpi.guard().guarded():\n  if comm.rank == 1: sys.exit(75)\n  comm.barrier()",
+        "with mpi.get_abort_guard().abort_on_error():\n"
+        "  if comm.rank == 1: sys.exit(75)\n  comm.barrier()",
         75,
-        "exits with code 75 while other ranks go on",
+        "exits with code 75 while other ranks continue",
     ),
-    "all ranks exit": ("with mpi.guard().guarded():\n  sys.exit(75)", 75, ""),
+    "all ranks exit": ("with mpi.get_abort_guard().abort_on_error():\n  sys.exit(75)", 75, ""),
 }
 
 

@@ -54,8 +54,8 @@ from hpctrain.trainer.builder import StartOptions, ProcessGroupInfo
 from hpctrain.transport.threads import run_threads
 from pathlib import Path
 
-dense = load_config(Path("dense.toml"))
-run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), dense, StartOptions(out=Path("dense"))))
+dense, options = load_config(Path("dense.toml")), StartOptions(out=Path("dense"))
+run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), dense, options))
 without_numba("a dense run")
 
 def train(begin):

@@ -85,12 +85,12 @@ MISTAKES = {
         "nn.utils.clip_grad_norm_(model.parameters(), 0.1)\n        if number % 2 == 0:\n",
         "clipping", "clip_grad_norm_",
     ),
-    "a step size by each rank's own loss": Mistake(
+    "a learning rate by each rank's own loss": Mistake(
         "rmchurch/disruptcnn#3", "patience.py",
         "    dist.all_reduce(loss)\n", "",
         "step size", "schedule.step",
     ),
-    "a step size from before the stop": Mistake(
+    "a learning rate from before the stop": Mistake(
         "ultralytics/yolov5#292", "image.py",
         "for name, state in saved.items():", 'for name, state in [*saved.items()][:2]:',
         "resume", "optimizer.step()",

@@ -41,12 +41,8 @@ def stop_controller(trial: Trial) -> None:
 
 def preempt(trial: Trial) -> None:
     """Preempt the job with a higher-priority job that needs all nodes."""
-    options = [
-        f"-N{trial.cluster.plan.nodes}",
-        "--exclusive",
-        "--partition=urgent",
-        "--wrap=sleep 5",
-    ]
+    nodes = trial.cluster.plan.nodes
+    options = [f"-N{nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
     trial.slurm.sbatch(*options, cwd=trial.site.folder)
 
 

@@ -41,10 +41,9 @@ class HpctrainTrial(Trial):
         options = ["--nodes=4", "--ranks-per-node=1", f"--time={time_limit}", "--name=job"]
         if self.training == SCRIPT:
             source = (ROOT / "docs/examples/own/image.py").read_text()
-            source = source.replace("track(", "track(every=1, ").replace(
-                "        optimizer.step()\n",
-                f"        optimizer.step()\n        time.sleep({2 * step_s})\n",
-            )
+            step = "        optimizer.step()\n"
+            source = source.replace("track(", "track(every=1, ")
+            source = source.replace(step, f"{step}        time.sleep({2 * step_s})\n")
             (self.site.folder / "train.py").write_text(f"import time\n{source}")
             self.job = self.site.submit(*options, "--", "python", "train.py")
         else:
@@ -75,10 +74,8 @@ class HpctrainTrial(Trial):
     def resume_steps(self) -> list[int]:
         """Return the step from which each attempt resumed."""
         attempts = re.split(r"^job \d+: attempt \d+, ", self.read_logs(), flags=re.MULTILINE)[1:]
-        matches = [
-            re.search(r"(?:continues|resumes|attempt \d+) after step (\d+)", log)
-            for log in attempts
-        ]
+        pattern = re.compile(r"(?:continues|resumes|attempt \d+) after step (\d+)")
+        matches = map(pattern.search, attempts)
         return [int(match[1]) if match else 0 for match in matches]
 
     def read_logs(self) -> str:

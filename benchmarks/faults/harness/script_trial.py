@@ -148,7 +148,7 @@ class ReadmeTrial(ScriptTrial):
 
 @dataclass(kw_only=True)
 class BaselineTrial(ScriptTrial):
-    """The same training under Lightning or torchrun, submitted with `JOB_SCRIPT`."""
+    """The README's training under Lightning or torchrun, submitted with `JOB_SCRIPT`."""
 
     system: str
 

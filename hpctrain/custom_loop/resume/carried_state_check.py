@@ -38,9 +38,8 @@ def warn_on_carried_tensors(
     """
     names = _loop_carried_variables(frame)
     for done, step in enumerate(steps):
-        if done == 1 and (
-            data := [name for name in names if _has_nonscalar_tensor(frame.f_locals.get(name))]
-        ):
+        carried = (name for name in names if _has_nonscalar_tensor(frame.f_locals.get(name)))
+        if done == 1 and (data := list(carried)):
             warn(
                 "data",
                 f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "
@@ -96,9 +95,8 @@ class _DataFlowAnalysis:
             self.assigned |= assigned
             defined = defined | assigned
             if isinstance(statement, ast.If):
-                defined = self.visit_block(statement.body, defined) & self.visit_block(
-                    statement.orelse, defined
-                )
+                in_body = self.visit_block(statement.body, defined)
+                defined = in_body & self.visit_block(statement.orelse, defined)
                 continue
             for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
                 defined = self.visit_block(getattr(statement, inner, []), defined)

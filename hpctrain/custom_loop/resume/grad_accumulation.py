@@ -71,9 +71,7 @@ class GradAccumulationMonitor:
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
         if not self._models or not all([model.has_pending_grads for model in self._models]):
             return False
-        sample = [
-            parameter for model in self._models for parameter in sample_parameters(model.optimizer)
-        ]
+        sample = [p for model in self._models for p in sample_parameters(model.optimizer)]
         self._checksums = checksum_each(map(local_shard, sample))
         changed = sum(old != new for old, new in zip(previous, self._checksums, strict=False))
         if previous and not has_updated and 2 * changed > len(previous):
@@ -81,9 +79,7 @@ class GradAccumulationMonitor:
         self._waited_updates += has_updated and bool(previous)
         return True
 
-    def must_checkpoint_now(
-        self, reason: int, request: stop_request.StopRequest, save_s: float
-    ) -> bool:
+    def must_save_now(self, reason: int, request: stop_request.StopRequest, save_s: float) -> bool:
         """Return True if the checkpoint cannot wait for pending gradients any longer.
 
         Args:

@@ -16,9 +16,7 @@ from types import CodeType, FrameType
 
 from hpctrain.custom_loop.resume.carried_state_check import parse_frame_source
 
-_TRAINING_CALLS = re.compile(
-    r"backward|step|train|update|optimi[sz]e|batch|iteration|fit", re.IGNORECASE
-)
+_TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
 """Names of calls that show a training loop, unlike one that computes statistics of the data."""
 _LOGGING_CALLS = re.compile(
     r"(^|[._])(print\w*|log|logs|logger|logging|wandb|mlflow|\w*writer|write|record|report|display"
@@ -36,6 +34,8 @@ _PURE_CALLS = re.compile(
     r"(len|int|float|str|min|max|round|divmod|range|dict)$|(math|time|datetime|np|os)\.|.*\.format$"
 )
 """Names of calls that only compute a value."""
+_TRAINING_TARGETS = re.compile(r"param_group|\['(lr|momentum|weight_decay)'\]|require|model\.")
+"""Assignment targets that change the training, such as a learning rate."""
 _JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
@@ -66,9 +66,9 @@ class LoaderLoopChecker:
             ):
                 self._warn(
                     "data",
-                    f"is read by itertools.cycle in {_format_location(frame)}, which repeats the batches of "
-                    "its first pass; after a resume that is only the rest of an epoch. Use a "
-                    "generator instead: `while True: yield from loader`",
+                    f"is read by itertools.cycle in {_format_location(frame)}, which repeats the "
+                    "batches of its first pass; after a resume that is only the rest of an epoch. "
+                    "Use a generator instead: `while True: yield from loader`",
                 )
 
     def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
@@ -99,21 +99,12 @@ class LoaderLoopChecker:
 
 def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
     """Return a warning if the innermost loop at this line restarts its counter on resume."""
-    enclosing = [
-        node
-        for node in ast.walk(tree)
-        if isinstance(node, (ast.For, ast.While, ast.FunctionDef))
-        and node.lineno <= line <= (node.end_lineno or 0)
-    ]
+    blocks = (n for n in ast.walk(tree) if isinstance(n, (ast.For, ast.While, ast.FunctionDef)))
+    enclosing = [node for node in blocks if node.lineno <= line <= (node.end_lineno or 0)]
     if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
         return None
     scope = next((node for node in reversed(enclosing) if isinstance(node, ast.FunctionDef)), tree)
-    calls = [
-        node
-        for statement in loop.body
-        for node in ast.walk(statement)
-        if isinstance(node, ast.Call)
-    ]
+    calls = [node for stmt in loop.body for node in ast.walk(stmt) if isinstance(node, ast.Call)]
     header = list(_iterator_calls(loop.target, loop.iter, scope, loop.lineno))
     if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
         fetches = any(_callee_name(call) == "next" and call.lineno == line for call in calls)
@@ -126,10 +117,8 @@ def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
         return None
     if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    return next(
-        filter(None, (_describe_counter_problem(target, call, loop) for target, call in header)),
-        None,
-    )
+    problems = (_describe_counter_problem(target, call, loop) for target, call in header)
+    return next(filter(None, problems), None)
 
 
 def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
@@ -137,25 +126,21 @@ def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast
     name, text = _callee_name(call), ast.unparse(call)
     if name == "enumerate" and isinstance(target, ast.Tuple):
         start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
-        if all(isinstance(arg, ast.Constant) for arg in start) and _counter_affects_training(
-            target.elts[0], loop
-        ):
+        is_fixed = all(isinstance(arg, ast.Constant) for arg in start)
+        if is_fixed and _counter_affects_training(target.elts[0], loop):
             offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {_loader_variable_name(call)}.first_batch{offset})"
+                f"enumerate({ast.unparse(call.args[0])}, {_loader_name(call)}.first_batch{offset})"
             )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {_loader_variable_name(call)}.first_batch from that number"
+            f"Subtract {_loader_name(call)}.first_batch from that number"
         )
-    is_harmless = (
-        text.startswith("range(len(")
-        and target is not None
-        and not _counter_affects_training(target, loop)
-    )
+    per_batch = text.startswith("range(len(")
+    is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
     if _is_range_with_constant_start(call) and not is_harmless:
         return (
             f"{text} begins again after a resume while the data continues. Use track.steps(n) "
@@ -169,9 +154,7 @@ def _iterator_calls(
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
     """Yield the calls that build a loop's iterator, each with the variable bound to its items."""
     if isinstance(source, ast.Name):
-        if earlier := [
-            value for value in _assigned_values(scope, source.id) if value.lineno < line
-        ]:
+        if earlier := [v for v in _assigned_values(scope, source.id) if v.lineno < line]:
             last = max(earlier, key=lambda value: value.lineno)
             yield from _iterator_calls(target, last, scope, last.lineno)
     elif isinstance(source, ast.Call) and source.args:
@@ -184,9 +167,8 @@ def _iterator_calls(
                 inner_target = targets[index] if index < len(targets) else None
                 yield from _iterator_calls(inner_target, arg, scope, line)
         elif name == "enumerate":
-            yield from _iterator_calls(
-                targets[-1] if targets else None, source.args[0], scope, line
-            )
+            item = targets[-1] if targets else None
+            yield from _iterator_calls(item, source.args[0], scope, line)
         elif name not in ("range", "trange", "steps", "epochs"):  # a wrapper such as tqdm
             yield from _iterator_calls(target, source.args[0], scope, line)
 
@@ -226,10 +208,7 @@ def _statements_affect_training(body: list[ast.stmt], names: set[str], *, guarde
         if isinstance(statement, (ast.Assign, ast.AugAssign, ast.AnnAssign)):
             targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
             texts = [ast.unparse(target) for target in targets]
-            if (depends or guarded) and any(
-                re.search(r"param_group|\['(lr|momentum|weight_decay)'\]|require|model\.", text)
-                for text in texts
-            ):
+            if (depends or guarded) and any(map(_TRAINING_TARGETS.search, texts)):
                 return True
             if depends or (guarded and isinstance(statement, ast.AugAssign)):
                 names.update(texts)
@@ -255,16 +234,11 @@ def _expression_affects_training(node: ast.AST, names: set[str], *, guarded: boo
             return False
         if guarded and _MUTATING_CALLS.search(name):
             return True
-        if (
-            _reads_any_variable(node, names)
-            and not _PURE_CALLS.match(name)
-            and _callee_name(node) != "item"
-        ):
+        is_pure = _PURE_CALLS.match(name) or _callee_name(node) == "item"
+        if _reads_any_variable(node, names) and not is_pure:
             return True
-    return any(
-        _expression_affects_training(part, names, guarded=guarded)
-        for part in ast.iter_child_nodes(node)
-    )
+    children = ast.iter_child_nodes(node)
+    return any(_expression_affects_training(child, names, guarded=guarded) for child in children)
 
 
 def _reads_any_variable(node: ast.AST, names: set[str]) -> bool:
@@ -289,7 +263,7 @@ def _callee_name(call: ast.Call) -> str:
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
-def _loader_variable_name(call: ast.Call) -> str:
+def _loader_name(call: ast.Call) -> str:
     """Return the script's name for the loader inside nested calls, or else "loader"."""
     inner: ast.expr = call
     while isinstance(inner, ast.Call) and inner.args:

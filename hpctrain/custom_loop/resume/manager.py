@@ -98,16 +98,10 @@ class ResumeManager:
         self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
         if keep < 1:
             raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint must be kept")
-        config = CheckpointConfig(
-            every_s=parse_duration_arg("sync.track(every=...)", every),
-            keep=keep,
-            on_error="continue",
-        )
+        every_s = parse_duration_arg("sync.track(every=...)", every)
+        config = CheckpointConfig(every_s=every_s, keep=keep, on_error="continue")
         limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
-        walltime_s = min(
-            (parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits),
-            default=None,
-        )
+        limits_s = [parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits]
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rng = LoopRngState(seed, comm)
         self._state = state = ScriptState(comm, models, objects, self._rng, self.warnings)
@@ -118,11 +112,8 @@ class ResumeManager:
         self._replicas, self._optimizers = state.replicas, state.optimizers
         self._control_message = ControlMessage(comm.duplicate())
         self._poller = StopPoller(self._control_message, synchronous=self._replicas is None)
-        self._n_boundaries, self._start_s, self._stop_reason = (
-            0,
-            time.monotonic(),
-            stop_request.NONE,
-        )
+        self._n_boundaries, self._start_s = 0, time.monotonic()
+        self._stop_reason = stop_request.NONE
         self.loaders = state.loaders
         self._loops = LoopCounters(self.loaders.values())
         self._restored: dict[str, State] | None = None
@@ -145,19 +136,15 @@ class ResumeManager:
         lock = out if isinstance(out, RunLock) else RunLock(comm, out)
         self._exit_stack = lock.exit_stack
         try:
-            self._open_run(lock, config, walltime_s)
+            self._open_run(lock, config, min(limits_s, default=None))
         except BaseException:
             self._exit_stack.close()
             raise
-        other_optimizers = [
-            value for value in state.objects.values() if hasattr(value, "param_groups")
-        ]
-        self._tracked_optimizers = WeakSet([*self._optimizers, *other_optimizers])
+        others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
+        self._tracked_optimizers = WeakSet([*self._optimizers, *others])
         self.untracked_check = UntrackedStateChecker(state, self.warnings)
         self._exit_stack.callback(self.untracked_check.close)
-        self._exit_stack.callback(
-            register_optimizer_step_post_hook(self._optimizer_step_hook).remove
-        )
+        self._exit_stack.callback(register_optimizer_step_post_hook(self._on_optimizer_step).remove)
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
@@ -223,9 +210,8 @@ class ResumeManager:
             self._after_first_update()
         begins_step = loader is None or self._loader_begins_step(loader)
         self._n_boundaries += 1
-        code, saves = self._run_manager.poll_control_values(
-            self._poller.delay_steps, self._accumulation.update_interval_s
-        )
+        delay_steps, update_s = self._poller.delay_steps, self._accumulation.update_interval_s
+        code, saves = self._run_manager.poll_control_values(delay_steps, update_s)
         local = MaxStats(code, saves, time.monotonic() - self._start_s)
         reduced = self._poller.poll(self._n_boundaries, local)
         self._watchdog.enter_phase("the loop")
@@ -238,20 +224,16 @@ class ResumeManager:
         if reduced:
             self._run_manager.advance_checkpoint(self, reduced.saves)
             self._stop_reason = int(reduced.stop_code)
-        first_loader = next(iter(self.loaders.values()), None)
-        epoch = (
-            self._loops.first_loop_index * self._counts_epochs,
-            0 if first_loader is None else first_loader.num_passes,
-        )
-        self.metrics.end_step(
-            self, self._last_lr, epoch, complete=loader is None or not loader.is_exhausted
-        )
+        passes = next((first.num_passes for first in self.loaders.values()), 0)
+        epoch = self._loops.first_loop_index * self._counts_epochs, passes
+        complete = loader is None or not loader.is_exhausted
+        self.metrics.end_step(self, self._last_lr, epoch, complete=complete)
         due = self._stop_reason or self._run_manager.checkpointer.should_save(self.step)
         if due and self._can_checkpoint_now(begins_step):
             if self._stop_reason:
                 self._checkpoint_and_exit()
             self.metrics.flush(self, self._last_lr)  # a resumed run does not record it again
-            self._start_checkpoint()
+            self._start_checkpoint(self)
         self._run_manager.logger.update_status(self)
 
     @property
@@ -290,10 +272,9 @@ class ResumeManager:
             WriteError: the checkpoint could not be written.
         """
         self._save_final_checkpoint()
-        self._notify_user(
-            f"stopped after step {self.step} by {stop_request.describe_stop_reason(self._stop_reason)}; "
-            "its checkpoint is good: the same command resumes from there"
-        )
+        reason = stop_request.describe_stop_reason(self._stop_reason)
+        advice = "its checkpoint is good: the same command resumes from there"
+        self._notify_user(f"stopped after step {self.step} by {reason}; {advice}")
         self.end(EXIT_STOPPED)
         self._comm.barrier()  # launchers kill the others when the first rank has left
         self._watchdog.close()
@@ -312,11 +293,9 @@ class ResumeManager:
         Args:
             begins_step: True if this rank's loop is about to begin a step.
         """
-        accumulation, manager = self._accumulation, self._run_manager
+        accumulation, stop, reason = self._accumulation, self._run_manager.stop, self._stop_reason
         accumulates = begins_step and accumulation.is_accumulating()
-        is_urgent = accumulation.must_checkpoint_now(
-            self._stop_reason, manager.stop, manager.checkpointer.save_s
-        )
+        is_urgent = accumulation.must_save_now(reason, stop, self._run_manager.checkpointer.save_s)
         by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
         begins, waits, urgent = zip(*by_rank, strict=True)
         if not all(begins) or (any(waits) and not any(urgent)):
@@ -350,9 +329,9 @@ class ResumeManager:
             active.append(loader)
         loader.counts_in_iteration &= active[0] is loader
         self._batches_since_lead = 0 if active[0] is loader else self._batches_since_lead + 1
-        self._active_loaders = active = (
-            active if self._batches_since_lead <= _MAX_LEAD_LOADER_IDLE_BATCHES else [loader]
-        )
+        if self._batches_since_lead > _MAX_LEAD_LOADER_IDLE_BATCHES:
+            active = [loader]
+        self._active_loaders = active
         return active[0] is loader and not loader.is_exhausted
 
     def end(self, code: int) -> None:
@@ -368,9 +347,7 @@ class ResumeManager:
         self._run_manager.logger.log_abort(self, code)
         self.end(code)
 
-    def _optimizer_step_hook(
-        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
-    ) -> None:
+    def _on_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Record an optimizer step and its learning rate, or report an untracked optimizer."""
         if optimizer not in self._tracked_optimizers:
             self.untracked_check.on_untracked_optimizer_step(optimizer, self.step)
@@ -409,22 +386,17 @@ class ResumeManager:
 
     def _open_run(self, lock: RunLock, config: CheckpointConfig, walltime_s: float | None) -> None:
         """Open the run directory, restore its checkpoint if any, and start logging. Collective."""
-        comm, stack, claimed_run = self._comm, self._exit_stack, lock.run
-        status = read_status(claimed_run.folder.path) if comm.rank == 0 else None
-        self._was_complete = bool(
-            comm.broadcast_json(status is not None and status.state == "complete")
-        )
-        self._run_manager = manager = RunManager(
-            comm, claimed_run, config, walltime_s, stack, self._watchdog
-        )
-        self.warnings.load_previous(claimed_run.folder.path)
+        comm, stack, run, watchdog = self._comm, self._exit_stack, lock.run, self._watchdog
+        status = read_status(run.folder.path) if comm.rank == 0 else None
+        is_complete = status is not None and status.state == "complete"
+        self._was_complete = bool(comm.broadcast_json(is_complete))
+        self._run_manager = manager = RunManager(comm, run, config, walltime_s, stack, watchdog)
+        self.warnings.load_previous(run.folder.path)
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
         current = self._checkpoint_state()  # also refuses at once what could not be saved later
         may_recover = any(model.may_recover for model in self._models)
-        manager.enable_finite_check(
-            current, self._state.trained_component_names, may_recover=may_recover
-        )
+        manager.enable_finite_check(current, self._state.trained_names, may_recover=may_recover)
         if checkpoint := manager.resume_checkpoint:
             stored = restore.load_counters(checkpoint.path)
             template = self._state.restore_template(checkpoint.path, stored, current)
@@ -438,24 +410,19 @@ class ResumeManager:
                 # Otherwise schedulers warn if the resumed epoch has no batch before their step.
                 torch_compat.mark_stepped(optimizer)
         if comm.rank == 0:
-            manager.open_metrics(
-                RecordConfig(), ProgressDisplay(None, "none"), self.step, plans=False
-            )
+            display = ProgressDisplay(None, "none")
+            manager.open_metrics(RecordConfig(), display, self.step, plans=False)
             facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
-            claimed_run.folder.start_attempt(None, environment.collect_info(comm.topology, facts))
+            run.folder.start_attempt(None, environment.collect_info(comm.topology, facts))
             if checkpoint:
                 manager.logger.log_resume(self, checkpoint, "", ())
-        every = RecordConfig().every_steps if self._replicas is None else REDUCE_EVERY_STEPS
+        synchronous, logger = self._replicas is None, manager.logger
+        every = RecordConfig().every_steps if synchronous else REDUCE_EVERY_STEPS
+        on_gpu = any(comm.allgather_json(self._state.gpu is not None))
         self.metrics = MetricLogger(
-            comm,
-            manager.logger,
-            every,
-            self._model_metrics,
-            self,
-            synchronous=self._replicas is None,
-            on_gpu=any(comm.allgather_json(self._state.gpu is not None)),
+            comm, logger, every, self._model_metrics, self, synchronous=synchronous, on_gpu=on_gpu
         )
-        self._notify_user(f"{claimed_run.note}{f' after step {self.step}' if checkpoint else ''}")
+        self._notify_user(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
 
     def _checkpoint_state(self) -> dict[str, State]:
         """Return the components of a checkpoint: models, objects, RNG and loop. Collective."""
@@ -469,27 +436,19 @@ class ResumeManager:
 
     def _restore_state(self, parts: dict[str, State], *, at_batch: bool) -> None:
         """Restore models, objects and RNG state; see `ScriptState.restore_objects`. Collective."""
-        assert self._run_manager.resume_checkpoint is not None
-        counters = parts["loop"].counters
+        checkpoint, counters = self._run_manager.resume_checkpoint, parts["loop"].counters
+        assert checkpoint is not None
         if at_batch and not counters.get("after_loop"):  # else the script has moved on since
             self._setup.restore_requires_grad(counters)
-        self._state.restore_objects(
-            self._run_manager.resume_checkpoint.path, parts, at_batch=at_batch
-        )
+        self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
         self._rng.restore(parts["random"], self.samples)
 
-    def _start_checkpoint(
-        self, *, after_loop: bool = False, progress: TrainingProgress | None = None
-    ) -> None:
+    def _start_checkpoint(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = (
-            self._checkpoint_state()
-        )  # first, since it ends the epochs that the loop has broken out of
+        parts = self._checkpoint_state()  # first: it ends the epochs that the loop broke out of
         parts["loop"].counters["after_loop"] = after_loop
         self._saved_position, self._updated = self._loop_position, False
-        self._run_manager.start_checkpoint(
-            progress or self, parts, self._state.consistency_expectations(parts)
-        )
+        self._run_manager.start_checkpoint(progress, parts, self._state.consistency_specs(parts))
 
     def finish_loop(self) -> None:
         """Checkpoint at the end of a loop or script, unless the run was stopped. Collective.
@@ -516,10 +475,9 @@ class ResumeManager:
         repeats = self._was_complete and self.step > 0
         moved = self._saved_position != self._loop_position or (self._updated and not repeats)
         steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
-        progress = ProgressSnapshot(
-            max(steps), self.samples, self.epoch
-        )  # replicas may differ by some steps
-        save = partial(self._start_checkpoint, after_loop=after_loop, progress=progress)
+        # Replicas may differ by some steps.
+        progress = ProgressSnapshot(max(steps), self.samples, self.epoch)
+        save = partial(self._start_checkpoint, progress, after_loop=after_loop)
         self._run_manager.save_final(progress, save, stopped=True, moved=any(moves))
 
     def _notify_user(self, text: str) -> None:

@@ -163,9 +163,8 @@ class MetricLogger:
         """All-reduce and write all metrics recorded so far. Collective."""
         self._assign_pending_to_step(progress, lr)
         self._start_allreduce()
-        has_data = progress.step > self._window_start[0] or any(
-            row.sums for row in self._rows.values()
-        )
+        has_steps = progress.step > self._window_start[0]
+        has_data = has_steps or any(row.sums for row in self._rows.values())
         if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
             self._closed_window = self._close_logging_window(progress)
             self._start_allreduce()
@@ -201,9 +200,8 @@ class MetricLogger:
         self._rows, self._batch, self._window_start = {}, 0, (step, samples, now_s)
         totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
         if tensors := [total for total in totals if isinstance(total, Tensor)]:
-            window.gpu_totals = AsyncHostCopy(
-                torch.stack([t.to(tensors[0].device) for t in tensors])
-            )
+            stacked = torch.stack([t.to(tensors[0].device) for t in tensors])
+            window.gpu_totals = AsyncHostCopy(stacked)
         window.lag_steps = _GPU_LAG_STEPS if self._on_gpu else 0
         return window
 
@@ -283,20 +281,16 @@ class MetricLogger:
             _add_weighted_sums(since_row, reduced[index])
             is_boundary = row.ends_epoch or not index or bool(since_row.keys() - at_every_step)
             if (is_boundary and since_row) or index == last > 0:
-                self._write_metrics_row(row, since_row, fields)
+                self._write_row(row, since_row, fields)
                 since_row = {}
 
-    def _write_metrics_row(
-        self, row: _StepMetrics, sums: WeightedSums, fields: Mapping[str, Any]
-    ) -> None:
+    def _write_row(self, row: _StepMetrics, sums: WeightedSums, fields: Mapping[str, Any]) -> None:
         means = {name: total / weight for name, (total, weight) in sums.items()}
         if row.progress.step == self._last_row[0]:  # such as an evaluation after the last save
             means = self._last_row[1] | means
         self._last_row = row.progress.step, dict(means)
-        columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS}
-        self._logger.log_custom_step(
-            row.progress, **columns, **fields, lr=row.lr, metrics=means or None
-        )
+        columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS} | dict(fields)
+        self._logger.log_custom_step(row.progress, **columns, lr=row.lr, metrics=means or None)
 
     def _bytes_sent(self) -> np.ndarray:
         """Return the bytes sent so far inside nodes and between nodes, shape (2,). Local."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -49,28 +50,21 @@ class OptimizerAdapter(StateDictAdapter):
         return {str(index): state for index, state in enumerate(states)} if is_list else states[0]
 
     def load_state_dict(self, state: Any) -> None:
+        is_list = isinstance(self.obj, MultiOptimizer)
         for index, optimizer in enumerate(self.optimizers):
-            _load_local_state_dict(
-                optimizer, state[str(index)] if isinstance(self.obj, MultiOptimizer) else state
-            )
+            _load_local_state_dict(optimizer, state[str(index)] if is_list else state)
 
     def state(self) -> State:
         """Return the optimizer's state, its standalone parameters and added parameter groups."""
         state = super().state()
         names = {id(parameter): name for name, parameter in self._named_parameters().items()}
         if standalone := self._standalone_parameters(names):
-            state.tensors |= {
-                f"param.{index}": Placed(p.detach()) for index, p in standalone.items()
-            }
+            state.tensors |= {f"param.{i}": Placed(p.detach()) for i, p in standalone.items()}
             state.counters[EXTRA] = len(standalone)
-        added = [
-            {
-                index: [names.get(id(parameter)) for parameter in group["params"]]
-                for index, group in enumerate(optimizer.param_groups)
-                if index >= first
-            }
-            for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True)
-        ]
+        added = []
+        for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True):
+            groups = list(enumerate(optimizer.param_groups))[first:]
+            added.append({i: [names.get(id(p)) for p in group["params"]] for i, group in groups})
         if any(added):
             state.counters[_ADDED_GROUPS_KEY] = json.dumps(added)
         return state
@@ -89,11 +83,8 @@ class OptimizerAdapter(StateDictAdapter):
         for optimizer, names in self._missing_param_groups(state):
             optimizer.add_param_group({"params": [named[name] for name in names]})
         needed = [
-            [
-                getattr(optimizer, "defaults", {}).keys() & group.keys()
-                for group in optimizer.param_groups
-            ]
-            for optimizer in self.optimizers
+            [getattr(opt, "defaults", {}).keys() & group.keys() for group in opt.param_groups]
+            for opt in self.optimizers
         ]
         super().load_state(state)
         self._restore_in_place = True
@@ -104,9 +95,7 @@ class OptimizerAdapter(StateDictAdapter):
                         f"the stored state lacks {', '.join(missing)}, so it is not that of "
                         f"{type(optimizer).__name__}"
                     )
-        for index, parameter in self._standalone_parameters(
-            {id(p): n for n, p in named.items()}
-        ).items():
+        for index, parameter in self._standalone_parameters(set(map(id, named.values()))).items():
             if stored := state.tensors.get(f"param.{index}"):
                 parameter.detach().copy_(stored.tensor)
 
@@ -120,14 +109,9 @@ class OptimizerAdapter(StateDictAdapter):
             if int(index) >= len(optimizer.param_groups)
         ]
 
-    def _standalone_parameters(self, saved: Mapping[int, str]) -> dict[int, Tensor]:
+    def _standalone_parameters(self, saved: Container[int]) -> dict[int, Tensor]:
         """Return the parameters that no saved module holds, by their index in the optimizer."""
-        params = [
-            p
-            for optimizer in self.optimizers
-            for group in optimizer.param_groups
-            for p in group["params"]
-        ]
+        params = [p for opt in self.optimizers for g in opt.param_groups for p in g["params"]]
         return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_dtensor(p)}
 
 
@@ -164,17 +148,17 @@ def _load_local_state_dict(optimizer: Any, state: Any) -> None:
     """Load an optimizer's state, or this rank's ZeRO shard, after checking its group sizes."""
     groups = state.get("param_groups") if isinstance(state, dict) else None
     if groups and all("params" in group for group in groups):
-        before, now = (
-            [len(g["params"]) for g in group_list]
-            for group_list in (groups, optimizer.param_groups)
-        )
+        before = [len(group["params"]) for group in groups]
+        now = [len(group["params"]) for group in optimizer.param_groups]
         if before != now:
             raise ConfigError(f"its groups had {before} parameters, and have {now}")
     if _is_zero_redundancy_optimizer(optimizer):
         for group, settings in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(settings)
         optimizer, state = optimizer.optim, state["share"]
-    optimizer.load_state_dict(state)
+    # Newer torch warns of its casts unless they are requested; they are undone right below.
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer):
         _restore_state_dtypes(optimizer, state)
         match_state_strides(optimizer)

@@ -54,15 +54,9 @@ class RunLock:
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _find_legacy_run(name, folder, start) or folder
-        self.run = self.exit_stack.enter_context(
-            open_locked_run(
-                name,
-                folder and relative_to_cwd(folder),
-                "auto",
-                comm,
-                relative_to_cwd(start / RUNS_DIR),
-            )
-        )
+        folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
+        locked_run = open_locked_run(name, folder, "auto", comm, runs_dir)
+        self.run = self.exit_stack.enter_context(locked_run)
         used.add(requested)
 
 
@@ -72,11 +66,8 @@ def _find_legacy_run(name: str, folder: Path | None, start: Path) -> Path | None
     Release 0.2.0 created runs there if the script had changed its working directory.
     """
     if folder is None:
-        return (
-            None
-            if find_resumable_run(name, start / RUNS_DIR)
-            else find_resumable_run(name, RUNS_DIR)
-        )
+        has_current = find_resumable_run(name, start / RUNS_DIR)
+        return None if has_current else find_resumable_run(name, RUNS_DIR)
     if not folder.is_relative_to(start) or has_checkpoint(folder):
         return None
     relative = folder.relative_to(start)

@@ -17,14 +17,9 @@ from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
-from hpctrain.custom_loop.resume import ddp_state
+from hpctrain.custom_loop.resume import ddp_state, state_adapters
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
-from hpctrain.custom_loop.resume.state_adapters import (
-    AttributeState,
-    DictState,
-    ModuleAdapter,
-    StateDictAdapter,
-)
+from hpctrain.custom_loop.resume.state_adapters import ModuleAdapter, StateDictAdapter
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.custom_loop.tracked_model import TrackedModel, unwrap_model
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
@@ -67,16 +62,13 @@ class ScriptState:
         warnings: ResumeWarnings,
     ) -> None:
         if reserved := sorted(_RESERVED_NAMES & objects.keys()):
-            raise UsageError(
-                f"sync.track({reserved[0]}=...): hpctrain reserves this name; choose another"
-            )
+            raise UsageError(f"sync.track({reserved[0]}=...): this name is reserved; use another")
         _check_same_names_on_all_ranks(comm, sorted(objects))
         self.models, self._world_size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
-        self.ddp_wrappers = [
-            m.ddp for m in models if isinstance(m, TrackedModel) and m.ddp is not None
-        ]
+        wrappers = (model.ddp for model in models if isinstance(model, TrackedModel))
+        self.ddp_wrappers = [ddp for ddp in wrappers if ddp is not None]
         self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
         known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
         self.objects = {n: obj for n, obj in objects.items() if id(unwrap_model(obj)) not in known}
@@ -88,55 +80,41 @@ class ScriptState:
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
-        saved = {
-            name: self._ensure_state_dict(name, obj, comm, rng)
-            for name, obj in self.objects.items()
-        }
+        saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {name: obj for name, obj in saved.items() if isinstance(obj, TrackedLoader)}
-        self.adapters = {
-            name: self._build_adapter(name, obj, sharded) for name, obj in saved.items()
-        }
+        self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerAdapter)
         }
 
-    def _ensure_state_dict(
-        self, name: str, value: Any, comm: Communicator, rng: LoopRngState
-    ) -> Any:
+    def _as_stateful(self, name: str, value: Any, comm: Communicator, rng: LoopRngState) -> Any:
         """Return the object, or an adapter that gives it a `state_dict()`."""
         if isinstance(value, dict):
-            return DictState(value)
+            return state_adapters.DictState(value)
         if isinstance(value, DataLoader):
             return ResumableLoader(name, value, comm, rng)
         if hasattr(value, "load_state_dict"):
             return value
-        is_mutable = (
-            not isinstance(value, (tuple, type))
-            and stateful_objects.get_object_state(value) is not None
-        )
+        is_immutable = isinstance(value, (tuple, type))
+        is_mutable = not is_immutable and stateful_objects.get_object_state(value) is not None
         if is_mutable or any(value is state for state in self.comm_hook_states()):
-            return AttributeState(value)
+            return state_adapters.AttributeState(value)
         raise UsageError(
             f"{name}: no state_dict() and load_state_dict(); put numbers, tensors and lists of "
             "your own into a dictionary, and a loader into a DataLoader of torch"
         )
 
-    def _build_adapter(
-        self, name: str, value: Any, sharded: Sequence[nn.Parameter]
-    ) -> StateDictAdapter:
+    def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictAdapter:
         """Return the checkpoint adapter for an optimizer, a module or any other stateful object."""
         if hasattr(value, "param_groups"):
             return OptimizerAdapter(name, value, sharded, self.gpu, self.named_parameters)
-        return (ModuleAdapter if isinstance(value, nn.Module) else StateDictAdapter)(
-            name, value, sharded, self.gpu
-        )
+        adapter = ModuleAdapter if isinstance(value, nn.Module) else StateDictAdapter
+        return adapter(name, value, sharded, self.gpu)
 
     def comm_hook_states(self) -> list[Any]:
         """Return the states of the communication hooks of the script's DDP wrappers. Local."""
-        return [
-            state for wrapper in self.ddp_wrappers for state in ddp_state.comm_hook_states(wrapper)
-        ]
+        return [state for ddp in self.ddp_wrappers for state in ddp_state.comm_hook_states(ddp)]
 
     def named_parameters(self) -> dict[str, Tensor]:
         """Return the parameters of all saved modules, keyed by "COMPONENT/NAME". Local."""
@@ -147,7 +125,7 @@ class ScriptState:
         }
 
     @property
-    def trained_component_names(self) -> list[str]:
+    def trained_names(self) -> list[str]:
         """The checkpoint components of models and optimizers, whose values must stay finite."""
         return [*(f"model.{n}" for n in range(len(self.models))), *self._optimizer_adapters]
 
@@ -172,16 +150,13 @@ class ScriptState:
         parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
         return self._tag_with_replica(parts)
 
-    def consistency_expectations(self, parts: Mapping[str, State]) -> dict[str, ConsistencySpec]:
+    def consistency_specs(self, parts: Mapping[str, State]) -> dict[str, ConsistencySpec]:
         """Return how each checkpoint component is checked for equality across ranks. Local."""
         optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
         trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
-        sharded = set(self.trained_component_names) | {
-            name
-            for name, module in self.modules.items()
-            if not trained.isdisjoint(map(id, module.parameters()))
-        }
+        sharded = set(self.trained_names)
+        sharded |= {n for n, m in self.modules.items() if trained & set(map(id, m.parameters()))}
         expectations = {
             name: ConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
@@ -224,15 +199,12 @@ class ScriptState:
             )
         current = {name: part for name, part in current.items() if name in stored}
         if self._shard_replica:
-            adapters = {name: a for name, a in self.adapters.items() if name in stored}
-            current |= self._tag_with_replica(
-                {name: a.expected_shards(stored[name]) for name, a in adapters.items()}
-            )
+            adapters = ((name, a) for name, a in self.adapters.items() if name in stored)
+            shards = {name: adapter.expected_shards(stored[name]) for name, adapter in adapters}
+            current |= self._tag_with_replica(shards)
         return current
 
-    def restore_objects(
-        self, checkpoint: Path, parts: Mapping[str, State], *, at_batch: bool
-    ) -> None:
+    def restore_objects(self, checkpoint: Path, parts: dict[str, State], *, at_batch: bool) -> None:
         """Restore the models and tracked objects from a checkpoint. Collective.
 
         Args:
@@ -262,12 +234,8 @@ class ScriptState:
 
     def ddp_bucket_orders(self) -> str:
         """Return the bucket order of each DDP wrapper whose hook state is saved, as JSON."""
-        return json.dumps(
-            [
-                self._is_hook_state_tracked(w) and ddp_state.bucket_order(w)
-                for w in self.ddp_wrappers
-            ]
-        )
+        orders = [self._is_hook_saved(w) and ddp_state.bucket_order(w) for w in self.ddp_wrappers]
+        return json.dumps(orders)
 
     def restore_ddp_buckets(self, orders: str) -> None:
         """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""
@@ -275,7 +243,7 @@ class ScriptState:
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
-    def _is_hook_state_tracked(self, wrapper: Any) -> bool:
+    def _is_hook_saved(self, wrapper: Any) -> bool:
         tracked = {id(obj) for obj in self.objects.values()}
         return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 

@@ -14,9 +14,7 @@ from hpctrain.custom_loop.resume.script_state import ScriptState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import Counter
 
-_NON_HYPERPARAMETER_KEYS = frozenset(
-    {"last_epoch", "_step_count", "_last_lr", "params", "param_names"}
-)
+_PROGRESS_KEYS = frozenset({"last_epoch", "_step_count", "_last_lr", "params", "param_names"})
 """State entries that are not hyperparameters, even if the script restored its objects itself."""
 _MAX_SETTINGS, _MAX_SHOWN = 500, 3
 
@@ -52,11 +50,8 @@ class SetupSnapshot:
                 f"the loop has added parameters such as {added[0]}. A resume fails unless the "
                 "script creates them before it calls track",
             )
-        changed = {
-            name: parameter.requires_grad
-            for name, parameter in named.items()
-            if parameter.requires_grad != self._trainable.get(name, True)
-        }
+        flags = {name: parameter.requires_grad for name, parameter in named.items()}
+        changed = {n: flag for n, flag in flags.items() if flag != self._trainable.get(n, True)}
         return {
             "setup": json.dumps(self._hyperparameters),
             "requires_grad": json.dumps(changed),
@@ -124,7 +119,7 @@ def _flatten_scalars(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for each number and string in nested containers."""
     if isinstance(value, Mapping):
         for key, entry in value.items():
-            if key not in _NON_HYPERPARAMETER_KEYS:
+            if key not in _PROGRESS_KEYS:
                 yield from _flatten_scalars(entry, f"{path}.{key}".removeprefix("."))
     elif isinstance(value, (list, tuple)):
         for index, entry in enumerate(value):

@@ -6,18 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpctrain.custom_loop.collectives import apply_state_dict
-from hpctrain.models import stateful_objects
+from hpctrain.models import state_serialization, stateful_objects
 from hpctrain.models.dtensor import dtensor_like, is_dtensor, shard_to_placed
 from hpctrain.models.module_state import UNSAVED_KEY, get_module_state, load_module_state
-from hpctrain.models.state_serialization import (
-    count_objects,
-    deserialize,
-    dtensor_shapes,
-    serialize,
-)
+from hpctrain.models.state_serialization import deserialize, dtensor_shapes, serialize
 from hpctrain.state import CONTENT, Placed, State
 
 
@@ -66,11 +61,7 @@ class StateDictAdapter:
     """
 
     def __init__(
-        self,
-        name: str,
-        obj: Any,
-        sharded: Sequence[nn.Parameter] = (),
-        gpu: torch.device | None = None,
+        self, name: str, obj: Any, sharded: Sequence[Tensor] = (), gpu: torch.device | None = None
     ) -> None:
         self.name, self.obj, self._gpu = name, obj, gpu
         self._sharded_by_shape = {tuple(parameter.shape): parameter for parameter in sharded}
@@ -83,17 +74,13 @@ class StateDictAdapter:
         """Serialize the object's `state_dict()` into a JSON string and a list of tensors."""
         label = f"{self.name}.state_dict()"
         text, tensors = serialize(self.state_dict(), label, keep_dtensors=True, objects=True)
-        placed = {
-            str(index): shard_to_placed(t) if is_dtensor(t) else Placed(t)
-            for index, t in enumerate(tensors)
-        }
-        state = State(placed, {CONTENT: text})
+        placed = [shard_to_placed(t) if is_dtensor(t) else Placed(t) for t in tensors]
+        state = State({str(index): entry for index, entry in enumerate(placed)}, {CONTENT: text})
         if on_gpu := [str(index) for index, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
-        objects = count_objects(text)
-        self._n_initial_objects = (
-            objects if self._n_initial_objects is None else self._n_initial_objects
-        )
+        objects = state_serialization.count_objects(text)
+        if self._n_initial_objects is None:
+            self._n_initial_objects = objects
         if objects > self._n_initial_objects:
             state.counters[UNSAVED_KEY] = (
                 "it holds an object that did not exist when track was called, and a resume cannot "
@@ -114,13 +101,8 @@ class StateDictAdapter:
 
         The object itself may have no tensors yet, like an optimizer before its first step.
         """
-        shapes = dtensor_shapes(str(stored.counters[CONTENT]))
-        return State(
-            {
-                str(index): shard_to_placed(self._sharded_by_shape[shape])
-                for index, shape in shapes.items()
-            }
-        )
+        shapes = dtensor_shapes(str(stored.counters[CONTENT])).items()
+        return State({str(i): shard_to_placed(self._sharded_by_shape[s]) for i, s in shapes})
 
     def load_state(self, state: State) -> None:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""

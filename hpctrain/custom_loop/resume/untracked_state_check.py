@@ -64,22 +64,16 @@ class UntrackedStateChecker:
         schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
         for optimizer in self._state.optimizers:
             # Scripts that compute the learning rate themselves set initial_lr too.
-            has_scheduler = torch_compat.has_lr_scheduler(optimizer) and any(
-                "initial_lr" in group for group in optimizer.param_groups
-            )
-            is_tracked = any(
-                id(optimizer) in _reachable_objects([obj.optimizer]) for obj in schedulers
-            )
+            has_initial_lr = any("initial_lr" in group for group in optimizer.param_groups)
+            has_scheduler = torch_compat.has_lr_scheduler(optimizer) and has_initial_lr
+            is_tracked = any(id(optimizer) in _reachable_objects([s.optimizer]) for s in schedulers)
             if has_scheduler and not is_tracked and optimizer not in self._scheduler_checked:
                 self._warn_untracked_scheduler("a learning rate scheduler", optimizer)
         for state in self._state.comm_hook_states():
             if id(state) not in reachable:
-                self._warn_untracked(
-                    "hook",
-                    f"the {type(state).__name__} of DDP's communication hook is not saved, so it "
-                    "starts afresh after a resume",
-                    "hook=state",
-                )
+                subject = f"the {type(state).__name__} of DDP's communication hook"
+                text = f"{subject} is not saved, so it starts afresh after a resume"
+                self._warn_untracked("hook", text, "hook=state")
 
     def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Warn if the learning rate scheduler that is about to step is not checkpointed."""
@@ -95,20 +89,14 @@ class UntrackedStateChecker:
     def on_grad_scaler_step(self, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> None:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
         if scaler.is_enabled() and self._is_newly_found_untracked(scaler):
-            self._warn_untracked(
-                "scaler",
-                "the GradScaler is not saved, so the loss scale starts afresh after a resume",
-                "scaler=scaler",
-            )
+            text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
+            self._warn_untracked("scaler", text, "scaler=scaler")
 
     def on_averaged_model_update(self, averaged: Any, *_: Any, **__: Any) -> None:
         """Warn if the `AveragedModel` that is about to be updated is not checkpointed."""
         if self._is_newly_found_untracked(averaged):
-            self._warn_untracked(
-                "average",
-                "the AveragedModel is not saved, so the average starts afresh after a resume",
-                "ema=averaged_model",
-            )
+            text = "the AveragedModel is not saved, so the average starts afresh after a resume"
+            self._warn_untracked("average", text, "ema=averaged_model")
 
     def on_untracked_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
         """Warn if an optimizer that was not given to `track` has state that a resume loses.
@@ -137,15 +125,9 @@ class UntrackedStateChecker:
     def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
         """Return True if a tracked object, such as a wrapper, includes this optimizer's state."""
         _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
-        others = [
-            adapter
-            for adapter in self._state.adapters.values()
-            if not isinstance(adapter, ModuleAdapter)
-        ]
-        others = [adapter for adapter in others if adapter.name not in self._state.loaders]
-        _, saved = serialize(
-            [adapter.state_dict() for adapter in others], "", objects=True, skipped=[]
-        )
+        others = [a for a in self._state.adapters.values() if not isinstance(a, ModuleAdapter)]
+        states = [a.state_dict() for a in others if a.name not in self._state.loaders]
+        _, saved = serialize(states, "", objects=True, skipped=[])
         return _data_pointers(tensors) <= _data_pointers(saved)
 
     def _is_newly_found_untracked(self, value: Any) -> bool:
@@ -204,9 +186,8 @@ def _patch_torch_step_methods() -> None:
         if is_scheduler and "step" in vars(kind):
             _patch_method(kind, "step", UntrackedStateChecker.on_scheduler_step)
     _patch_method(torch.amp.GradScaler, "step", UntrackedStateChecker.on_grad_scaler_step)
-    _patch_method(
-        swa_utils.AveragedModel, "update_parameters", UntrackedStateChecker.on_averaged_model_update
-    )
+    on_update = UntrackedStateChecker.on_averaged_model_update
+    _patch_method(swa_utils.AveragedModel, "update_parameters", on_update)
 
 
 def _patch_method(cls: type, name: str, notify: Callable[..., None]) -> None:

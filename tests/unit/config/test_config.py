@@ -308,7 +308,7 @@ BATCH_CASES = [
     ([*DIVERSE, "batch.estimator=oracle", *APART], ["divebatch", 'exchange.kind = "dense"']),
     ([*DIVERSE, "batch.rescale_lr=true", "lr.kind=linear", "lr.reference_batch=64"],
      ["rescale_lr", 'lr.kind = "linear"']),
-    ([*GROWING, "exchange.kind=none", ASYNCHRONOUS], ["own pace", 'batch.kind = "fixed"']),
+    ([*GROWING, "exchange.kind=none", ASYNCHRONOUS], ["asynchronously", 'batch.kind = "fixed"']),
     ([*GROWING, "train.steps=9", "lr.schedule=cosine"], ["train.steps", "train.samples"]),
     ([*GROWING, "train.steps=9", "lr.schedule=wsd"], ["train.steps", '"wsd"', "train.samples"]),
     ([*GROWING, "train.steps=9", "lr.schedule=my:own"], ["train.steps", '"my:own"']),
@@ -373,7 +373,7 @@ def test_mapping_is_validated_like_a_file():
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_any_text_survives_as_a_toml_value(text):
-    from hpctrain.config.loader import tomllib
+    from hpctrain.config.toml_read import tomllib
 
     assert tomllib.loads(f"v = {format_toml_value(text)}")["v"] == text
 

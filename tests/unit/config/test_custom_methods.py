@@ -103,10 +103,10 @@ def test_in_python_the_class_is_the_table(user_module):
         ({"kind": "mine:VoteExchange"}, "write a class that derives from hpctrain.exchange.Exch"),
         ({"kind": "mine:Lasso"}, "is another class; write a class that derives from hpctrain.exc"),
         ({"kind": "mine:Field"}, "is a function; write a class"),
-        ({"kind": "os:system"}, "functions of Python's own library are not made for this"),
-        ({"kind": "mine:os_system"}, "functions of Python's own library are not made for this"),
-        ({"kind": "mine:Bare"}, "lacks the method build, which makes what runs"),
-        ({"kind": "mine:Named"}, "has a field `kind`: leave it out"),
+        ({"kind": "os:system"}, "functions of Python's standard library are not allowed"),
+        ({"kind": "mine:os_system"}, "functions of Python's standard library are not allowed"),
+        ({"kind": "mine:Bare"}, "lacks the method build, which builds the implementation"),
+        ({"kind": "mine:Named"}, "has a field `kind`: remove it"),
     ],
 )
 def test_an_invalid_custom_method_is_reported(table, message, user_module):

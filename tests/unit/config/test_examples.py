@@ -129,10 +129,12 @@ def test_missing_data_are_looked_for_in_the_environment_of_the_job(tmp_path):
 )
 def test_missing_user_files_are_reported_without_a_download_command(data):
     touch("a")
-    assert data.missing().startswith(f"data not found in {Path.cwd()}: b. Set data.root")
-    assert "hpctrain data" not in data.missing()
+    assert data.describe_missing_files().startswith(
+        f"data not found in {Path.cwd()}: b. Set data.root"
+    )
+    assert "hpctrain data" not in data.describe_missing_files()
     touch("b")
-    assert data.missing() is None
+    assert data.describe_missing_files() is None
 
 
 @pytest.mark.parametrize(
@@ -157,7 +159,7 @@ def test_a_dotted_name_is_followed_but_not_into_pythons_library():
     assert load_function("data", "torch:nn.Identity") is torch.nn.Identity
     with pytest.raises(ConfigError, match='write "torch.nn:Identity.forward"'):
         load_function("data", "torch.nn.Identity:forward")
-    with pytest.raises(ConfigError, match="Python's own library"):
+    with pytest.raises(ConfigError, match="Python's standard library"):
         load_function("data", f"{__name__}:sys.path.copy")
 
 

@@ -30,7 +30,7 @@ def test_standard_library_functions_are_not_called(kind, workdir):
     Path("own_one.py").write_text(
         "from functools import partial\nfrom os import system\nhidden = partial(system, 'true')\n"
     )
-    with pytest.raises(ConfigError, match=f'data.kind = "{kind}": functions of Python\'s own'):
+    with pytest.raises(ConfigError, match=f'data.kind = "{kind}": functions of Python\'s standard'):
         load_function("data", kind)
 
 

@@ -18,7 +18,7 @@ from hpctrain.verify.check_gradient import TraceSet, check_gradient
 from hpctrain.verify.check_samples import check_samples
 from hpctrain.verify.compare_traces import compare_traces
 from hpctrain.verify.diagnoses import DIAGNOSES
-from hpctrain.verify.fingerprint import sketch_tensor, total_norm
+from hpctrain.verify.fingerprint import l2_norm, sketch_tensor
 from hpctrain.verify.trace import EpochRecord, StepRecord, Trace, save_atomic
 
 
@@ -63,7 +63,7 @@ def test_a_missing_mpirun_is_reported(verify, monkeypatch, tmp_path):
 def test_a_sketch_preserves_the_norm_of_a_difference():
     generator = torch.Generator().manual_seed(0)
     item, other = torch.randn(2, 300, 200, generator=generator)
-    result = total_norm([sketch_tensor(item) - sketch_tensor(other)])
+    result = l2_norm([sketch_tensor(item) - sketch_tensor(other)])
     assert result == pytest.approx(float((item - other).norm()), rel=0.15)
     assert torch.allclose(
         sketch_tensor(item) + sketch_tensor(other), sketch_tensor(item + other), atol=1e-3
@@ -123,7 +123,7 @@ def same_places(epoch: EpochRecord) -> None:
 
 
 def same_order(trace: Trace) -> None:
-    trace.epochs[1] = replace(trace.epochs[0], step=1)
+    trace.epochs[1] = replace(trace.epochs[0], first_step=1)
 
 
 def fewer(epoch: EpochRecord) -> None:
@@ -137,15 +137,15 @@ def fewer(epoch: EpochRecord) -> None:
         ("gaps", [0, 1], epochs(fewer)),
         ("same order", [0], same_order),
         ("same samples", [0, 1], change(inputs=["same"])),
-        ("same draws", [0, 1], change(draws=[[("same", "later")]])),
+        ("same draws", [0, 1], change(rng_hashes=[[("same", "later")]])),
         ("buffers", [1], change(buffers={"0 mean": NEW})),
         ("weights", [1], change(before=[NEW])),
-        ("apart", [1], change(gradient=[NEW], used=[NEW])),
-        ("scaled apart", [1], change(gradient=[TWICE], used=[TWICE])),
-        ("clipped between", [1], change(between=[NEW])),
-        ("clipped", [0, 1], change(used=[NEW])),
-        ("plateau", [1], change(watched=[0.4])),
-        ("schedule", [0, 1], change(schedules=2)),
+        ("apart", [1], change(gradient=[NEW], applied=[NEW])),
+        ("scaled apart", [1], change(gradient=[TWICE], applied=[TWICE])),
+        ("clipped between", [1], change(early_clipped=[NEW])),
+        ("clipped", [0, 1], change(applied=[NEW])),
+        ("plateau", [1], change(plateau_metrics=[0.4])),
+        ("schedule", [0, 1], change(n_scheduler_steps=2)),
         ("step sizes", [1], change(lr=[0.2])),
         ("step size", [0, 1], lambda trace: [setattr(item, "lr", [0.3]) for item in trace.steps]),
         ("update", [0, 1], change(after=[NEW])),
@@ -209,10 +209,10 @@ def test_two_views_of_a_sample_are_one_sample():
 def test_state_that_a_resume_changes_is_reported(cause, where, value):
     ranks, again = ([trace(rank) for rank in range(2)] for _ in range(2))
     for item, other in zip(ranks, again, strict=True):
-        item.on_file_saved, other.on_file_loaded, other.steps = {"file": 1}, "file", other.steps[1:]
+        item.saved_files, other.loaded_file, other.steps = {"file": 1}, "file", other.steps[1:]
         other.steps[0].number = 0
     runs = TraceSet(ranks, [], trace(), trace())
-    assert compare_traces(runs, again)[-1].text == "started again, it goes on as without the stop"
+    assert compare_traces(runs, again)[-1].text == "started again, it resumes as without the stop"
     for item in again:
         setattr(item.steps[0], where, value)
     assert compare_traces(runs, again)[-1].values.get("cause") == cause

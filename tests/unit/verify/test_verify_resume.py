@@ -42,11 +42,11 @@ def jobs(variables, weight=lambda step, resumed: 1.0 + step):
                 step / 2, "train.py:9", state=SnapshotBuilder(variables(local).items(), {}).snapshot
             )
             update.weights = [("weight", summarize_value(torch.full((3,), weight(step, resumed))))]
-            result.update_records.append(update)
+            result.history.append(update)
         return result
 
     stopped = job([1, 2, 3], False)
-    stopped.at_stop = stopped.update_records[-1].state
+    stopped.at_stop = stopped.history[-1].state
     return job(range(1, 7), False), stopped, job([4, 5, 6], True)
 
 
@@ -98,7 +98,7 @@ def test_more_than_two_ranks_resume_to_rounding(ranks, off, level):
 
 def test_a_resume_that_fails_or_ends_early_is_a_fault():
     straight, stopped, resumed = jobs(lambda n: {})
-    resumed.update_records.pop()
+    resumed.history.pop()
     assert (
         "it ends after update 5" in compare_resumed_run([straight], [[stopped], [resumed]])[0].text
     )
@@ -146,7 +146,7 @@ def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monk
     torch.save(7, "last.tmp")
     os.replace("last.tmp", "last.pt")
     shutil.copy("last.pt", "best.pt")
-    assert (torch.load("best.pt"), Path("last.tmp").exists()) == (7, False)
+    assert (torch.load("best.pt", weights_only=True), Path("last.tmp").exists()) == (7, False)
     assert os.listdir() == ["aside"]
 
 

@@ -9,4 +9,4 @@ def test_a_launcher_that_hangs_after_its_ranks_finished_is_killed(tmp_path, monk
     monkeypatch.setattr(runner, "_EXIT_TIMEOUT_S", 0.2)
     trace = tmp_path / "rank-0"
     command = ["bash", "-c", f"echo done; touch {trace}; exec sleep 60"]
-    assert runner._run_and_capture_output(command, dict(os.environ), tmp_path, [trace]) == "done\n"
+    assert runner._run_and_capture(command, dict(os.environ), tmp_path, [trace]) == "done\n"
