@@ -22,7 +22,7 @@ ranks_per_node=2
 cpus_per_rank=8
 max_attempts=20  # limit on attempts, the first included
 max_failures=2  # limit on retries without a new checkpoint
-script=runs/fashion-cnn.job/job-001.sh  # to resubmit; update it if you move this file
+script=runs/fashion-cnn.job/job-001.sh  # to resubmit; update it if you move it
 out=runs/fashion-cnn  # the run folder
 failure_file=runs/fashion-cnn.job/job-001.failures  # counts consecutive failures
 
@@ -176,7 +176,7 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 # SIGTERM at the time limit is no cancellation: resubmit even without a checkpoint.
 ! at_time_limit || cancelled=
 if [ -n "$cancelled" ]; then
-    echo "job $job: received SIGTERM. Unless it was requeued (qstat $job),"
+    echo "job $job: received SIGTERM. Unless requeued (qstat $job),"
     echo "job $job: submit the script again to resume"
     exit "$rc"
 fi

@@ -94,7 +94,7 @@ class FakePrograms:
         (self.folder / "starts").unlink(missing_ok=True)
 
     @property
-    def count_launches(self) -> int:
+    def n_launches(self) -> int:
         """Return how often the fake hpctrain was launched."""
         path = self.folder / "starts"
         return int(path.read_text()) if path.exists() else 0

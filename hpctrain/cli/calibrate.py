@@ -19,9 +19,7 @@ def calibrate(
     ] = 16,
     samples: Annotated[
         int | None,
-        typer.Option(
-            help="Samples per trial. Default: half an epoch, at least 8 of the largest batches."
-        ),
+        typer.Option(help="Samples per trial. Default: half an epoch, at least 8 largest batches."),
     ] = None,
     lr: Annotated[
         Literal["linear", "sqrt", "adascale", "none"] | None,

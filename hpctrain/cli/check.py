@@ -18,7 +18,9 @@ def check(
     ranks: Annotated[
         int | None,
         typer.Option(
-            min=1, max=MAX_COUNT, help="Also estimate memory for N ranks; reads the data."
+            min=1,
+            max=MAX_COUNT,
+            help="Also estimate the memory per rank for this many ranks; reads the data.",
         ),
     ] = None,
 ) -> None:

@@ -63,41 +63,31 @@ def build(
     dry_run: DryRun = False,
 ) -> None:
     """Build an image with hpctrain, torch, Horovod and MPI, without root."""
-    from hpctrain.launch.container import (
-        apptainer_build_argv,
-        find_container_runtime,
-        runtime_cache_env,
-    )
-    from hpctrain.launch.container_definitions import (
-        CUDA_ARGS_FILE,
-        DEFINITION_FILES,
-        find_image_source,
-    )
+    from hpctrain.launch import container as apptainer
+    from hpctrain.launch import container_definitions as definitions
     from hpctrain.launch.pip_requirements import requirements_build_args
 
     if out.exists():
         raise UsageError(f"{out} exists: remove it, or give another name.")
-    if malformed := [argument for argument in build_arg or [] if "=" not in argument]:
-        raise UsageError(
-            f"--build-arg {malformed[0]}: write NAME=VALUE (NAME= for an empty value)."
-        )
+    if bad := [argument for argument in build_arg or [] if "=" not in argument]:
+        raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME= for an empty value).")
     if not os.access(out.absolute().parent, os.W_OK):
         raise UsageError(f"{out}: its folder is missing or read-only. Give another place.")
-    files = find_image_source(source)
+    files = definitions.find_image_source(source)
     # The build runs in another folder, so relative paths of the host are made absolute.
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
     packages = requirements_build_args(requirements, binds) if requirements else []
-    runtime = find_container_runtime(program, required=not dry_run)
-    argv = apptainer_build_argv(
-        DEFINITION_FILES[mpi.value],
+    runtime = apptainer.find_container_runtime(program, required=not dry_run)
+    argv = apptainer.apptainer_build_argv(
+        definitions.DEFINITION_FILES[mpi.value],
         str(out.absolute()),
         program=runtime,
         arguments=[*files.build_args, *packages, *(build_arg or [])],
-        argument_file=CUDA_ARGS_FILE if cuda else None,
+        argument_file=definitions.CUDA_ARGS_FILE if cuda else None,
         binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
-    _print_and_exec(argv, runtime_cache_env(runtime), dry_run, files.folder)
+    _print_and_exec(argv, apptainer.runtime_cache_env(runtime), dry_run, files.folder)
 
 
 @app.command(cls=SectionedCommand)
@@ -124,12 +114,8 @@ def run(
     process is started.
     """
     from hpctrain.launch import container as apptainer
+    from hpctrain.launch import hybrid_container_mpi as hybrid
     from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi, read_image_labels
-    from hpctrain.launch.hybrid_container_mpi import (
-        detect_mpi_family,
-        find_bind_folders,
-        find_host_launcher,
-    )
     from hpctrain.launch.job_spec import split_command_line
     from hpctrain.launch.mpirun_session_dir import session_dir_env
     from hpctrain.launch.site_profile import load_site
@@ -149,12 +135,10 @@ def run(
         if profile.launcher == "srun" and profile.srun_mpi:
             launcher_argv.insert(1, f"--mpi={profile.srun_mpi}")
     elif ranks:
-        image_family = read_image_labels(image, runtime).get(LABEL_MPI)
-        launcher_argv, family = find_host_launcher(
-            ranks, "mpich" if image_family == "mpich" else "openmpi"
-        )
+        is_mpich = read_image_labels(image, runtime).get(LABEL_MPI) == "mpich"
+        launcher_argv, family = hybrid.find_host_launcher(ranks, "mpich" if is_mpich else "openmpi")
     elif launcher_argv:
-        family = detect_mpi_family(launcher_argv[0])
+        family = hybrid.detect_mpi_family(launcher_argv[0])
     if launcher_argv:
         family = profile.mpi if profile else family
         if family is None:
@@ -170,20 +154,17 @@ def run(
             # Open MPI's mpirun forwards only variables named by -x; srun and Hydra forward all.
             launcher_argv += [flag for name in profile.environment for flag in ("-x", name)]
     site_binds = profile.binds if profile else []
+    arguments = arguments or []
     may_share = bool(launcher_argv) and (not profile or profile.sharens)
-    argv = [
-        *launcher_argv,
-        *apptainer.apptainer_exec_argv(
-            str(image.absolute()),
-            program=runtime,
-            binds=[*site_binds, *find_bind_folders(arguments or [], environment), *(bind or [])],
-            flags=profile.container_flags if profile else [],
-            gpu=apptainer.detect_gpu_flag(),
-            sharens=may_share and apptainer.supports_sharens(runtime),
-        ),
-        "hpctrain",
-        *(arguments or []),
-    ]
+    exec_argv = apptainer.apptainer_exec_argv(
+        str(image.absolute()),
+        program=runtime,
+        binds=[*site_binds, *hybrid.find_bind_folders(arguments, environment), *(bind or [])],
+        flags=profile.container_flags if profile else [],
+        gpu=apptainer.detect_gpu_flag(),
+        sharens=may_share and apptainer.supports_sharens(runtime),
+    )
+    argv = [*launcher_argv, *exec_argv, "hpctrain", *arguments]
     _print_and_exec(argv, extra_env | (profile.environment if profile else {}), dry_run)
 
 
@@ -194,23 +175,16 @@ def inspect(
     program: Program = None,
 ) -> None:
     """Show the versions of MPI, torch, Horovod and CUDA in an image."""
-    import json as json_
+    from json import dumps
 
+    from hpctrain.launch import container_image as images
     from hpctrain.launch.container import find_container_runtime
-    from hpctrain.launch.container_image import (
-        apptainer_inspect_argv,
-        format_image_labels,
-        read_image_labels,
-    )
 
     runtime = find_container_runtime(program)
-    print_notice(shlex.join(apptainer_inspect_argv(image, runtime)))
-    image_labels = read_image_labels(image, runtime)
-    print_safe(
-        json_.dumps(image_labels, indent=2, sort_keys=True)
-        if json
-        else format_image_labels(image_labels)
-    )
+    print_notice(shlex.join(images.apptainer_inspect_argv(image, runtime)))
+    labels = images.read_image_labels(image, runtime)
+    text = dumps(labels, indent=2, sort_keys=True) if json else images.format_image_labels(labels)
+    print_safe(text)
 
 
 def _print_and_exec(

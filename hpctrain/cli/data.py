@@ -27,8 +27,7 @@ def data(
         typer.Option(
             metavar="URL",
             envvar="HPCTRAIN_DATA_MIRROR",
-            help="Download from this base URL, which serves a copy of a data folder, instead of "
-            "from the publisher.",
+            help="Download from this copy of a data folder instead of from the publisher.",
         ),
     ] = None,
 ) -> None:
@@ -71,12 +70,9 @@ def data(
             path = download(file, url, search.folders[0], advance)
         note = "; it replaces a file with a wrong checksum" if replaces else ""
         print_safe(f"{path}: {format_size(file.size_bytes)}, checksum correct{note}", flush=True)
-    if search.folders[0].resolve() not in [
-        folder.resolve() for folder in DataRoot.resolve("").folders
-    ]:
-        print_safe(
-            f"training finds these files with data.root or $HPCTRAIN_DATA = {search.folders[0]}"
-        )
+    folder = search.folders[0]
+    if folder.resolve() not in [default.resolve() for default in DataRoot.resolve("").folders]:
+        print_safe(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
 
 
 def _resolve_dataset_name(name: str) -> str | None:

@@ -20,7 +20,7 @@ def diversity(
     checkpoint: Annotated[
         Path | None,
         typer.Option(
-            metavar="RUN|STEP", help="Run folder or checkpoint. Default: initial weights."
+            metavar="RUN|STEP", help="Run folder or checkpoint. Default: the initial weights."
         ),
     ] = None,
     set_: SetOption = None,
@@ -57,8 +57,9 @@ def diversity(
     if json_ is not None and not json_.parent.is_dir():
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
     run = None if checkpoint is None else find_parent_run(checkpoint)
+    overrides = set_ or []
     loaded = (
-        load_run_config(run, set_ or []) if run and not config else load_config(config, set_ or [])
+        load_run_config(run, overrides) if run and not config else load_config(config, overrides)
     )
 
     def measure_and_report(world: ProcessGroupInfo) -> None:

@@ -48,7 +48,7 @@ def topology(
     groups: Annotated[
         str,
         typer.Option(
-            metavar="node|numa|switch|world|size:N|nodes:N", help="How to group the ranks."
+            metavar="node|numa|switch|world|size:N|nodes:N", help="Grouping of the ranks."
         ),
     ] = "node",
     full: Annotated[bool, typer.Option("--full", help="Draw every node.")] = False,

@@ -45,7 +45,6 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
     else:
         print_safe(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
         for name, value in evaluation.results.items():
-            print_safe(
-                f"{name:<9} {format_metric(name, value) if name == 'accuracy' else f'{value:.6g}'}"
-            )
+            text = format_metric(name, value) if name == "accuracy" else f"{value:.6g}"
+            print_safe(f"{name:<9} {text}")
     raise typer.Exit(EXIT_COMPLETE)

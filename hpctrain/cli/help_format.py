@@ -18,11 +18,10 @@ class SectionedCommand(TyperCommand):
         """Write the arguments, the options under their headings, and then all other options."""
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": []}
         for param in self.get_params(ctx):
-            heading = "Arguments" if param.param_type_name == "argument" else "Options"
+            default = "Arguments" if param.param_type_name == "argument" else "Options"
+            heading = getattr(param, "rich_help_panel", "") or default
             if row := param.get_help_record(ctx):
-                sections.setdefault(getattr(param, "rich_help_panel", "") or heading, []).append(
-                    row
-                )
+                sections.setdefault(heading, []).append(row)
         options = sections.pop("Options")
         sections["Other options" if len(sections) > 1 else "Options"] = options
         _write_sections(formatter, sections)

@@ -44,7 +44,7 @@ from hpctrain.cli.submit import submit
 from hpctrain.cli.sweep import sweep
 from hpctrain.cli.verify import verify
 from hpctrain.cli.watch import watch
-from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError
+from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.transport.launcher_env import launch_from_environment
@@ -104,8 +104,7 @@ def train(
     config: ConfigArgument = None,
     set_: SetOption = None,
     out: Annotated[
-        Path | None,
-        typer.Option(help="Run folder. Default: the next free runs/NAME-001, -002, ..."),
+        Path | None, typer.Option(help="Run folder. Default: the next free runs/NAME-NNN.")
     ] = None,
     resume: Annotated[
         str,
@@ -158,10 +157,8 @@ def status(
     from hpctrain.runs import status_text
     from hpctrain.runs.run_listing import format_run_table
 
-    print_safe(
-        format_run_table(run)
-        or describe_run_or_pending_job(run, lambda: status_text.format_status(run))
-    )
+    table = format_run_table(run)
+    print_safe(table or describe_run_or_pending_job(run, lambda: status_text.format_status(run)))
 
 
 def stop(run: RunArgument) -> None:
@@ -198,7 +195,6 @@ def export(
     ] = None,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
-    from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.checkpoint import atomic_io, manifest
     from hpctrain.runs.hf_model_files import copy_pretrained_files, has_pretrained_files
     from hpctrain.runs.model_export import MODEL_FILE, export_model
@@ -208,12 +204,9 @@ def export(
     run_folder = checkpoint.path.parent.parent
     pretrained = has_pretrained_files(run_folder)
     if out is None:
-        is_run_folder = (
-            checkpoint.path != run
-        )  # a named checkpoint must not replace the run's final model
-        out = run_folder / (
-            MODEL_FILE if is_run_folder else f"model-{checkpoint.path.name}.safetensors"
-        )
+        # The export of a named checkpoint must not replace that of the run's final model.
+        step_file = f"model-{checkpoint.path.name}.safetensors"
+        out = run_folder / (MODEL_FILE if checkpoint.path != run else step_file)
     elif pretrained and out.suffix != ".safetensors":
         out /= MODEL_FILE
     as_folder = pretrained and out.name == MODEL_FILE
@@ -252,10 +245,8 @@ COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
 for _heading, _commands in COMMAND_SECTIONS.items():
     for _command in _commands:
         # Options that follow a user's script belong to that script.
-        _settings = {"allow_interspersed_args": _command not in (run, verify)}
-        app.command(cls=SectionedCommand, context_settings=_settings, rich_help_panel=_heading)(
-            _command
-        )
+        _ctx = {"allow_interspersed_args": _command not in (run, verify)}
+        app.command(cls=SectionedCommand, context_settings=_ctx, rich_help_panel=_heading)(_command)
 app.add_typer(site, name="site", rich_help_panel="Cluster setup")
 app.add_typer(container, name="container", rich_help_panel="Cluster setup")
 
@@ -298,9 +289,8 @@ def run_command_line(arguments: list[str]) -> int:
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
             limits = "255 bytes for a name and 4,095 for a path"
-            _report_startup_error(
-                rank, f"{str(error.filename)[:60]}...: is too long; the limits are {limits}"
-            )
+            path = str(error.filename)[:60]
+            _report_startup_error(rank, f"{path}...: is too long; the limits are {limits}")
             return EXIT_USAGE
         if not hasattr(error, "format_message"):
             raise

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
-from inspect import Parameter
+from inspect import Parameter, signature
 from pathlib import Path
 from typing import Annotated
 
@@ -29,26 +28,22 @@ _HEADINGS = {name: heading for heading, names in SUBMIT_SECTIONS.items() for nam
 
 def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
     """Decorate a typer command that takes `**options` so that it accepts every submit option."""
-    signature = inspect.signature(command, eval_str=True)
-    declared = [p for p in signature.parameters.values() if p.kind is not p.VAR_KEYWORD]
-    added = {
-        spec.name: _make_typer_parameter(spec, False) for spec in iter_option_specs(SubmitRequest)
-    }
-    added |= {
-        spec.name: _make_typer_parameter(spec, True) for spec in iter_option_specs(JobOptions)
-    }
+    original = signature(command, eval_str=True)
+    declared = [p for p in original.parameters.values() if p.kind is not p.VAR_KEYWORD]
+    specs = iter_option_specs(SubmitRequest, JobOptions)
+    added = {spec.name: _make_typer_parameter(spec) for spec in specs}
     ordered = [added[name] for name in {**_HEADINGS, **added}]
-    command.__signature__ = signature.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
+    command.__signature__ = original.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
     return command
 
 
-def _make_typer_parameter(spec: OptionSpec, has_site_default: bool) -> Parameter:
+def _make_typer_parameter(spec: OptionSpec) -> Parameter:
     """Convert an option's spec into a function parameter that typer understands.
 
     An option that a site profile can set defaults to None, so that the profile's value applies.
     """
     option, repeatable = spec.option, spec.value_type == Sequence[str]
-    text = option.help
+    text, has_site_default = option.help, hasattr(JobOptions, spec.name)
     if option.scheduler:
         text = f"{option.scheduler.upper()}: {text[:1].lower()}{text[1:]}"
     if has_site_default and spec.default:

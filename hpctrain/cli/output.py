@@ -27,8 +27,7 @@ def print_safe(
 
     Args:
         text: Its control characters are shown as symbols, and characters that the locale cannot
-            encode
-            as TOML escape sequences.
+            encode as TOML escape sequences.
         end: Appended to the text, as for `print`.
         flush: Flush the stream afterwards.
         file: The stream to write to; None: standard output.

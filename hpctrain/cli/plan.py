@@ -25,7 +25,10 @@ def plan(
     config: ConfigArgument = None,
     nodes: Annotated[str, _cluster(metavar="1,2,4,8", help="Node counts to compare.")] = "1,2,4,8",
     ranks_per_node: Annotated[
-        int | None, _cluster(min=1, max=MAX_PLANNED_RANKS, help="Default: as many as run here.")
+        int | None,
+        _cluster(
+            min=1, max=MAX_PLANNED_RANKS, help="Ranks per node. Default: as many as run here."
+        ),
     ] = None,
     link: Annotated[
         str, _cluster(metavar="25gbit,2us", help="Inter-node bandwidth, and latency if not TCP's.")
@@ -61,12 +64,7 @@ def plan(
         raise UsageError("give --link or --network, not both")
     given_network = parse_link(link) if link else read_doctor_report(network) if network else None
 
-    from hpctrain.analysis.plan.format_plan import (
-        TABLE_HEADER,
-        forecasts_to_json,
-        format_forecast_row,
-        format_recommendations,
-    )
+    from hpctrain.analysis.plan import format_plan
     from hpctrain.analysis.plan.planner import PlanRequest, iter_forecasts
     from hpctrain.transport.launcher_env import launch_from_environment
 
@@ -80,14 +78,14 @@ def plan(
         question = PlanRequest(counts, ranks_per_node or local_ranks, batches, noise)
         barrier = comm.barrier if comm else lambda: None
         results = []
-        log(TABLE_HEADER)
+        log(format_plan.TABLE_HEADER)
         for forecast in iter_forecasts(config, set_ or [], question, network_model, log, barrier):
             results.append(forecast)
-            log(format_forecast_row(forecast))
+            log(format_plan.format_forecast_row(forecast))
         if json_ and (comm is None or comm.rank == 0):
-            print_safe(forecasts_to_json(results))
+            print_safe(format_plan.forecasts_to_json(results))
         if results:
-            log("\n" + "\n".join(format_recommendations(results)))
+            log("\n" + "\n".join(format_plan.format_recommendations(results)))
 
     unmute_stderr()
     if launch_from_environment().family == "none":

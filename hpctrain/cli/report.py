@@ -19,8 +19,7 @@ def report(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A page (.html), or rows for a figure (.csv, .json). Default: report.html in the "
-            "first run.",
+            help="A page (.html) or rows (.csv, .json). Default: report.html in the first run.",
         ),
     ] = None,
     page: Annotated[bool, typer.Option("--page/--no-page", help="Write the HTML page.")] = True,

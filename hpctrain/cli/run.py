@@ -21,7 +21,7 @@ def run(
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Run folder, resumed if it exists. Default: that of `track`."),
+        typer.Option(help="Run folder to create or resume. Default: the one given to track()."),
     ] = None,
     walltime: Walltime = None,
     ddp: Annotated[

@@ -61,12 +61,7 @@ def new(
     elif not try_:
         raise UsageError(f"{path} is there already: edit it, test it (--try), or use another name")
     if try_:
-        options = {
-            "nodes": nodes,
-            "gpus_per_node": gpus_per_node,
-            "queue": queue,
-            "account": account,
-        }
+        options = dict(nodes=nodes, gpus_per_node=gpus_per_node, queue=queue, account=account)
         _test_site_profile(path, make_submit_request(options))
     print_safe(f"next: hpctrain submit my.toml --site {name} --dry-run")
 
@@ -81,9 +76,7 @@ def _test_site_profile(profile: Path, resources: SubmitRequest) -> None:
 
     job = submit_test_job(profile, resources)
     folder = job.script.parent
-    print_safe(
-        f"job {job.id} tests it; Ctrl-C leaves it running; its log is in {folder}/", flush=True
-    )
+    print_safe(f"job {job.id} tests it; Ctrl-C leaves it running; log in {folder}/", flush=True)
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:

@@ -18,8 +18,7 @@ def submit(
     context: typer.Context,
     config: ConfigArgument = None,
     dry_run: Annotated[
-        bool,
-        typer.Option("--dry-run", help="Only print the script; sbatch --test-only checks it."),
+        bool, typer.Option("--dry-run", help="Only print the script; sbatch --test-only checks it.")
     ] = False,
     **options: Any,
 ) -> None:
@@ -42,15 +41,15 @@ def submit(
         raise UsageError("give the program after --: hpctrain submit ... -- python train.py")
 
     argv = ("hpctrain", *(argument for argument in sys.argv[1:] if argument != "--dry-run"))
+    program = tuple(context.obj or ())
     profile, job = resolve_job(
-        make_submit_request(options, config=config, program=tuple(context.obj or ()), command=argv)
+        make_submit_request(options, config=config, program=program, command=argv)
     )
     scheduler = SCHEDULERS[profile.scheduler]
     if job.container and (note := launch.check_job_image(job, profile)):
         print_notice(note)
-    for note in filter(
-        None, (launch.format_remaining_budget(job), launch.single_core_warning(job))
-    ):
+    notes = (launch.format_remaining_budget(job), launch.single_core_warning(job))
+    for note in filter(None, notes):
         print_notice(note)
     if dry_run:
         text = launch.render_job_script(job, profile)

@@ -70,9 +70,8 @@ def _suggest_option(option: str, argv: Sequence[str], close_matches: Sequence[st
     """Suggest what to type instead of an unknown option; "" if there is no good guess."""
     is_submit = argv[0] == "submit"
     name = option.lstrip("-").replace("-", "_")
-    if hint := (_SCHEDULER_OPTION_HINTS if is_submit else {}).get(
-        option
-    ) or _COMMON_OPTION_HINTS.get(option):
+    hints = _COMMON_OPTION_HINTS | (_SCHEDULER_OPTION_HINTS if is_submit else {})
+    if hint := hints.get(option):
         return hint
     value = next(iter(argv[argv.index(option) + 1 :]), "...") if option in argv else "..."
     if name in LAUNCHER_KEYS or option in ("-n", "-np"):

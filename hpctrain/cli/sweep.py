@@ -41,9 +41,9 @@ def sweep(
     from hpctrain.config.resume_check import is_run_complete
     from hpctrain.config.toml_write import tree_to_toml
     from hpctrain.errors import UsageError
-    from hpctrain.launch import sweep as sweep_runner
     from hpctrain.launch.job_spec import parse_seeds, split_command_line
     from hpctrain.launch.submit import write_numbered_file
+    from hpctrain.launch.sweep import run_sweep
     from hpctrain.launch.sweep_grid import expand_grid
 
     variants = expand_grid(grid or [], parse_seeds(seeds))
@@ -55,10 +55,10 @@ def sweep(
     pairs = zip((variant.run_folder(out) for variant in variants), runs, strict=True)
     complete = [folder for folder, run in pairs if is_run_complete(folder, run)]
     config_text = tree_to_toml(merge_config_layers(config)[0])
-    code, folders = sweep_runner.run_sweep(
-        write_numbered_file(
-            f"{out}.job", "config.toml", lambda _: config_text
-        ),  # the file may change meanwhile
+    # All runs read a snapshot, because the user may edit the file during the sweep.
+    snapshot = write_numbered_file(f"{out}.job", "config.toml", lambda _: config_text)
+    code, folders = run_sweep(
+        snapshot,
         variants,
         out,
         launcher=split_command_line("--launch", launch),
@@ -67,8 +67,7 @@ def sweep(
         log=lambda line: print_safe(line, flush=True),
     )
     if folders:
-        print_safe(
-            f"\n{format_text_table(*build_comparison_table([load_history(folder) for folder in folders]))}"
-        )
+        histories = [load_history(folder) for folder in folders]
+        print_safe(f"\n{format_text_table(*build_comparison_table(histories))}")
         print_safe(f"\nnext: hpctrain report {shlex.join(map(str, folders))}")
     raise typer.Exit(code)

@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 
 def verify(
     program: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="PROGRAM", help="A Python script and its arguments."),
+        list[str] | None, typer.Argument(metavar="PROGRAM", help="Python script and arguments.")
     ] = None,
     ranks: Annotated[
         int,
@@ -51,9 +50,8 @@ def verify(
 
     if launch_from_environment().family != "none":
         raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")
-    report = run(
-        program or [], ranks, steps, parse_duration_option("--limit", limit), shlex.split(again)
-    )
+    limit_s = parse_duration_option("--limit", limit)
+    report = run(program or [], ranks, steps, limit_s, shlex.split(again))
     print_safe(report.to_json()) if json_ else _print_report(report)
     raise typer.Exit(report.exit_code)
 

@@ -31,9 +31,8 @@ def watch(
     clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
     previous = ""
     while True:
-        text, active = render_watch_screen(
-            run, width=max(10, min(60, shutil.get_terminal_size().columns - 30))
-        )
+        width = max(10, min(60, shutil.get_terminal_size().columns - 30))
+        text, active = render_watch_screen(run, width=width)
         if clear or text != previous:
             print(clear, end="")
             print_safe(text, flush=True)

@@ -47,7 +47,7 @@ def find_image_source(checkout: Path | None = None) -> ImageSource:
             "pyproject.toml. Without --source the image gets the hpctrain that is installed."
         )
     raise UsageError(
-        f"the installation in {_PACKAGE_DIR} lacks its definition files. Install hpctrain again with "
+        f"the installation in {_PACKAGE_DIR} lacks its definition files. Reinstall hpctrain with "
         "pip, or name a checkout with --source DIR."
     )
 

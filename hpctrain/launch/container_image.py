@@ -15,7 +15,7 @@ from hpctrain.runs.schedulers.base import MpiFamily
 
 MPI_FAMILY_NAMES: dict[MpiFamily, str] = {"openmpi": "Open MPI", "mpich": "MPICH"}
 
-_COMMAND_TIMEOUT_S = 60.0
+_TIMEOUT_S = 60.0
 """Timeout for a short query to an external program, such as `mpirun --version`."""
 
 LOAD_APPTAINER_HINT = (
@@ -56,9 +56,8 @@ def format_image_labels(image_labels: dict[str, str]) -> str:
     Local, pure.
     """
     rows = [(title, image_labels.get(name, "(no label)")) for title, name in _SUMMARY_LABELS]
-    rows.append(
-        ("starts under", _COMPATIBLE_LAUNCHERS.get(image_labels.get(LABEL_MPI, ""), "(unknown)"))
-    )
+    family = image_labels.get(LABEL_MPI, "")
+    rows.append(("starts under", _COMPATIBLE_LAUNCHERS.get(family, "(unknown)")))
     return "\n".join(f"{title:<13} {value}" for title, value in rows)
 
 
@@ -74,14 +73,10 @@ def run_command(command: Sequence[str], remedy: str) -> subprocess.CompletedProc
     """
     try:
         return subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=_COMMAND_TIMEOUT_S,
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_TIMEOUT_S
         )
     except subprocess.TimeoutExpired:
-        reason = f"has not answered `{' '.join(command)}` for {_COMMAND_TIMEOUT_S:.0f} s"
+        reason = f"has not answered `{' '.join(command)}` for {_TIMEOUT_S:.0f} s"
     except OSError as error:
         reason = f"cannot be started ({error.strerror})"
     raise BackendError(f"{command[0]} {reason}: {remedy}.")
@@ -140,10 +135,10 @@ def check_image_mpi(image: Path, family: MpiFamily, program: str = "apptainer") 
     if actual != family:
         raise BackendError(
             f"{image} holds the MPI family {actual!r} (label {LABEL_MPI}), the launcher is of "
-            f"{MPI_FAMILY_NAMES[family]} ({family!r}). Together they start N jobs of one rank each, or end "
-            "in MPI_Init, instead of one job of N ranks. Use an image of the launcher's family "
-            f"(hpctrain container build --mpi {family} OUT.sif), or start with a launcher of the "
-            f"image's family ({'mpirun' if actual == 'openmpi' else 'mpiexec'} of {actual})."
+            f"{MPI_FAMILY_NAMES[family]} ({family!r}). Together they start N jobs of one rank "
+            "each, or end in MPI_Init, instead of one job of N ranks. Use an image of the "
+            f"launcher's family (hpctrain container build --mpi {family} OUT.sif), or a launcher "
+            f"of the image's family ({'mpirun' if actual == 'openmpi' else 'mpiexec'} of {actual})."
         )
     return None
 

@@ -88,18 +88,14 @@ def render_container_launch(job: Job, site: Site, find_preemptible: Sequence[str
         lines.append("preemptible=")
     lines.append(f"launch+=({shell_join(program)})")
     if site.sharens and site.container == "apptainer":
-        sharens_probe = (
-            f'{shell_join([*program, "--sharens", *site.container_flags])} "$image" true'
-        )
+        probe = f'{shell_join([*program, "--sharens", *site.container_flags])} "$image" true'
         lines += [
             "# Share one user namespace among the ranks of a node, if Apptainer supports it.",
-            f'[ -z "$preemptible" ] && {sharens_probe} &>/dev/null && launch+=(--sharens)',
+            f'[ -z "$preemptible" ] && {probe} &>/dev/null && launch+=(--sharens)',
         ]
     if job.gpus_per_node:
-        lines += [
-            "[ ! -e /dev/nvidiactl ] || launch+=(--nv)",
-            "[ ! -e /dev/kfd ] || launch+=(--rocm)",
-        ]
+        lines.append("[ ! -e /dev/nvidiactl ] || launch+=(--nv)")
+        lines.append("[ ! -e /dev/kfd ] || launch+=(--rocm)")
     if job.stages_data:
         lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
     return [*lines, f'launch+=({shell_join(options)}{" " if options else ""}"$image")']

@@ -6,6 +6,7 @@ It detects the launcher's MPI family and finds the folders that have to be bind-
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -16,18 +17,11 @@ from hpctrain.launch.container_image import MPI_FAMILY_NAMES, run_command
 from hpctrain.runs.schedulers.base import MpiFamily
 from hpctrain.runs.schedulers.slurm import detect_pmi_plugin
 
-_VERSION_SIGNATURES: tuple[tuple[str, MpiFamily], ...] = (
-    ("open mpi", "openmpi"),
-    ("openrte", "openmpi"),
-    ("prrte", "openmpi"),
-    ("hydra", "mpich"),
-    ("mpich", "mpich"),
-    ("intel(r) mpi", "mpich"),
-    ("mvapich", "mpich"),
-    ("pals", "mpich"),
-    ("parastation", "mpich"),
-)
-"""Lower-case substrings of `LAUNCHER --version`, and the MPI family that each identifies."""
+_VERSION_SIGNATURES: dict[MpiFamily, str] = {
+    "openmpi": r"open mpi|openrte|prrte",
+    "mpich": r"hydra|mpich|intel\(r\) mpi|mvapich|pals|parastation",
+}
+"""For each MPI family, a pattern that identifies it in the lower-cased `LAUNCHER --version`."""
 
 DEFAULT_BINDS = ("/tmp", "/var/tmp")
 """Folders that Apptainer bind-mounts by default, in addition to $HOME."""
@@ -46,9 +40,8 @@ def detect_mpi_family(launcher: str) -> MpiFamily | None:
     remedy = 'load the site\'s MPI module, or name another launcher (--launcher "mpiexec -n 4")'
     result = run_command([launcher, "--version"], remedy)
     version_text = (result.stdout + result.stderr).lower()
-    return next(
-        (family for signature, family in _VERSION_SIGNATURES if signature in version_text), None
-    )
+    signatures = _VERSION_SIGNATURES.items()
+    return next((family for family, regex in signatures if re.search(regex, version_text)), None)
 
 
 def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily | None]:
@@ -71,8 +64,9 @@ def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily
     mpi_plugin = detect_pmi_plugin(mpi)
     if mpi_plugin is None:
         raise BackendError(
-            f"neither mpirun nor mpiexec is on PATH, and this srun starts no {MPI_FAMILY_NAMES[mpi]} (srun "
-            "--mpi=list): load the site's MPI module, or take an image of the other family"
+            "neither mpirun nor mpiexec is on PATH, and this srun starts no "
+            f"{MPI_FAMILY_NAMES[mpi]} (srun --mpi=list): load the site's MPI module, or take an "
+            "image of the other family"
         )
     return ["srun", *([f"--mpi={mpi_plugin}"] if mpi_plugin else []), "-n", str(ranks)], mpi
 
@@ -142,9 +136,8 @@ def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[s
         return
     base = tree.get("base")
     if isinstance(base, str) and config.resolve() not in visited:
-        yield from _paths_in_config(
-            config.parent / Path(base).expanduser(), (*visited, config.resolve())
-        )
+        base_file = config.parent / Path(base).expanduser()
+        yield from _paths_in_config(base_file, (*visited, config.resolve()))
     data, model, batch = (
         section if isinstance(section := tree.get(name), dict) else {}
         for name in ("data", "model", "batch")

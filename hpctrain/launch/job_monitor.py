@@ -79,31 +79,26 @@ def stop_run(run: Path) -> str:
 
     Raises:
         UsageError: There is nothing to stop, or a pending job may or may not belong to this run;
-            the
-            message then gives the command that cancels it.
+            the message then gives the command that cancels it.
     """
     (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
-    cancelled_ids = []
+    cancelled = []
     if scheduler and name:
         jobs = [job for job in scheduler.list_pending_jobs(name, cluster) if job.targets_run(run)]
-        outputs = (try_query(*scheduler.cancel_command(job.id, job.cluster)) for job in jobs)
-        cancelled_ids = [
-            job.id for job, messages in zip(jobs, outputs, strict=True) if messages is not None
-        ]
-    messages = [
-        f"{run}: its job {job_id} waited in the queue and is cancelled" for job_id in cancelled_ids
-    ]
+        for job in jobs:
+            if try_query(*scheduler.cancel_command(job.id, job.cluster)) is not None:
+                cancelled.append(job.id)
+    messages = [f"{run}: its job {id_} waited in the queue and is cancelled" for id_ in cancelled]
     status = read_status(run)
-    if cancelled_ids and (not status or status.job_id in cancelled_ids):
+    if cancelled and (not status or status.job_id in cancelled):
         return "\n".join(messages)
     try:
         return "\n".join([*messages, status_text.request_stop(run)])
     except UsageError as error:
         if messages:
             return "\n".join(messages)
-        queue_state = (
-            None if status and status.state == "complete" else _query_queue_state(run, status)
-        )
+        complete = status and status.state == "complete"
+        queue_state = None if complete else _query_queue_state(run, status)
         if not queue_state or not scheduler:
             raise
         cancel = " ".join(scheduler.cancel_command(queue_state.split()[0], cluster))

@@ -14,18 +14,9 @@ from hpctrain.config.loader import load_config, merge_config_layers
 from hpctrain.config.resume_check import find_run_config, is_run_complete
 from hpctrain.config.toml_write import tree_to_toml
 from hpctrain.errors import UsageError
+from hpctrain.launch import job_spec
 from hpctrain.launch.hybrid_container_mpi import find_bind_folders
-from hpctrain.launch.job_spec import (
-    JOB_NAME_PATTERN,
-    HpctrainExecutable,
-    Job,
-    find_hpctrain_executable,
-    parse_environment,
-    parse_gpus,
-    parse_memory,
-    parse_seeds,
-    parse_time_limit,
-)
+from hpctrain.launch.job_spec import HpctrainExecutable, Job, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
 from hpctrain.launch.site_profile import Site, find_site_profiles, load_site
 from hpctrain.launch.submit import numbered_path
@@ -54,7 +45,7 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
     if request.ddp and not request.program:
         raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
     site_name, site = _resolve_site(request)
-    seeds = parse_seeds(request.seeds)
+    seeds = job_spec.parse_seeds(request.seeds)
     runs = expand_grid(request.grid, seeds)
     name = request.name or _job_name_from_out(request.out)
     if not name:
@@ -73,9 +64,9 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         if budget := loaded.run.train.budget:
             budgets[str(run.run_folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
-    variables = parse_environment(request.env)
-    container = request.container
-    gpu_kind, gpus_per_node = parse_gpus(request.gpus_per_node)
+    variables = job_spec.parse_environment(request.env)
+    container, rank_env = request.container, site.environment | variables
+    gpu_kind, gpus_per_node = job_spec.parse_gpus(request.gpus_per_node)
     folder = f"runs/{name}.job"
     memory = request.mem
     if memory is None:
@@ -87,7 +78,7 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         out=str(out),
         folder=folder,
         script=numbered_path(folder, "job.sh", 1),
-        limit_s=parse_time_limit(request.time),
+        limit_s=job_spec.parse_time_limit(request.time),
         after_stop=_resolve_after_stop(request.after_stop, site),
         config=numbered_path(folder, "config.toml", 1) if request.config else "",
         config_text=tree_to_toml(merge_config_layers(request.config)[0]) if request.config else "",
@@ -98,11 +89,9 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         ranks_per_node=request.ranks_per_node or max(gpus_per_node, 1),
         gpus_per_node=gpus_per_node,
         gpu_kind=gpu_kind or (site.gpu_kind if gpus_per_node else ""),
-        memory=parse_memory(memory) if memory else "",
+        memory=job_spec.parse_memory(memory) if memory else "",
         container=container,
-        binds=_find_container_binds(request, runs, out, site.environment | variables)
-        if container
-        else (),
+        binds=_find_container_binds(request, runs, out, rank_env) if container else (),
         stages_data=staged,
         environment=variables,
         directives=tuple(request.directive),
@@ -113,10 +102,8 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         site=site_name,
         submit_argv=request.command,
     )
-    environment = {**os.environ, **site.environment, **variables}
-    warnings = (
-        text for run in configs.values() for text in find_job_warnings(run, job, environment)
-    )
+    env = {**os.environ, **rank_env}
+    warnings = (text for run in configs.values() for text in find_job_warnings(run, job, env))
     return site, replace(job, warnings=tuple(dict.fromkeys(warnings)))
 
 
@@ -175,4 +162,4 @@ def _find_container_binds(
 
 def _job_name_from_out(out: Path | None) -> str | None:
     """Return the last component of --out if it is a valid job name, else None."""
-    return out.name if out and re.fullmatch(JOB_NAME_PATTERN, out.name) else None
+    return out.name if out and re.fullmatch(job_spec.JOB_NAME_PATTERN, out.name) else None

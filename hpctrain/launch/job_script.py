@@ -10,16 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from hpctrain.errors import (
-    EXIT_BACKEND,
-    EXIT_CANNOT_WRITE,
-    EXIT_CONFIG,
-    EXIT_DATA,
-    EXIT_INTERNAL,
-    EXIT_PROCESS_LOST,
-    EXIT_STOPPED,
-    EXIT_USAGE,
-)
+from hpctrain import errors
 from hpctrain.launch.container_script import render_container_launch
 from hpctrain.launch.job_spec import Job, path_argument, shell_quote
 from hpctrain.launch.launcher_args import (
@@ -33,14 +24,16 @@ from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
 _PERMANENT_EXIT_CODES = (
-    EXIT_USAGE,
-    EXIT_DATA,
-    EXIT_BACKEND,
-    EXIT_INTERNAL,
-    EXIT_CANNOT_WRITE,
-    EXIT_CONFIG,
+    errors.EXIT_USAGE,
+    errors.EXIT_DATA,
+    errors.EXIT_BACKEND,
+    errors.EXIT_INTERNAL,
+    errors.EXIT_CANNOT_WRITE,
+    errors.EXIT_CONFIG,
+    126,
+    127,
 )
-_SHELL_EXIT_CODES = (126, 127)
+"""Exit codes that a retry would only repeat. The last two are the shell's: no such command."""
 
 
 @dataclass(frozen=True)
@@ -107,9 +100,8 @@ def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> st
 
 def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
     """Return the script's opening comment: what it trains, and how to submit and stop it."""
-    subject = (
-        f"`{shell_join(job.user_argv)}`" if job.user_argv else shell_quote(job.config or job.out)
-    )
+    argv = job.user_argv
+    subject = f"`{shell_join(argv)}`" if argv else shell_quote(job.config or job.out)
     seeds = f", one task for each of {len(job.seeds)} seeds" if len(job.seeds) > 1 else ""
     seeds = f", one task for each of {len(job.grid)} settings" if job.grid else seeds
     profile = f" ({site.title})" if site.title else ""
@@ -140,13 +132,9 @@ def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str
             f"max_failures={job.max_failures}  # limit on retries without a new checkpoint",
         ]
     if job.after_stop == "chain":
-        lines.append(
-            f"script={shell_quote(job.script)}  # to resubmit; update it if you move this file"
-        )
-    out, failures = (
-        shell_quote(path_argument(job.out)),
-        shell_quote(f"{job.script.removesuffix('.sh')}.failures"),
-    )
+        lines.append(f"script={shell_quote(job.script)}  # to resubmit; update it if you move it")
+    out = shell_quote(path_argument(job.out))
+    failures = shell_quote(f"{job.script.removesuffix('.sh')}.failures")
     if job.seeds:
         if job.is_array:
             lines.append(f"seeds=({' '.join(map(str, job.seeds))})")
@@ -166,8 +154,8 @@ def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str
 def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
     """Return lines that set `variant` and `settings` to this array task's grid point."""
     assignments = [
-        f"variant={shell_quote(point.name)} settings=({shell_join(point.overrides)})"
-        for point in job.grid
+        f"variant={shell_quote(run.name)} settings=({shell_join(run.overrides)})"
+        for run in job.grid
     ]
     if len(assignments) == 1:
         return assignments
@@ -179,18 +167,14 @@ def _render_env_setup(job: Job, site: Site) -> list[str]:
     """Return lines that load modules, put hpctrain on PATH and export the user's variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
     lines += render_site_setup(job, site)
-    if not job.container and job.executable.path:
-        lines.append(
-            f'export PATH={shell_quote(job.executable.path)}:"$PATH"  # the submitting hpctrain'
-        )
-    if not job.container and job.executable.python_path:
-        lines.append(
-            f"export PYTHONPATH={shell_quote(job.executable.python_path)}"
-            '"${PYTHONPATH:+:$PYTHONPATH}"  # hpctrain runs from its source folder'
-        )
-    lines += [
-        f"export {name}={shell_quote(value)}" for name, value in rank_environment(job, site).items()
-    ]
+    path, python_path = job.executable.path, job.executable.python_path
+    if path and not job.container:
+        lines.append(f'export PATH={shell_quote(path)}:"$PATH"  # the submitting hpctrain')
+    if python_path and not job.container:
+        search_path = shell_quote(python_path) + '"${PYTHONPATH:+:$PYTHONPATH}"'
+        lines.append(f"export PYTHONPATH={search_path}  # hpctrain runs from its source folder")
+    env = rank_environment(job, site)
+    lines += [f"export {name}={shell_quote(value)}" for name, value in env.items()]
     return [*lines, "set -u"]
 
 
@@ -221,7 +205,7 @@ def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) ->
         f"for program in {shell_join([site.launcher, program])}; do",
         '    if ! command -v "$program" >/dev/null; then',
         '        echo "job $job: no $program on PATH after the setup" >&2',
-        f"        exit {EXIT_BACKEND}",
+        f"        exit {errors.EXIT_BACKEND}",
         "    fi",
         "done",
         *snippets.launch,
@@ -230,12 +214,8 @@ def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) ->
         *(["train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun"] if job.ddp else ()),
     ]
     if job.user_argv:
-        return [
-            *lines,
-            'train+=(--out="$out")',
-            *snippets.walltime,
-            f"train+=(-- {shell_join(job.user_argv)})",
-        ]
+        program = f"train+=(-- {shell_join(job.user_argv)})"
+        return [*lines, 'train+=(--out="$out")', *snippets.walltime, program]
     if job.config:
         lines.append(f"train+=({shell_quote(path_argument(job.config))})")
     lines += [f"train+=(--set={shell_quote(text)})" for text in job.overrides]
@@ -265,8 +245,9 @@ def _render_run_and_wait(site: Site) -> list[str]:
         '    until [ "$overdue" -ge 30 ]; do',
         "        sleep 3",
         '        case "$(status_field exit_code)" in',
-        f"            {EXIT_PROCESS_LOST}) overdue=$((overdue + 10)) ;;",
-        f"            {EXIT_STOPPED}) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
+        f"            {errors.EXIT_PROCESS_LOST}) overdue=$((overdue + 10)) ;;",
+        f"            {errors.EXIT_STOPPED}) "
+        "overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
         "        esac",
         "    done",
         '    kill -KILL "$launcher_pid"',
@@ -288,9 +269,8 @@ def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[st
     # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
     # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
     killed = '[ "$rc" -gt 128 ]'
-    if not (
-        uses_open_mpi_mpirun(site) or (site.launcher == "srun" and site.srun_mpi.startswith("pmix"))
-    ):
+    srun_with_pmix = site.launcher == "srun" and site.srun_mpi.startswith("pmix")
+    if not (uses_open_mpi_mpirun(site) or srun_with_pmix):
         killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
     return [
         "# Prefer the exit code in status.json to the launcher's. Some launchers hide the code",
@@ -299,7 +279,7 @@ def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[st
         "    code=$(status_field exit_code)",
         '    if [ "$code" = null ]; then  # killed before it wrote an exit code',
         '        [ "$rc" -ne 0 ] || rc=1',
-        f'    elif [ "$code" = {EXIT_INTERNAL} ] && {killed}; then',
+        f'    elif [ "$code" = {errors.EXIT_INTERNAL} ] && {killed}; then',
         '        echo "job $job: a rank was killed ($rc), and another one then failed with $code"',
         '    elif [ "$code" != "$rc" ]; then',
         '        echo "job $job: the launcher ended with $rc, the run with $code"',
@@ -315,14 +295,14 @@ def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
     if job.after_stop == "exit":
         return [
             '[ -z "$cancelled" ] || echo "job $job: received SIGTERM"',
-            f'exit "$rc"  # {EXIT_STOPPED}: stopped early; submit this script again to resume',
+            f'exit "$rc"  # {errors.EXIT_STOPPED}: stopped early; submit it again to resume',
         ]
-    permanent = " | ".join(map(str, (*_PERMANENT_EXIT_CODES, *_SHELL_EXIT_CODES)))
+    permanent = " | ".join(map(str, _PERMANENT_EXIT_CODES))
     restart = [f"    {line}" for line in snippets.restart_in_place]
     return [
         *snippets.detect_time_limit,
         'if [ -n "$cancelled" ]; then',
-        f'    echo "job $job: received SIGTERM. Unless it was requeued ({snippets.queue_command} $job),"',
+        f'    echo "job $job: received SIGTERM. Unless requeued ({snippets.queue_command} $job),"',
         '    echo "job $job: submit the script again to resume"',
         '    exit "$rc"',
         "fi",
@@ -342,7 +322,7 @@ def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
         '        rm -f "$failure_file"',
         "        exit 0",
         "        ;;",
-        f"    {EXIT_STOPPED}) # stopped early with a good checkpoint",
+        f"    {errors.EXIT_STOPPED}) # stopped early with a good checkpoint",
         '        rm -f "$failure_file"',
         f'        if [ -e "$out/STOP" ]{snippets.stop_file_condition}; then',
         '            echo "job $job: ended by hpctrain stop; submit the script again to resume"',

@@ -102,12 +102,8 @@ class Job(JobOptions):
 
     def __post_init__(self) -> None:
         """Validate all fields once, so that the script generators can rely on them."""
-        _check_pattern(
-            "--name",
-            self.name,
-            JOB_NAME_PATTERN,
-            "a letter, then up to 63 letters, digits, '.', '_', '-'",
-        )
+        allowed = "a letter, then up to 63 letters, digits, '.', '_', '-'"
+        _check_pattern("--name", self.name, JOB_NAME_PATTERN, allowed)
         self.check_options()
         check_count("--gpus-per-node", self.gpus_per_node, 0)
         check_count("--ranks-per-node", self.ranks_per_node, 1)
@@ -117,11 +113,10 @@ class Job(JobOptions):
             raise UsageError(
                 f"--time {self.limit_s} s: must be between 1 minute and {MAX_TIME_DAYS} days"
             )
-        if self.signal_lead_s and not 1 <= self.signal_lead_s <= min(
-            self.limit_s - 1, MAX_SIGNAL_LEAD_S
-        ):
+        lead_s = self.signal_lead_s
+        if lead_s and not 1 <= lead_s <= min(self.limit_s - 1, MAX_SIGNAL_LEAD_S):
             raise UsageError(
-                f"--signal-lead {self.signal_lead_s} s: must be shorter than --time ({self.limit_s} s) "
+                f"--signal-lead {lead_s} s: must be shorter than --time ({self.limit_s} s) "
                 f"and at most {MAX_SIGNAL_LEAD_S:,} s"
             )
         for text in self.directives:
@@ -131,12 +126,8 @@ class Job(JobOptions):
                     '--directive="--constraint=a100"'
                 )
         for key in self.environment:
-            _check_pattern(
-                "--env",
-                key,
-                ENV_NAME_PATTERN,
-                "a name of letters, digits and _, before the first =",
-            )
+            allowed = "a name of letters, digits and _, before the first ="
+            _check_pattern("--env", key, ENV_NAME_PATTERN, allowed)
             if key in _RESERVED_ENV_VARS:
                 raise UsageError(f"--env {key}: the scheduler and hpctrain set this one themselves")
         texts = (self.config, self.out, self.container, *self.overrides, *self.user_argv)
@@ -146,11 +137,9 @@ class Job(JobOptions):
             raise UsageError("an empty path: give a folder")
         if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > MAX_RUNS:
             raise UsageError(f"--seeds: each seed once, and at most {MAX_RUNS}")
-        seed_overrides = [
-            text for text in self.overrides if text.partition("=")[0].strip() == "seed"
-        ]
-        if self.seeds and seed_overrides:
-            raise UsageError(f"--seeds and --set {seed_overrides[0]}: give one of the two")
+        seed_sets = [text for text in self.overrides if text.partition("=")[0].strip() == "seed"]
+        if self.seeds and seed_sets:
+            raise UsageError(f"--seeds and --set {seed_sets[0]}: give one of the two")
 
     @property
     def is_array(self) -> bool:

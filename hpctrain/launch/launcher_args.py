@@ -8,12 +8,6 @@ from hpctrain.launch.job_spec import Job, shell_quote
 from hpctrain.launch.mpirun_session_dir import render_mpirun_wrapper
 from hpctrain.launch.site_profile import Site
 
-MPIRUN_LINES = (
-    "# Use the absolute path: Open MPI derives its daemon's path on ssh-reached nodes from it.",
-    'launch=("$(command -v mpirun)" -n "$ranks")',
-)
-"""Script lines that initialise the bash array `launch` with mpirun."""
-
 
 def render_mpirun_command(
     job: Job, site: Site, job_vars: tuple[str, ...], host_lines: list[str], *, remote_shell: bool
@@ -27,23 +21,16 @@ def render_mpirun_command(
         host_lines: Lines that add a host file, if mpirun cannot get the nodes from the scheduler.
         remote_shell: True if mpirun may reach other nodes by ssh.
     """
-    if site.mpi == "mpich":
-        return [
-            *MPIRUN_LINES,
-            *host_lines,
-            *render_launcher_flags(job, site, '-ppn "$ranks_per_node"'),
-        ]
-    placement = render_launcher_flags(
-        job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none'
-    )
-    wrapper = render_mpirun_wrapper(job, remote_shell=remote_shell)
-    return [
-        *MPIRUN_LINES,
+    lines = [
+        "# Use the absolute path: Open MPI derives its daemon's path on ssh-reached nodes from it.",
+        'launch=("$(command -v mpirun)" -n "$ranks")',
         *host_lines,
-        *placement,
-        *render_env_forwarding(job, site, job_vars),
-        *wrapper,
     ]
+    if site.mpi == "mpich":
+        return lines + render_launcher_flags(job, site, '-ppn "$ranks_per_node"')
+    lines += render_launcher_flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
+    lines += render_env_forwarding(job, site, job_vars)
+    return lines + render_mpirun_wrapper(job, remote_shell=remote_shell)
 
 
 def render_launcher_flags(job: Job, site: Site, default: str) -> list[str]:

@@ -103,10 +103,7 @@ def session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict
     directory is reused by later launches. On other nodes Open MPI's daemon creates one of the same
     name.
     """
-    mpirun = next(
-        (shutil.which(argument) for argument in launcher if Path(argument).name in _MPIRUN_NAMES),
-        None,
-    )
+    mpirun = next((shutil.which(arg) for arg in launcher if Path(arg).name in _MPIRUN_NAMES), None)
     if mpirun is None:
         return {}
     files = find_mca_param_files(environ, Path(mpirun))

@@ -45,6 +45,7 @@ def render_pbs_script(job: Job, site: Site) -> str:
         )
     if job.survives_node_failure:
         raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
+    launcher = _render_pals_command if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
     snippets = SchedulerSnippets(
         submit_command="qsub",
         directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
@@ -62,11 +63,7 @@ def render_pbs_script(job: Job, site: Site) -> str:
         launch=[
             'nodes=$(sort -u "$PBS_NODEFILE" | wc -l)',
             "ranks=$((nodes * ranks_per_node))",
-            *(
-                _render_pals_command(job, site)
-                if site.launcher == "mpiexec"
-                else _render_mpirun_with_hostfile(job, site)
-            ),
+            *launcher(job, site),
         ],
         walltime=('train+=(--walltime="$((limit_s - SECONDS))")',),
         queue_command="qstat",

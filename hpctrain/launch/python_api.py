@@ -13,16 +13,10 @@ from typing import Any, Literal
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.launch import job_monitor
+from hpctrain.launch import job_monitor, submit_options
 from hpctrain.launch import submit as launch
 from hpctrain.launch.job_request import resolve_job
-from hpctrain.launch.submit_options import (
-    JobOptions,
-    SubmitRequest,
-    iter_option_specs,
-    make_submit_request,
-    resolve_aliases,
-)
+from hpctrain.launch.submit_options import JobOptions, SubmitRequest, iter_option_specs
 from hpctrain.runs import status_text
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.runs.status import RunStatus, read_status
@@ -94,9 +88,7 @@ class SubmittedJob:
     def log(self) -> str:
         """The output of the run's most recent batch job."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
-        logs = [
-            path for path in files if path.suffix not in _NON_LOG_SUFFIXES and path.name[0] != "."
-        ]
+        logs = [log for log in files if log.suffix not in _NON_LOG_SUFFIXES and log.name[0] != "."]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 
@@ -125,13 +117,13 @@ def submit(
         config: A TOML file, a dictionary of configuration sections, or None for the built-in run.
         command: A training script to run instead of a configuration, as ["python", "train.py"].
         options: The command-line options, with _ for -: scheduler="slurm", nodes=4, time="4h",
-            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `lower_bound_mark` is an alias of
+            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `at_least` is an alias of
             `min_nodes`.
 
     Raises:
         HpctrainError: With the command line's message; `error.exit_code` is its exit code.
     """
-    options = _validate_options(resolve_aliases(options))
+    options = _validate_options(submit_options.resolve_aliases(options))
     if isinstance(command, str):
         raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
     if isinstance(config, Mapping):
@@ -141,7 +133,7 @@ def submit(
         for name, value in options.items()
         for item in (value if isinstance(value, (list, tuple)) else [value])
     ]
-    submit_request = make_submit_request(
+    submit_request = submit_options.make_submit_request(
         options,
         config=None if config is None else Path(config),
         program=tuple(command),
@@ -162,18 +154,16 @@ def submit(
 
 def _validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Check the keyword arguments of `submit`, drop the None values, and convert types."""
-    option_types = {
-        spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobOptions)
-    }
-    if unknown := [name for name in options if name not in option_types]:
-        raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(option_types)}")
+    types = {spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobOptions)}
+    if unknown := [name for name in options if name not in types]:
+        raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(types)}")
     if options.get("seeds") or options.get("grid"):
         raise UsageError(
             'submit(seeds=..., grid=...): call it once per run, with set=["seed=1"] and a name'
         )
     validated = {name: value for name, value in options.items() if value is not None}
     for name, value in validated.items():
-        kind = option_types[name]
+        kind = types[name]
         if kind == Sequence[str] and isinstance(value, str):
             raise UsageError(f"submit({name}={value!r}): a list of texts, such as [{value!r}]")
         if kind is int and not isinstance(value, int):

@@ -133,10 +133,10 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
         return _read_profile(Path(name_or_path))
     paths = find_site_profiles(environment)
     if name_or_path not in paths:
+        hint = format_suggestion(name_or_path, sorted(paths))
         raise ConfigError(
-            f"--site {name_or_path}: no such profile{format_suggestion(name_or_path, sorted(paths))}. Give "
-            "one of these, the path of a .toml file, or put NAME.toml into $HPCTRAIN_SITES or "
-            "~/.config/hpctrain/sites"
+            f"--site {name_or_path}: no such profile{hint}. Give one of these, the path of a .toml "
+            "file, or put NAME.toml into $HPCTRAIN_SITES or ~/.config/hpctrain/sites"
         )
     return _read_profile(paths[name_or_path])
 

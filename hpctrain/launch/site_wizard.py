@@ -95,9 +95,7 @@ def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -
         )
     modules = list(filter(None, environment.get("LOADEDMODULES", "").split(":")))
     family, is_intel = _detect_loaded_mpi(modules)
-    scheduler_name = next(
-        scheduler_name for scheduler_name, module in SCHEDULERS.items() if module is scheduler
-    )
+    scheduler_name = next(key for key, known in SCHEDULERS.items() if known is scheduler)
     keys: dict[str, object] = {"title": name, "scheduler": scheduler_name}
     if is_intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
         keys |= {"launcher": "mpirun", "mpi": "mpich"}
@@ -118,9 +116,8 @@ def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -
         lines.append("# No module was loaded. Load those that you need and run the command again.")
     if is_intel:
         lines += ["", "[environment]", 'MPI4PY_MPIABI = "mpich"  # Intel MPI is of this family']
-    return (
-        "\n".join([*lines, "", *(f"# {escape_controls(row)}".rstrip() for row in comments)]) + "\n"
-    )
+    lines += ["", *(f"# {escape_controls(row)}".rstrip() for row in comments)]
+    return "\n".join(lines) + "\n"
 
 
 def _detect_loaded_mpi(modules: list[str]) -> tuple[MpiFamily | None, bool]:

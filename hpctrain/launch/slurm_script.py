@@ -36,6 +36,7 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.units import format_hms
 
 _FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
+_COUNT_RANKS = "ranks=$((SLURM_JOB_NUM_NODES * ranks_per_node))"
 _SELECT_NODES_LINES = (
     'mapfile -t all_nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")',
     'read -ra healthy <<<"${HPCTRAIN_WELL:-${all_nodes[*]}}"',
@@ -95,6 +96,8 @@ def render_slurm_script(job: Job, site: Site) -> str:
     )
     task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_array else ""
     job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_array else "$SLURM_JOB_ID"
+    count_ranks = _SELECT_NODES_LINES if elastic else [_COUNT_RANKS]
+    launcher = _render_srun_command if site.launcher == "srun" else _render_mpirun_command
     snippets = SchedulerSnippets(
         submit_command="sbatch",
         directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
@@ -116,18 +119,7 @@ def render_slurm_script(job: Job, site: Site) -> str:
         job_id='"$SLURM_JOB_ID"',
         node_count="$SLURM_JOB_NUM_NODES",
         threads='"$SLURM_CPUS_PER_TASK"',
-        launch=[
-            *(
-                _SELECT_NODES_LINES
-                if elastic
-                else ("ranks=$((SLURM_JOB_NUM_NODES * ranks_per_node))",)
-            ),
-            *(
-                _render_srun_command(job, site)
-                if site.launcher == "srun"
-                else _render_mpirun_command(job, site)
-            ),
-        ],
+        launch=[*count_ranks, *launcher(job, site)],
         walltime=(
             "# hpctrain reads SLURM_JOB_END_TIME, which SLURM sets from 23.02 on.",
             "left_s=$((limit_s - SECONDS))  # negative if the limit was extended",

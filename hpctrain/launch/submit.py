@@ -23,10 +23,7 @@ from hpctrain.runs.node_hours import read_node_seconds
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import format_duration, format_node_hours, parse_node_seconds
 
-_SCRIPT_RENDERERS: dict[str, Callable[[Job, Site], str]] = {
-    "slurm": slurm_script.render_slurm_script,
-    "pbs": pbs_script.render_pbs_script,
-}
+_SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_script.render_pbs_script}
 
 
 def render_job_script(job: Job, site: Site) -> str:
@@ -102,17 +99,14 @@ def write_job_files(job: Job, site: Site) -> Path:
         WriteError: the folder cannot be written.
     """
     if job.config_text:
-        job = replace(
-            job,
-            config=str(write_numbered_file(job.folder, "config.toml", lambda _: job.config_text)),
-        )
+        config = write_numbered_file(job.folder, "config.toml", lambda _: job.config_text)
+        job = replace(job, config=str(config))
     private = bool(job.environment or job.user_argv)
-    return write_numbered_file(
-        job.folder,
-        "job.sh",
-        lambda path: render_job_script(replace(job, script=path), site),
-        private=private,
-    )
+
+    def script_for(path: str) -> str:
+        return render_job_script(replace(job, script=path), site)
+
+    return write_numbered_file(job.folder, "job.sh", script_for, private=private)
 
 
 def duplicate_job_warning(job: Job, site: Site) -> str | None:

@@ -22,12 +22,12 @@ MAX_DIRECTIVE_LENGTH = 128
 """The limit for the characters of a queue, an account, a QOS or a constraint."""
 ALIASES = {"at_least": "min_nodes"}
 """Older names of options, which site profiles and `hpctrain.submit` still accept."""
-_NAME_CHARACTERS = "letters, digits, and any of _ . , @ + / -"
+_NAME_CHARS = "letters, digits, and any of _ . , @ + / -"
 _NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*"
 
 
 @dataclass(frozen=True)
-class OptionInfo:
+class CliOption:
     """Help text, aliases and validation rules of a submit option, attached through `Annotated`."""
 
     help: str = ""
@@ -48,13 +48,11 @@ class OptionInfo:
 class JobOptions:
     """Resources and restart limits of a batch job; a site profile can set their defaults."""
 
-    nodes: Annotated[int, OptionInfo("Number of nodes.", aliases="-N", minimum=1)] = 1
-    cpus_per_rank: Annotated[
-        int, OptionInfo("CPU cores for each rank.", aliases="-c", minimum=1)
-    ] = 1
+    nodes: Annotated[int, CliOption("Number of nodes.", aliases="-N", minimum=1)] = 1
+    cpus_per_rank: Annotated[int, CliOption("CPU cores per rank.", aliases="-c", minimum=1)] = 1
     queue: Annotated[
         str,
-        OptionInfo(
+        CliOption(
             "The SLURM partition or PBS queue.",
             aliases="--partition -p",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]*",
@@ -63,22 +61,17 @@ class JobOptions:
     ] = ""
     account: Annotated[
         str,
-        OptionInfo(
-            "The account to charge.", aliases="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARACTERS
-        ),
+        CliOption("Account to charge.", aliases="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARS),
     ] = ""
     qos: Annotated[
         str,
-        OptionInfo(
-            "Quality of service.",
-            pattern=_NAME_PATTERN,
-            allowed=_NAME_CHARACTERS,
-            scheduler="slurm",
+        CliOption(
+            "Quality of service.", pattern=_NAME_PATTERN, allowed=_NAME_CHARS, scheduler="slurm"
         ),
     ] = ""
     constraint: Annotated[
         str,
-        OptionInfo(
+        CliOption(
             "Features that nodes must have.",
             metavar="a100",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,=&|*()\[\]+-]*",
@@ -86,28 +79,32 @@ class JobOptions:
             scheduler="slurm",
         ),
     ] = ""
-    exclusive: Annotated[bool, OptionInfo("Request whole or shared nodes.", aliases="--shared")] = (
-        False
-    )
+    exclusive: Annotated[
+        bool, CliOption("Request whole nodes, or share them with other jobs.", aliases="--shared")
+    ] = False
     spare: Annotated[
         int,
-        OptionInfo("SLURM: spare nodes; one replaces a failed node within a minute.", minimum=0),
+        CliOption(
+            "SLURM: number of spare nodes. One replaces a failed node in a minute.", minimum=0
+        ),
     ] = 0
     min_nodes: Annotated[
         int,
-        OptionInfo(
-            "SLURM: fewest nodes to continue on after failures.", aliases="--at-least", minimum=0
+        CliOption(
+            "SLURM: after node failures, continue on as few as this many nodes.",
+            aliases="--at-least",
+            minimum=0,
         ),
     ] = 0
     at_once: Annotated[
-        int, OptionInfo("Limit on the array tasks that run at the same time; 0: none.", minimum=0)
+        int, CliOption("Limit on the array tasks that run at once; 0: no limit.", minimum=0)
     ] = 0
     max_attempts: Annotated[
-        int, OptionInfo("Limit on the attempts of a run, the first included.", minimum=1)
+        int, CliOption("Limit on the attempts of a run, the first included.", minimum=1)
     ] = 20
     max_failures: Annotated[
         int,
-        OptionInfo(
+        CliOption(
             "Limit on retries after a lost rank or node without a new checkpoint.", minimum=0
         ),
     ] = 2
@@ -124,13 +121,10 @@ class JobOptions:
                 check_count(spec.flag, value, option.minimum)
             if not (value and option.pattern):
                 continue
-            if len(value) > MAX_DIRECTIVE_LENGTH or not re.fullmatch(option.pattern, value):
-                too_long = (
-                    f"; at most {MAX_DIRECTIVE_LENGTH} characters"
-                    if len(value) > MAX_DIRECTIVE_LENGTH
-                    else ""
-                )
-                raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{too_long}")
+            too_long = len(value) > MAX_DIRECTIVE_LENGTH
+            if too_long or not re.fullmatch(option.pattern, value):
+                limit = f"; at most {MAX_DIRECTIVE_LENGTH} characters" if too_long else ""
+                raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{limit}")
 
     def find_unsupported_option(self, scheduler: str) -> str | None:
         """Return the first given option that this scheduler lacks, as typed, or None."""
@@ -154,54 +148,49 @@ class SubmitRequest:
     job_options: Mapping[str, Any] = field(default_factory=dict)
     """The fields of `JobOptions` that the user gave, by name."""
     scheduler: Annotated[
-        str | None, OptionInfo("Batch system. Default: the site's.", "slurm|pbs")
+        str | None, CliOption("Batch system. Default: the site's.", "slurm|pbs")
     ] = None
     site: Annotated[
-        str | None,
-        OptionInfo("Site profile. Default: generic-SCHEDULER.", metavar="NAME|FILE.toml"),
+        str | None, CliOption("Site profile. Default: generic-SCHEDULER.", "NAME|FILE.toml")
     ] = None
     launcher: Annotated[
-        str | None, OptionInfo("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
+        str | None, CliOption("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
     ] = None
     set: Annotated[
-        Sequence[str], OptionInfo("Override a value; repeatable.", "table.key=value")
+        Sequence[str], CliOption("Override a configuration value; repeatable.", "table.key=value")
     ] = ()
-    out: Annotated[Path | None, OptionInfo("Run folder. Default: runs/NAME.")] = None
+    out: Annotated[Path | None, CliOption("Run folder. Default: runs/NAME.")] = None
     name: Annotated[
-        str | None,
-        OptionInfo("Job name. Default: from --out, else the configuration's.", aliases="-J"),
+        str | None, CliOption("Job name. Default: from --out or the configuration.", aliases="-J")
     ] = None
-    seeds: Annotated[str, OptionInfo("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
+    seeds: Annotated[str, CliOption("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
     grid: Annotated[
         Sequence[str],
-        OptionInfo(
+        CliOption(
             "One run per combination, in OUT-KEY-VALUE; repeatable.", "table.key=value,value"
         ),
     ] = ()
     ranks_per_node: Annotated[
-        int | None,
-        OptionInfo("Ranks per node. Default: one per GPU, or 1 without GPUs.", minimum=1),
+        int | None, CliOption("Ranks per node. Default: one per GPU, at least 1.", minimum=1)
     ] = None
     gpus_per_node: Annotated[
-        str, OptionInfo("GPUs per node: 4, or a100:4 (SLURM).", "[KIND:]N")
+        str, CliOption("GPUs per node: 4, or with a type (SLURM): a100:4.", "[KIND:]N")
     ] = "0"
     time: Annotated[
-        str, OptionInfo("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", aliases="-t")
+        str, CliOption("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", aliases="-t")
     ] = "1h"
-    mem: Annotated[str | None, OptionInfo("Memory per node; 0: all (SLURM).", "64G")] = None
-    container: Annotated[
-        str, OptionInfo("Run hpctrain inside this image.", metavar="IMAGE.sif")
-    ] = ""
+    mem: Annotated[str | None, CliOption("Memory per node; 0: all (SLURM).", "64G")] = None
+    container: Annotated[str, CliOption("Run hpctrain inside this image.", "IMAGE.sif")] = ""
     env: Annotated[
-        Sequence[str], OptionInfo("Variable for all ranks; repeatable.", "NAME=VALUE")
+        Sequence[str], CliOption("Environment variable for all ranks; repeatable.", "NAME=VALUE")
     ] = ()
     directive: Annotated[
-        Sequence[str], OptionInfo("Extra #SBATCH or #PBS line: --directive=--nice=100.", "TEXT")
+        Sequence[str], CliOption("Extra #SBATCH or #PBS line: --directive=--nice=100.", "TEXT")
     ] = ()
-    ddp: Annotated[bool, OptionInfo("Set torchrun's variables for a DDP or FSDP script.")] = False
+    ddp: Annotated[bool, CliOption("Set torchrun's variables for a DDP or FSDP script.")] = False
     after_stop: Annotated[
         str | None,
-        OptionInfo(
+        CliOption(
             "After an early stop (exit 75): requeue the job, submit a follow-up job, or exit. "
             "Default: requeue (SLURM), chain (PBS).",
             metavar="requeue|chain|exit",
@@ -209,7 +198,7 @@ class SubmitRequest:
     ] = None
     signal_lead: Annotated[
         str,
-        OptionInfo(
+        CliOption(
             "SLURM: checkpoint this long before the limit. Default: 5m, at most 1/6 of --time.",
             metavar="5m",
         ),
@@ -224,7 +213,7 @@ class OptionSpec:
     value_type: Any
     """int, str, bool, Path, or Sequence[str] for a repeatable option."""
     default: Any
-    option: OptionInfo
+    option: CliOption
 
     @property
     def flag(self) -> str:
@@ -260,7 +249,7 @@ def iter_option_specs(*classes: type) -> Iterator[OptionSpec]:
         hints = get_type_hints(cls, include_extras=True)
         for member in fields(cls):
             kind, *metadata = get_args(hints[member.name]) or (None,)
-            if metadata and isinstance(metadata[0], OptionInfo):
+            if metadata and isinstance(metadata[0], CliOption):
                 kinds = [part for part in get_args(kind) if part is not NoneType]
                 single = kinds[0] if NoneType in get_args(kind) else kind
                 yield OptionSpec(member.name, single, member.default, metadata[0])
@@ -274,8 +263,6 @@ def make_submit_request(options: Mapping[str, Any], **other_fields: Any) -> Subm
         other_fields: The fields of `SubmitRequest` that are not options.
     """
     values = {name: value for name, value in options.items() if value is not None}
-    job_names = {member.name for member in fields(JobOptions)} & set(values)
-    request_options = {name: value for name, value in values.items() if name not in job_names}
-    return SubmitRequest(
-        job_options={name: values[name] for name in job_names}, **request_options, **other_fields
-    )
+    job_names = {member.name for member in fields(JobOptions)}
+    job_options = {name: values.pop(name) for name in job_names & set(values)}
+    return SubmitRequest(job_options=job_options, **values, **other_fields)

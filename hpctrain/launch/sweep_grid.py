@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -72,11 +73,9 @@ def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoi
     if count > MAX_RUNS:
         runs = f"{count:,}" if count < 10**18 else "too many"
         raise UsageError(f"--grid: {runs} runs; at most {MAX_RUNS:,} in one go")
-    leaf_names = [key.rpartition(".")[2] for key in axes]
-    labels = {
-        key: leaf if leaf_names.count(leaf) == 1 else key
-        for key, leaf in zip(axes, leaf_names, strict=True)
-    }
+    leaves = {key: key.rpartition(".")[2] for key in axes}
+    counts = Counter(leaves.values())
+    labels = {key: leaf if counts[leaf] == 1 else key for key, leaf in leaves.items()}
     variants = []
     for combination in product(*axes.values()):
         pairs = list(zip(axes, combination, strict=True))

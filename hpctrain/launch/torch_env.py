@@ -71,8 +71,7 @@ def rendezvous_torchrun_env(
         launch: Rank and world size, as the MPI launcher reports them.
         folder: A folder that all nodes share, for the temporary rendezvous file.
         command: The command line, which tells two launches in one job apart if the launcher does
-            not
-            give them ids (MPICH's).
+            not give them ids (MPICH's).
         host: Name of this node; None: its host name.
 
     Raises:
@@ -87,9 +86,8 @@ def rendezvous_torchrun_env(
     distributed = launch.size > 1
     gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_gpu_flag() else ()
     local = RankInfo(launch.rank, host or socket.gethostname(), gpus)
-    file = folder / _rendezvous_file_name(
-        launch.launch_id or " ".join([get_job_id() or "", *command])
-    )
+    launch_id = launch.launch_id or " ".join([get_job_id() or "", *command])
+    file = folder / _rendezvous_file_name(launch_id)
     if launch.rank > 0:
         return _fetch_env_from_rank_0(file, local)
     with ExitStack() as connections:
@@ -142,22 +140,18 @@ def _accept_peers(
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
         hosts = local_addresses(local.host)
-        port = server.getsockname()[1]
-        _write_rendezvous_file(
-            file, {"host": local.host, "hosts": hosts, "port": port, "token": token}
-        )
+        address = {"host": local.host, "hosts": hosts, "port": server.getsockname()[1]}
+        _write_rendezvous_file(file, {**address, "token": token})
         try:
             while missing := sorted({*range(1, size)} - peers.keys()):
                 waited_s = time.monotonic() - start_s
-                waiting_for = (
-                    f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
-                )
+                awaited = f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
                 if waited_s > _STARTUP_TIMEOUT_S:
                     raise BackendError(
-                        f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {waiting_for}"
+                        f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {awaited}"
                     )
                 if waited_s > WARN_AFTER_S and not warned:
-                    log.warning("still waiting for %s", waiting_for)
+                    log.warning("still waiting for %s", awaited)
                     warned = True
                 with suppress(TimeoutError):
                     peer, _ = server.accept()
@@ -193,9 +187,8 @@ def _send_env_to_peers(
     common |= _TORCHRUN_DEFAULTS
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
-    master_addrs[local.host] = next(
-        (address for host, address in master_addrs.items() if host != local.host), LOCALHOST
-    )
+    remote = (address for host, address in master_addrs.items() if host != local.host)
+    master_addrs[local.host] = next(remote, LOCALHOST)
     for number, (rank, peer) in peers.items():
         env = envs[number] | common | {"MASTER_ADDR": master_addrs[rank.host]}
         with suppress(OSError):  # the launcher reports a rank that has died
@@ -221,8 +214,8 @@ def _write_rendezvous_file(file: Path, address: dict[str, Any]) -> None:
         write_atomic(file, json.dumps(address).encode(), PRIVATE_MODE)
     except OSError as error:
         raise WriteError(
-            f"--ddp: cannot write {file.absolute()}: {describe_error(error)}. By this file the ranks find "
-            "each other: give --out in a folder that all nodes can write"
+            f"--ddp: cannot write {file.absolute()}: {describe_error(error)}. The ranks find "
+            "each other by this file: give --out in a folder that all nodes can write"
         ) from None
 
 
@@ -242,11 +235,8 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
     start_s, warned = time.monotonic(), False
     while True:
         address = _read_rendezvous_file(file)
-        result = (
-            _connect_to_rank_0(address, local)
-            if address
-            else f"it has not started, or has not written {file}"
-        )
+        no_file = f"it has not started, or has not written {file}"
+        result = _connect_to_rank_0(address, local) if address else no_file
         if address and isinstance(result, socket.socket):
             return _receive_env(result, address["token"], local)
         waited_s = time.monotonic() - start_s

@@ -145,12 +145,10 @@ class CommandRunner:
         with self.log.open("ab") as log_file:
             log_file.write(f"\n$ {' '.join(map(str, command))}\n".encode())
             log_file.flush()
-            start = log_file.tell()
+            start, log_fd = log_file.tell(), log_file.fileno()
             try:
                 env = {**self.env, **(extra or {})}
-                code = self._spawn_and_wait(
-                    command, env, log_file.fileno(), log_file.fileno(), limit_s
-                )
+                code = self._spawn_and_wait(command, env, log_fd, log_fd, limit_s)
                 outcome = f"failed with code {code}"
             except subprocess.TimeoutExpired:
                 code, outcome = -1, f"was not done after {limit_s:.0f} s"
@@ -248,9 +246,7 @@ def hold_file_lock(path: Path, task: str) -> Iterator[list[int]]:
             print_progress(f"another {task} is at work: waiting for it (lock: {path})")
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         except OSError:
-            print_progress(
-                f"note: {path.parent} is on a file system without locks; run one {task} at a time"
-            )
+            print_progress(f"note: {path.parent} has no file locks; run one {task} at a time")
         yield [descriptor]
     finally:
         os.close(descriptor)

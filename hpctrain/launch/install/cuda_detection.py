@@ -76,8 +76,6 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
             if result.returncode != 0:
                 return "", find_error_line(result.stderr)
             # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.
-            top_dirs = (
-                line[7:] for line in result.stderr.splitlines() if line.startswith("#$ TOP=")
-            )
-            home = next(top_dirs, home)
+            lines = result.stderr.splitlines()
+            home = next((line[7:] for line in lines if line.startswith("#$ TOP=")), home)
     return str(Path(home).resolve()), ""

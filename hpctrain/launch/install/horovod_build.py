@@ -47,13 +47,7 @@ BUILD_ENV = {
     "HOROVOD_WITHOUT_TENSORFLOW": "1",
     "HOROVOD_WITHOUT_MXNET": "1",
 }
-SITE_BUILD_PREFIXES = (
-    "HOROVOD_GPU",
-    "HOROVOD_NCCL",
-    "HOROVOD_CUDA",
-    "HOROVOD_ROCM",
-    "HOROVOD_BUILD",
-)
+SITE_BUILD_PREFIXES = tuple(f"HOROVOD_{name}" for name in ("GPU", "NCCL", "CUDA", "ROCM", "BUILD"))
 """Prefixes of Horovod's build variables that a site may set; they are passed on to the build."""
 
 CXX_STANDARD = ("set(CMAKE_CXX_STANDARD 14)", "set(CMAKE_CXX_STANDARD 17)")
@@ -102,12 +96,8 @@ def wheel_cache_key(
     # A site's libmpi is found by its absolute path, a pip-installed one relative to the wheel.
     mpi_location = "own" if venv_mpi else short_hash(str(mpicxx.resolve().parent))[:8]
     parts = [f"horovod-{VERSION}", f"torch-{torch}", *([memory] if memory else [])]
-    parts += [
-        f"{mpi}-{mpi_location}",
-        f"{sys.implementation.cache_tag}",
-        platform.machine(),
-        f"r{BUILD_REVISION}",
-    ]
+    parts += [f"{mpi}-{mpi_location}"]
+    parts += [f"{sys.implementation.cache_tag}", platform.machine(), f"r{BUILD_REVISION}"]
     if settings:
         parts.append(short_hash(repr(settings))[:8])
     # No "+": Horovod's build takes its own path for a regular expression.
@@ -139,9 +129,8 @@ def patch_horovod_source(source: Path, venv_mpi: bool, gpus: bool) -> None:
         link_path="OFF" if venv_mpi else "ON",
     )
     no_cuda = "" if gpus else CMAKE_NO_CUDA_PATCH
-    replace_once(
-        source / "CMakeLists.txt", CMAKE_PROJECT_LINE, CMAKE_PROJECT_LINE + run_path + no_cuda
-    )
+    patched = CMAKE_PROJECT_LINE + run_path + no_cuda
+    replace_once(source / "CMakeLists.txt", CMAKE_PROJECT_LINE, patched)
     if not gpus:
         find_torch = source / "cmake" / "Modules" / "FindPytorch.cmake"
         replace_once(find_torch, TORCH_HAS_CUDA, "False")
@@ -204,33 +193,27 @@ def build_wheel(
     work.mkdir(parents=True)
     commands = CommandRunner(cache_dir.with_name(cache_dir.name + ".log"), env, locks)
     commands.log.unlink(missing_ok=True)
-    pip = [sys.executable, "-m", "pip"]
+    pip, n_jobs = [sys.executable, "-m", "pip"], count_compile_jobs()
     try:
         tools_dir = work / "tools"
-        install_tools = [*pip, "install", "-q", "--target", tools_dir, "-r", BUILD_REQUIREMENTS]
-        commands.run("installing cmake", install_tools)
+        target = ["--target", str(tools_dir)]
+        commands.run("installing cmake", [*pip, "install", "-q", *target, "-r", BUILD_REQUIREMENTS])
         env_build: dict[str, str] = {
             **BUILD_ENV,
             "PYTHONPATH": str(tools_dir),
             "PATH": os.pathsep.join([str(tools_dir / "bin"), env["PATH"]]),
-            "MAKEFLAGS": f"-j{count_compile_jobs()}",
+            "MAKEFLAGS": f"-j{n_jobs}",
         }
         options = ["--no-deps", "--no-build-isolation", "--use-pep517", "--no-cache-dir"]
-        name = f"horovod=={VERSION}"
-        commands.run(
-            "downloading Horovod's source",
-            [*pip, "download", *options, "--no-binary", "horovod", "-d", work, name],
-            extra=env_build,
-        )
+        sdist = ["--no-binary", "horovod", "-d", str(work), f"horovod=={VERSION}"]
+        download = [*pip, "download", *options, *sdist]
+        commands.run("downloading Horovod's source", download, extra=env_build)
         source = extract_source_archive(work / f"horovod-{VERSION}.tar.gz", work)
         patch_horovod_source(source, venv_mpi, gpus is not None)
-        print_progress(
-            f"horovod: compiling, {count_compile_jobs()} at a time; takes a few minutes (log: {commands.log})"
-        )
+        print_progress(f"horovod: compiling with -j{n_jobs}; takes minutes (log: {commands.log})")
         out = work / "out"
-        commands.run(
-            "compiling Horovod", [*pip, "wheel", *options, "-w", out, source], extra=env_build
-        )
+        build = [*pip, "wheel", *options, "-w", str(out), str(source)]
+        commands.run("compiling Horovod", build, extra=env_build)
         (wheel,) = out.glob("horovod-*.whl")
         shutil.rmtree(cache_dir, ignore_errors=True)
         os.replace(out, cache_dir)
@@ -328,9 +311,7 @@ def install_horovod() -> None:
     cache_dir = wheel_cache_dir() / wheel_cache_key(torch, memory, mpi, venv_mpi, mpicxx, env)
     try:
         cache_dir.parent.mkdir(parents=True, exist_ok=True)
-        with hold_file_lock(
-            cache_dir.with_name(cache_dir.name + ".lock"), "build of Horovod"
-        ) as locks:
+        with hold_file_lock(Path(f"{cache_dir}.lock"), "build of Horovod") as locks:
             wheel = next(cache_dir.glob("horovod-*.whl"), None)
             if wheel is not None and install_wheel(wheel, env, locks):
                 print_progress(f"horovod: {wheel} (kept from an earlier build), installed")

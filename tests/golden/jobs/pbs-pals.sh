@@ -107,4 +107,4 @@ fi
 echo "job $job: attempt $attempt ended with $rc, $(date)"
 
 [ -z "$cancelled" ] || echo "job $job: received SIGTERM"
-exit "$rc"  # 75: stopped early; submit this script again to resume
+exit "$rc"  # 75: stopped early; submit it again to resume

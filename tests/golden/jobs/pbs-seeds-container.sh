@@ -21,7 +21,7 @@ ranks_per_node=4
 cpus_per_rank=1
 max_attempts=20  # limit on attempts, the first included
 max_failures=2  # limit on retries without a new checkpoint
-script=runs/a9a-logistic.job/job-001.sh  # to resubmit; update it if you move this file
+script=runs/a9a-logistic.job/job-001.sh  # to resubmit; update it if you move it
 seeds=(1 2 3)
 seed=${seeds[$PBS_ARRAY_INDEX]}
 out=runs/a9a-logistic-seed-"$seed"  # the run folder
@@ -183,7 +183,7 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 # SIGTERM at the time limit is no cancellation: resubmit even without a checkpoint.
 ! at_time_limit || cancelled=
 if [ -n "$cancelled" ]; then
-    echo "job $job: received SIGTERM. Unless it was requeued (qstat $job),"
+    echo "job $job: received SIGTERM. Unless requeued (qstat $job),"
     echo "job $job: submit the script again to resume"
     exit "$rc"
 fi

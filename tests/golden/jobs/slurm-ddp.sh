@@ -141,7 +141,7 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 [ "$rc" -eq 0 ] || [ "$rc" -eq 75 ] ||
     [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || rc=75
 if [ -n "$cancelled" ]; then
-    echo "job $job: received SIGTERM. Unless it was requeued (squeue -j $job),"
+    echo "job $job: received SIGTERM. Unless requeued (squeue -j $job),"
     echo "job $job: submit the script again to resume"
     exit "$rc"
 fi

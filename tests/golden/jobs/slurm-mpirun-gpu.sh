@@ -23,7 +23,7 @@ limit_s=86400  # the time limit above, in seconds
 ranks_per_node=4
 max_attempts=20  # limit on attempts, the first included
 max_failures=2  # limit on retries without a new checkpoint
-script=runs/novels-gpt.job/job-001.sh  # to resubmit; update it if you move this file
+script=runs/novels-gpt.job/job-001.sh  # to resubmit; update it if you move it
 out=runs/novels-gpt  # the run folder
 failure_file=runs/novels-gpt.job/job-001.failures  # counts consecutive failures
 
@@ -167,7 +167,7 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 [ "$rc" -eq 0 ] || [ "$rc" -eq 75 ] ||
     [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || rc=75
 if [ -n "$cancelled" ]; then
-    echo "job $job: received SIGTERM. Unless it was requeued (squeue -j $job),"
+    echo "job $job: received SIGTERM. Unless requeued (squeue -j $job),"
     echo "job $job: submit the script again to resume"
     exit "$rc"
 fi

@@ -175,7 +175,7 @@ def test_unreadable_image_is_reported(tools, image):
 
 
 def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, monkeypatch):
-    monkeypatch.setattr(images, "_COMMAND_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(images, "_TIMEOUT_S", 0.2)
     write_program(tools, "apptainer", "exec sleep 5")
     with pytest.raises(BackendError, match="has not answered .*: load the site's module"):
         read_image_labels(image)

@@ -70,7 +70,7 @@ def test_dict_config_is_stored_with_the_script_and_the_handle_tracks_the_run(fak
     assert 'kind = "cnn"' in Path("runs/mine.job/config-001.toml").read_text()
     (fakes.folder / "squeue-says").write_text("PENDING\n")
     assert (job.state, job.log) == ("waiting", "")
-    assert {"--me", "--name=mine"} <= set(fakes.words("squeue"))
+    assert {"--me", "--name=mine"} <= set(fakes.recorded_argv("squeue"))
     (fakes.folder / "squeue-says").write_text("RUNNING\n")
     assert job.state == "running"
     assert job.results == {}
@@ -151,7 +151,7 @@ def test_user_script_under_pbs(fakes):
 def test_a_mistake_submits_nothing(options, message, fakes):
     with pytest.raises(UsageError, match=message):
         hpctrain.submit(**{"config": RUN, "scheduler": "slurm"} | options)
-    assert fakes.words("sbatch") == []
+    assert fakes.recorded_argv("sbatch") == []
 
 
 def test_wait_survives_a_scheduler_error(fakes):

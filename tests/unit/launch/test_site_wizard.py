@@ -87,7 +87,7 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
         key: value.strip('"') for key, _, value in (r.partition(" = ") for r in text.split("\n"))
     }
     assert (result["launcher"], result["mpi"], result.get("srun_mpi")) == expected
-    assert ("does not say whose it is" in text) == (mpirun == "something else")
+    assert ("its MPI family is unknown" in text) == (mpirun == "something else")
     assert ('MPI4PY_MPIABI = "mpich"' in text) == mpirun.startswith("Intel")
     (login.folder / "mine.toml").write_text(text)
     assert load_site(str(login.folder / "mine.toml")).scheduler == "slurm"
@@ -176,7 +176,7 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
     assert (code, err) == (0, "")
     assert "\nranks: 4, cores: 1\n" in out
     if where == "clusters":
-        assert "--clusters=wice" in login.words("squeue")
+        assert "--clusters=wice" in login.recorded_argv("squeue")
     Path("train.py").touch()
     options = "--site mine --time 1h --nodes 2 --ranks-per-node 3 --cpus-per-rank 8"
     assert run_command_line(["submit", *options.split(), "--out", "wide", "--", "train.py"]) == 0

@@ -58,7 +58,7 @@ def files() -> list[str]:
 def test_the_script_is_kept_and_submitted(submit, fakes):
     code, out, err = submit(CONFIG, *SLURM, "--nodes", "4", "--time", "4h")
     assert (code, err) == (0, "")
-    assert fakes.words("sbatch") == ["--parsable", "runs/digits.job/job-001.sh"]
+    assert fakes.recorded_argv("sbatch") == ["--parsable", "runs/digits.job/job-001.sh"]
     assert "41 (slurm, cluster wide)" in out
     assert "runs/digits:" in out
     text = Path("runs/digits.job/job-001.sh").read_text()
@@ -205,7 +205,7 @@ def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
     assert out.startswith("#!/bin/bash\n")
     assert "--dry-run" not in out
     assert err == "hpctrain: sbatch: Job 7 to start at noon\n"
-    assert fakes.words("sbatch") == ["--test-only"]
+    assert fakes.recorded_argv("sbatch") == ["--test-only"]
     (fakes.folder / "sbatch-code").write_text("1")
     code, out, err = submit(CONFIG, *SLURM, "--dry-run")
     assert code == 69
@@ -313,7 +313,7 @@ def test_a_mistake_submits_nothing(argv, code, message, submit, fakes):
     exit_code, _, err = submit(CONFIG, *argv)
     assert (exit_code, message in err) == (code, True), err
     assert files() == []
-    assert fakes.words("sbatch") == []
+    assert fakes.recorded_argv("sbatch") == []
 
 
 def test_an_image_of_another_mpi_is_refused(submit, fakes):
@@ -323,7 +323,7 @@ def test_an_image_of_another_mpi_is_refused(submit, fakes):
         '{"data": {"attributes": {"labels": {"org.hpctrain.mpi": "mpich"}}}}'
     )
     code, _, err = submit(CONFIG, *SLURM, "--container", "x.sif")
-    assert (code, fakes.words("sbatch")) == (69, [])
+    assert (code, fakes.recorded_argv("sbatch")) == (69, [])
     assert "mpich" in err
     code, _, err = submit(CONFIG, *SLURM, "--container", "not-here.sif")
     assert code == 0

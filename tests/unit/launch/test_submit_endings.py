@@ -75,7 +75,7 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
         code, output = runs.run_script(SLURM_RESTART_COUNT=start)
         assert code == 75, "a good end never counts as a failure"
         assert f"the launcher ended with {launcher}, the run with 75" in output
-    assert runs.words("scontrol") == ["requeue", "7"] * 4
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 4
 
 
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
@@ -86,8 +86,8 @@ def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits
     write_status = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
     runs.add("srun", f"#!/bin/bash\n{write_status}\nexec /bin/sleep 60\n")
     script = render_job_script(JOB, SLURM).replace("SECONDS=0 ", f"SECONDS={after_s} ")
-    assert runs.run(script, runs.here)[0] == 75
-    assert runs.words("scontrol") == ["requeue", "7"]
+    assert runs.run(script, runs.work_dir)[0] == 75
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
     slept = (runs.folder / "slept").read_text().split()
     assert waits <= slept.count("3") <= waits + 5, "and what it takes to write status.json"
 
@@ -105,8 +105,8 @@ def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
     runs.prepare_status("ended", state, code)
     runs.plan(f"says:ended:{launcher}")
     script = render_job_script(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
-    assert runs.run(without_sleeps(script), runs.here)[0] == code
-    assert runs.words("scontrol") == []
+    assert runs.run(without_sleeps(script), runs.work_dir)[0] == code
+    assert runs.recorded_argv("scontrol") == []
 
 
 @pytest.mark.parametrize(
@@ -124,8 +124,8 @@ def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs
     runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
     script = render_job_script(JOB, Site(scheduler="slurm", **site))
-    assert runs.run(without_sleeps(script), runs.here)[0] == (71 if code == 71 else launcher)
-    assert runs.words("scontrol") == ["requeue", "7"]
+    assert runs.run(without_sleeps(script), runs.work_dir)[0] == (71 if code == 71 else launcher)
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 
 
 def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
@@ -143,7 +143,7 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     RunFolder(runs.folder).update_status(10, 320, 1.0)
     runs.plan("says:status.json:0")
     assert runs.run_script()[0] == 1
-    assert runs.words("scontrol") == ["requeue", "7"]
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 
 
 @pytest.mark.parametrize(
@@ -154,26 +154,26 @@ def test_duplicate_job_is_not_requeued(lives, job, again, runs):
     has ended, also where a person ended that."""
     pace = LeaseTiming(heartbeat_s=0.1 if lives else 1000.0)
     claim = acquire_lease(
-        runs.here / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
+        runs.work_dir / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
     )
     runs.plan("kill")
     code, output = runs.run_script()
     claim.release()
     assert code == 137
-    assert runs.words("scontrol") == ["requeue", "7"] * again
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * again
     assert ("another job is training runs/run" in output) == (not again)
 
 
 def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
     """The new job waits for the run, and removes the STOP file as soon as the old one has left."""
-    run = runs.here / "runs" / "run"
+    run = runs.work_dir / "runs" / "run"
     claim = acquire_lease(
         run, print, timing=LeaseTiming(heartbeat_s=0.1), environment={"SLURM_JOB_ID": "8"}
     )
     runs.plan(75)
     code, output = runs.run_script()
     claim.release()
-    assert (code, runs.words("scontrol")) == (75, [])
+    assert (code, runs.recorded_argv("scontrol")) == (75, [])
     assert "another job is training runs/run" in output
 
 
@@ -182,21 +182,21 @@ def test_new_checkpoint_resets_the_failure_count(runs):
     codes = []
     for start in range(6):
         if start in (1, 3):
-            step = runs.here / f"runs/run/checkpoints/step-0000000{start}"
+            step = runs.work_dir / f"runs/run/checkpoints/step-0000000{start}"
             step.mkdir()
             later = time.time() + 60 * start
             os.utime(step, (later, later))
         codes.append(runs.run_script(SLURM_RESTART_COUNT=start)[0])
-        failures = runs.here / "runs/run.job/job-001.failures"
+        failures = runs.work_dir / "runs/run.job/job-001.failures"
         os.utime(failures, (time.time() + 60 * start + 30,) * 2)
     assert codes == [137] * 6
     # Counted as 1, 1 2, 1 2 3: the last one ends the run.
-    assert runs.words("scontrol") == ["requeue", "7"] * 5
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 5
 
 
 def test_jobs_of_the_same_name_count_failures_separately(runs):
     """For example --out a/run and --out b/run, whose scripts are in the same folder."""
-    counts = [runs.here / f"runs/run.job/job-00{number}.failures" for number in (1, 2)]
+    counts = [runs.work_dir / f"runs/run.job/job-00{number}.failures" for number in (1, 2)]
     counts[1].write_text("2\n")
     runs.plan("kill")
     assert runs.run_script()[0] == 137
@@ -226,7 +226,7 @@ def test_requeue_is_retried_on_a_busy_scheduler(after_stop, runs):
     runs.plan(75)
     code, output = runs.run_script(replace(JOB, after_stop=after_stop))
     assert (code, output.count("Unable to contact")) == (75, 2)
-    assert runs.words(name)[-1] == {"requeue": "7", "chain": JOB.script}[after_stop]
+    assert runs.recorded_argv(name)[-1] == {"requeue": "7", "chain": JOB.script}[after_stop]
     assert "not requeued" not in output
 
 
@@ -235,20 +235,20 @@ def test_a_scheduler_that_never_answers_is_reported(runs):
     runs.plan(75)
     code, output = runs.run_script()
     assert code == 75
-    assert runs.words("scontrol") == ["requeue", "7"] * 30
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 30
     assert "not requeued, scontrol failed: submit the script again to resume" in output
 
 
 def test_sigterm_ends_the_requeue_retries(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)
-    process = runs.start(without_sleeps(render_job_script(JOB, SLURM)), runs.here)
+    process = runs.start(without_sleeps(render_job_script(JOB, SLURM)), runs.work_dir)
     end = time.monotonic() + 20
-    while not runs.words("scontrol"):
+    while not runs.recorded_argv("scontrol"):
         assert time.monotonic() < end, "the scheduler was not asked"
         time.sleep(0.01)
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 75
     assert "not requeued" in output
-    assert len(runs.words("scontrol")) < 2 * 30
+    assert len(runs.recorded_argv("scontrol")) < 2 * 30

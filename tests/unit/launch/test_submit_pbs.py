@@ -80,8 +80,8 @@ def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     assert [job["state"] for job in pbs.jobs()] == ["F"] * 3, "nothing is left over"
     waited = [job["request"]["depend"] for job in pbs.jobs()]
     assert waited == [[], [["afternotok", "0.pbslab"]], [["afternotok", "1.pbslab"]]]
-    assert fakes.starts == 3
-    assert fakes.words("launcher")[:2] == ["-n", "4"]
+    assert fakes.n_launches == 3
+    assert fakes.recorded_argv("launcher")[:2] == ["-n", "4"]
     followed = [fakes.environment(start).get("HPCTRAIN_SUCCEEDS") for start in (1, 2, 3)]
     assert followed == [None, "0.pbslab", "1.pbslab"]
     assert (fakes.folder / "hosts").read_text() == "n1 slots=2\nn2 slots=2\n"

@@ -66,8 +66,8 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     job = Job(
         **{**vars(JOB), "after_stop": "chain"}
         | {"out": path or "o", "config": config or "c", "container": image}
-        | {"settings": (f"x={setting}", setting), "environment": {"GIVEN": value}}
-        | {"seeds": (4, 5) if array else (), "command": ("hpctrain", setting, path)}
+        | {"overrides": (f"x={setting}", setting), "environment": {"GIVEN": value}}
+        | {"seeds": (4, 5) if array else (), "submit_argv": ("hpctrain", setting, path)}
     )
     script = render_job_script(job, SITES[site])
     fakes.plan("fresh:0")
@@ -86,7 +86,7 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     assert fakes.environment()["GIVEN"] == value
     if image:
         dot = "./" if image[:1] in ("-", ":") else ""
-        argv = fakes.words("launcher")
+        argv = fakes.recorded_argv("launcher")
         assert argv[argv.index("hpctrain", argv.index("exec")) - 1] == dot + image
     assert [path.name for path in (folder / "work").rglob("*")] == ["runs", "run.job"]
     assert directives(script) == directives(render_job_script(plain(job), SITES[site]))
@@ -131,12 +131,12 @@ def test_a_directive_is_one_line_that_starts_with_a_dash(text):
         ({"environment": {"A B": "x"}}, "--env"),
         ({"environment": {"SLURM_CPUS_PER_TASK": "4"}}, "set this one themselves"),
         ({"limit_s": 30}, "--time"),
-        ({"lead_s": 3600}, "--signal-lead"),
+        ({"signal_lead_s": 3600}, "--signal-lead"),
         ({"nodes": 0}, "--nodes"),
         ({"out": ""}, "empty path"),
         ({"out": "a\0b"}, "NUL"),
         ({"seeds": (1, 1)}, "--seeds"),
-        ({"seeds": (1,), "settings": ("seed=2",)}, "one of the two"),
+        ({"seeds": (1,), "overrides": ("seed=2",)}, "one of the two"),
     ],
 )
 def test_a_job_that_cannot_be_is_refused(changes, message):

@@ -72,11 +72,11 @@ def test_a_complete_run_ends_the_chain(fakes, tmp_path):
     fakes.plan(0)
     code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert code == 0, output
-    assert fakes.words("scontrol") == fakes.words("sbatch") == []
+    assert fakes.recorded_argv("scontrol") == fakes.recorded_argv("sbatch") == []
     assert fakes.arguments() == [
         "train", "my.toml", "--out=runs/run", "--resume=auto", f"--walltime={limit(fakes)}",
     ]  # fmt: skip
-    assert fakes.words("launcher")[:6] == [
+    assert fakes.recorded_argv("launcher")[:6] == [
         "--mpi=pmix", "--ntasks=4", "--ntasks-per-node=2", "--cpus-per-task=3",
         "--kill-on-bad-exit=0", "--wait=30",
     ]  # fmt: skip
@@ -122,7 +122,7 @@ def test_after_75_the_job_is_requeued(fakes, tmp_path):
     fakes.plan(75)
     code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert code == 75
-    assert fakes.words("scontrol") == ["requeue", "7"]
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"]
     assert "attempt 1 ended with 75" in output
 
 
@@ -131,13 +131,13 @@ def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
     code, output = fakes.run(
         render_job_script(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2
     )
-    assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"])
+    assert (code, fakes.recorded_argv("scontrol")) == (75, ["requeue", "7"])
     assert "attempt 4" in output
     assert "HPCTRAIN_ATTEMPT" not in fakes.environment(), "nor in what the job submits itself"
     code, output = fakes.run(
         render_job_script(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3
     )
-    assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"]), "not a second time"
+    assert (code, fakes.recorded_argv("scontrol")) == (75, ["requeue", "7"]), "not a second time"
     assert "all 5 attempts used" in output
 
 
@@ -146,16 +146,16 @@ def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
     code, _ = fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
     assert code == 75
     following = "--export=ALL,HPCTRAIN_ATTEMPT=3,HPCTRAIN_SUCCEEDS=7"
-    assert fakes.words("sbatch") == [following, JOB.script]
+    assert fakes.recorded_argv("sbatch") == [following, JOB.script]
     assert (fakes.folder / "sbatch-saw").read_text() == "unset unset\n"
-    assert fakes.words("scontrol") == []
+    assert fakes.recorded_argv("scontrol") == []
 
 
 @pytest.mark.parametrize("code", [2, 65, 69, 70, 73, 78, 126, 127])
 def test_what_would_fail_again_is_not_tried_again(code, fakes, tmp_path):
     fakes.plan(code)
     assert fakes.run(render_job_script(JOB, SLURM), tmp_path)[0] == code
-    assert fakes.words("scontrol") == []
+    assert fakes.recorded_argv("scontrol") == []
 
 
 def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
@@ -163,11 +163,13 @@ def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
     fakes.plan("kill", "kill", "kill")
     codes = [fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)[0] for n in range(3)]
     assert codes == [137] * 3
-    assert fakes.words("scontrol") == ["requeue", "7"] * 2
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"] * 2
     fakes.plan("kill", 75, "kill", "kill")
     for n in range(4):
         fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)
-    assert fakes.words("scontrol") == ["requeue", "7"] * 6, "a clean stop begins the count anew"
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"] * 6, (
+        "a clean stop begins the count anew"
+    )
 
 
 def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp_path):
@@ -180,12 +182,12 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     code, output = fakes.run(
         script, tmp_path, SLURM_JOB_NODELIST="n[1-2,10]", SLURM_RESTART_COUNT=1
     )
-    assert (code, fakes.starts) == (75, 2), output
+    assert (code, fakes.n_launches) == (75, 2), output
     assert "attempt 2 ended with 137" in output
     assert "nodes: n1 n2 n10; responding: n1 n2 n10" in output
     assert "attempt 3 ended with 75" in output
-    assert fakes.words("scontrol")[-2:] == ["requeue", "7"]
-    argv = fakes.words("launcher")
+    assert fakes.recorded_argv("scontrol")[-2:] == ["requeue", "7"]
+    argv = fakes.recorded_argv("launcher")
     assert "--ntasks=4" in argv
     assert argv[argv.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n2"]
     environment = fakes.environment(2)
@@ -211,8 +213,8 @@ def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=30)
-    assert fakes.words("scancel") == ["--signal=KILL", "5_2.0"], output
-    assert fakes.words("scontrol")[-2:] == ["requeue", "5_2"], output
+    assert fakes.recorded_argv("scancel") == ["--signal=KILL", "5_2.0"], output
+    assert fakes.recorded_argv("scontrol")[-2:] == ["requeue", "5_2"], output
 
 
 def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes, tmp_path):
@@ -232,8 +234,8 @@ def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes
         == 0
     )
     (fakes.folder / "squeue-says").write_text("n2\n")
-    until(lambda: "requeue" in fakes.words("scontrol"), "a requeue")
-    assert fakes.words("scontrol")[-3:] == ["requeue", "Incomplete", "7"]
+    until(lambda: "requeue" in fakes.recorded_argv("scontrol"), "a requeue")
+    assert fakes.recorded_argv("scontrol")[-3:] == ["requeue", "Incomplete", "7"]
     steps = (fakes.folder / "launches").read_text()
     assert "--nodelist=n2 bash -c" in steps
     # Before SLURM 22.05 the step would keep memory and GPUs of its node from the ranks.
@@ -251,9 +253,9 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
     code, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
-    assert (code, fakes.starts) == (75, 2), output
+    assert (code, fakes.n_launches) == (75, 2), output
     assert "nodes: n1 n2 n3; responding: n1 n3" in output
-    argv = fakes.words("launcher")
+    argv = fakes.recorded_argv("launcher")
     assert "--ntasks=4" in argv
     assert argv[argv.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n3"]
     with pytest.raises(UsageError, match="must be at most --nodes 3"):
@@ -313,23 +315,25 @@ def test_max_failures_0_and_a_launch_that_never_trained_end_the_job(fakes, tmp_p
     assert fakes.run(render_job_script(replace(JOB, max_failures=0), SLURM), tmp_path)[0] == 137
     shutil.rmtree(tmp_path / "runs" / "run")
     assert fakes.run(render_job_script(JOB, SLURM), tmp_path)[0] == 1
-    assert fakes.words("scontrol") == []
+    assert fakes.recorded_argv("scontrol") == []
 
 
 def test_manual_stop_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75", 75)
     code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
-    assert (code, fakes.words("scontrol")) == (75, [])
+    assert (code, fakes.recorded_argv("scontrol")) == (75, [])
     assert "ended by hpctrain stop" in output
     fakes.run(render_job_script(JOB, SLURM), tmp_path)
-    assert fakes.words("scontrol") == ["requeue", "7"], "the next start removes the old request"
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"], (
+        "the next start removes the old request"
+    )
 
 
 def test_after_stop_exit_does_nothing(fakes, tmp_path):
     fakes.plan(75)
     script = render_job_script(replace(JOB, after_stop="exit"), SLURM)
     assert fakes.run(script, tmp_path)[0] == 75
-    assert fakes.words("scontrol") == fakes.words("sbatch") == []
+    assert fakes.recorded_argv("scontrol") == fakes.recorded_argv("sbatch") == []
     assert "#SBATCH --no-requeue" in script
 
 
@@ -347,7 +351,7 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
         time.sleep(0.03)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 75, output
-    assert fakes.words("scontrol") == ["requeue", "7"]
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"]
 
 
 @pytest.mark.parametrize(
@@ -367,13 +371,13 @@ def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
     process.send_signal(signal.SIGUSR1)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 75, output
-    assert fakes.words("scontrol") == ["requeue", "7"]
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"]
 
 
 def test_manual_stop_of_a_container_job_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75")
     code, output = fakes.run(render_job_script(replace(JOB, container="x.sif"), SLURM), tmp_path)
-    assert (code, fakes.words("scontrol")) == (75, [])
+    assert (code, fakes.recorded_argv("scontrol")) == (75, [])
     assert "ended by hpctrain stop" in output
 
 
@@ -383,7 +387,7 @@ def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=30)
-    assert (process.returncode, fakes.words("scontrol")) == (75, [])
+    assert (process.returncode, fakes.recorded_argv("scontrol")) == (75, [])
     assert "received SIGTERM" in output
 
 
@@ -405,7 +409,7 @@ def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_p
         os.kill(int((fakes.folder / "pid").read_text()), signal.SIGUSR1)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 75, output
-    requeue_argv = fakes.words("scontrol") or fakes.words("qsub")
+    requeue_argv = fakes.recorded_argv("scontrol") or fakes.recorded_argv("qsub")
     assert requeue_argv[:2] in (["requeue", "7"], ["-W", "depend=afternotok:7"]), output
 
 
@@ -434,14 +438,14 @@ def test_each_task_of_an_array_has_its_seed_folder_and_id(fakes, tmp_path):
         render_job_script(job, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=1
     )
     assert code == 75
-    assert fakes.words("scontrol") == ["requeue", "5_1"]
+    assert fakes.recorded_argv("scontrol") == ["requeue", "5_1"]
     assert fakes.arguments()[2:4] == ["--set=seed=11", "--out=runs/run-seed-11"]
     chained = replace(job, after_stop="chain")
     fakes.plan(75)
     fakes.run(
         render_job_script(chained, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=2
     )
-    assert fakes.words("sbatch")[1:] == ["--array=2", JOB.script]
+    assert fakes.recorded_argv("sbatch")[1:] == ["--array=2", JOB.script]
     assert "#SBATCH --array=0-2\n" in render_job_script(job, SLURM)
 
 
@@ -470,7 +474,7 @@ def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
     script = render_job_script(JOB, site)
     assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
     fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
-    argv = fakes.words("launcher")
+    argv = fakes.recorded_argv("launcher")
     assert argv[:6] == ["-n", "4", "--map-by", "ppr:2:node", "--bind-to", "none"]
     forwarded = {name for flag, name in zip(argv, argv[1:], strict=False) if flag == "-x"}
     ours = {"PATH", "FABRIC", "HPCTRAIN_DATA", "OMP_NUM_THREADS", "SLURM_JOB_ID"}
@@ -558,11 +562,11 @@ def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
         launcher_flags=["--tag output"],
     )
     fakes.run(render_job_script(JOB, site), tmp_path)
-    assert fakes.words("launcher")[2:5] == ["--map-by", "ppr:2:node:PE=3", "--tag output"]
+    assert fakes.recorded_argv("launcher")[2:5] == ["--map-by", "ppr:2:node:PE=3", "--tag output"]
     hydra = Site(scheduler="slurm", launcher="mpirun", mpi="mpich")
     fakes.plan(0)
     fakes.run(render_job_script(JOB, hydra), tmp_path)
-    assert fakes.words("launcher")[:4] == ["-n", "4", "-ppn", "2"]
+    assert fakes.recorded_argv("launcher")[:4] == ["-n", "4", "-ppn", "2"]
 
 
 @pytest.mark.parametrize("container", ["", "x.sif"])
@@ -587,7 +591,7 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
     job = replace(JOB, container="my image.sif", gpus_per_node=2, binds=("/scratch",))
     script = render_job_script(job, site)
     assert fakes.run(script, tmp_path)[0] == 0
-    argv = fakes.words("launcher")
+    argv = fakes.recorded_argv("launcher")
     start = argv.index("apptainer")
     gpu = [word for word in argv if word in ("--nv", "--rocm")]
     assert argv[start : argv.index("hpctrain")] == [
@@ -604,7 +608,7 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
     (fakes.folder / "apptainer-code").write_text("255")
     fakes.plan(0)
     assert fakes.run(script, tmp_path)[0] == 0
-    assert "--sharens" not in fakes.words("launcher")
+    assert "--sharens" not in fakes.recorded_argv("launcher")
 
 
 APPTAINER = r"""#!/bin/bash
@@ -648,7 +652,7 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     os.utime(left_by_a_killed_job, (0, 0))
     site = SLURM.model_copy(update={"preemptible": setting})
     code, log = fakes.run(render_job_script(replace(JOB, container="my image.sif"), site), tmp_path)
-    assert (code, fakes.starts) == (0, 1), log
+    assert (code, fakes.n_launches) == (0, 1), log
     used = Path((fakes.folder / "image").read_text().strip())
     assert used.name == ("image" if unpacked else "my image.sif")
     assert ("no checkpoint on preemption" in log) == (not unpack_works or not mode)
@@ -687,7 +691,7 @@ def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
     fakes.add("scontrol")
     fakes.add("squeue", f"#!/bin/bash\n[[ $* != *PreemptTime* ]] || echo {time}")
     fakes.run(render_job_script(replace(JOB, after_stop="requeue"), SLURM), tmp_path)
-    assert fakes.words("scontrol") == (["requeue", "7"] if requeued else [])
+    assert fakes.recorded_argv("scontrol") == (["requeue", "7"] if requeued else [])
 
 
 @pytest.mark.parametrize(

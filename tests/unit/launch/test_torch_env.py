@@ -100,7 +100,11 @@ def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
 
 
 def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, caplog):
-    for name, limit_s in (("SAYS_AFTER_S", 0.0), ("_START_S", 0.1), ("_REACH_S", 0.1)):
+    for name, limit_s in (
+        ("WARN_AFTER_S", 0.0),
+        ("_STARTUP_TIMEOUT_S", 0.1),
+        ("_UNREACHABLE_TIMEOUT_S", 0.1),
+    ):
         monkeypatch.setattr(torch_env, name, limit_s)
     with pytest.raises(BackendError, match="it has not started"):
         start(1).result(timeout=30)

@@ -65,7 +65,7 @@ def test_stopped_run_with_a_pending_job_is_active(run):
     text, goes_on = job_monitor.render_watch_screen(folder)
     assert goes_on
     assert "queue: 77 PENDING, start 2026-12-21T08:00:00, Priority" in text
-    assert "exit code   75: stopped early, and saved; --resume auto goes on" in text
+    assert "exit code   75: stopped early with a checkpoint; --resume auto resumes" in text
     done = CliRunner().invoke(app, ["stop", str(folder)])
     assert "nothing to stop. But a job waits to train it: `scancel 77` ends" in str(done.exception)
 
@@ -74,7 +74,7 @@ def test_resume_hint_for_a_user_script_is_its_command(run):
     folder = run(state="stopped", exit_code=75)
     (folder / "env.json").write_text("{}")
     assert (
-        "stopped early, and saved; the same command goes on"
+        "stopped early with a checkpoint; the same command resumes"
         in job_monitor.render_watch_screen(folder)[0]
     )
 
@@ -152,9 +152,9 @@ def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
         assert "its job has not begun yet\nqueue: 78 PENDING" in done.output
     with pytest.raises(UsageError, match="not begun yet; `scancel --clusters=wide 78` takes it"):
         job_monitor.stop_run(Path("runs/fit"))
-    with pytest.raises(UsageError, match="no run folder"):
+    with pytest.raises(UsageError, match="is not a run folder"):
         job_monitor.describe_run_or_pending_job(
-            Path("runs"), lambda: job_monitor.report.status(Path("runs"))
+            Path("runs"), lambda: job_monitor.status_text.format_status(Path("runs"))
         )
 
 
