@@ -71,9 +71,7 @@ def relative_weight_distance(script: Path, dtype: torch.dtype) -> float:
 def main() -> None:
     """Print each script's changed lines and weight distances."""
     for script in SCRIPTS:
-        distances = [
-            relative_weight_distance(script, dtype) for dtype in (torch.float64, torch.float32)
-        ]
+        distances = [relative_weight_distance(script, t) for t in (torch.float64, torch.float32)]
         if hpctrain.rank() == 0:
             to_train, to_save = count_changed_lines(script.read_text())
             texts = " ".join(f"{value:8.1e}" for value in distances)

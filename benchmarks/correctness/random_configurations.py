@@ -155,7 +155,7 @@ class RandomTrial:
             "regulariser": " + ".join(r["kind"] for r in tree.get("regulariser", [])) or "none",
         }
 
-    def _sample_keys(self, share: float, **keys: Any) -> Tree:
+    def _pick_keys(self, share: float, **keys: Any) -> Tree:
         """Include each key with probability `share`, with a random value from its list."""
         pick = self.rng.choice
         return {k: pick(v) for k, v in keys.items() if self.rng.random() < share}
@@ -186,23 +186,23 @@ class RandomTrial:
             "optimiser": self._sample_optimizer(),
             "batch": self._sample_batch(),
             "exchange": self._sample_exchange(),
-            "evaluate": self._sample_keys(
+            "evaluate": self._pick_keys(
                 0.5, every_steps=[3, 7, 10], batch=[1, 5, 40], patience=[2, 4]
             )
             | {"keep_best": pick(["", "loss", "-span"]), "metrics": f"{MODULE}:span"}
             | {"replicas": pick(["never", "end", "always"])},
             "train": pick([{"epochs": 2}, {"epochs": 2.3}, {"steps": 27}, {"samples": 311}])
-            | self._sample_keys(0.3, dtype=["float64"], average=[0.9], recompute=[True]),
-            "checkpoint": self._sample_keys(0.3, every_steps=[4, 9]),
+            | self._pick_keys(0.3, dtype=["float64"], average=[0.9], recompute=[True]),
+            "checkpoint": self._pick_keys(0.3, every_steps=[4, 9]),
             "record": {"every_steps": 1, "progress": "none"},
         }
         tree["lr"] = self._sample_lr()
         if tree["exchange"].get("gives") == "update":
-            tree["optimiser"] = self._sample_sgd() | self._sample_keys(0.3, clip_norm=[0.5])
+            tree["optimiser"] = self._sample_sgd() | self._pick_keys(0.3, clip_norm=[0.5])
         if tree["exchange"].get("scope", "world") != "world" or tree["exchange"]["kind"] == "none":
             tree["sync"] = [self._sample_sync_rule() for _ in range(pick([1, 1, 1, 2]))]
             tree["train"] = pick([{"epochs": 9}, {"steps": 75}])
-            tree["train"] |= self._sample_keys(0.3, dtype=["float64"], recompute=[True])
+            tree["train"] |= self._pick_keys(0.3, dtype=["float64"], recompute=[True])
         if chance() < 0.3:
             tree["regulariser"] = deepcopy(pick(REGULARISERS))
         return tree
@@ -211,20 +211,18 @@ class RandomTrial:
         names = ["Adam", "RMSprop", "Adagrad", "Adadelta", "NAdam", "RAdam", "Adamax", "ASGD"]
         torch_kinds = [f"torch.optim:{name}" for name in names]
         kind = self.rng.choice(["sgd"] * 8 + ["adamw"] * 4 + torch_kinds)
-        config: Tree = {"kind": kind} | self._sample_keys(0.3, clip_norm=[0.5])
+        config: Tree = {"kind": kind} | self._pick_keys(0.3, clip_norm=[0.5])
         if ":" in kind:
-            return config | {"args": self._sample_keys(0.5, weight_decay=[0.01])}
-        config |= self._sample_keys(0.6, weight_decay=[0.01, 0.1]) | self._sample_keys(
-            0.2, sharded=[True]
-        )
+            return config | {"args": self._pick_keys(0.5, weight_decay=[0.01])}
+        config |= self._pick_keys(0.6, weight_decay=[0.01, 0.1])
+        config |= self._pick_keys(0.2, sharded=[True])
         config |= self._sample_sgd() if kind == "sgd" else {}
-        return config | self._sample_keys(0.15, half_life_batch=[16])
+        return config | self._pick_keys(0.15, half_life_batch=[16])
 
     def _sample_sgd(self) -> Tree:
-        config: Tree = {"kind": "sgd"} | self._sample_keys(
-            0.7, momentum=[0.9, 0.5], weight_decay=[0.01]
-        )
-        return config | (self._sample_keys(0.3, nesterov=[True]) if config.get("momentum") else {})
+        config: Tree = {"kind": "sgd"}
+        config |= self._pick_keys(0.7, momentum=[0.9, 0.5], weight_decay=[0.01])
+        return config | (self._pick_keys(0.3, nesterov=[True]) if config.get("momentum") else {})
 
     def _sample_lr(self) -> Tree:
         schedule = self.rng.choice(["constant", "cosine", "onecycle", "wsd", "step"])
@@ -234,16 +232,16 @@ class RandomTrial:
         config |= {"milestones": [0.5, 1.2]} if schedule == "step" else {}
         config |= {"reference_batch": 16} if kind != "none" else {}
         config |= {"critical_batch": 40} if kind == "stich" else {}
-        return config | self._sample_keys(0.3, warmup_epochs=[0.4])
+        return config | self._pick_keys(0.3, warmup_epochs=[0.4])
 
     def _sample_batch(self) -> Tree:
         others = ["normtest", "cosine", "divebatch", "goodput"]
         kind = self.rng.choice(["fixed"] * 5 + ["adabatch"] * 2 + others)
         config: Tree = {"kind": kind, "batch_global": self.rng.randint(4, 24)}
         # Noise is measured less often where that takes long, and decisions follow it.
-        config |= {"measure": "on"} | self._sample_keys(0.3, micro_batch=[1, 2, 3, 5])
+        config |= {"measure": "on"} | self._pick_keys(0.3, micro_batch=[1, 2, 3, 5])
         if kind != "fixed":
-            config |= {"batch_max": 40} | self._sample_keys(0.3, batch_min=[4])
+            config |= {"batch_max": 40} | self._pick_keys(0.3, batch_min=[4])
         config |= {"every_epochs": 0.7, "factor": 1.5} if kind == "adabatch" else {}
         config |= {"resize_every": 1, "delta": 0.3} if kind == "divebatch" else {}
         return config | ({"check_every": 4} if kind not in ("fixed", "adabatch") else {})
@@ -256,34 +254,34 @@ class RandomTrial:
         if kind in ("topk", "auto"):
             config |= {"dense_below": pick([0, 100]), "density": pick([0.05, 0.2])}
             config |= {"gives": pick(["update", "gradient"])}
-            config |= self._sample_keys(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
-            config |= self._sample_keys(
+            config |= self._pick_keys(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
+            config |= self._pick_keys(
                 0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"]
             )
-            config |= self._sample_keys(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
+            config |= self._pick_keys(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
         config |= {"start_step": pick([0, 5])} if kind == "powersgd" else {}
         config |= pick([{"chunk": 32}, {"scheme": "qsgd", "bits": 4}]) if kind == "quantise" else {}
         config |= {"delay": pick([1, 2])} if kind == "delayed" else {}
         if kind != "none":
-            config |= self._sample_keys(0.2, scope=["node"])
+            config |= self._pick_keys(0.2, scope=["node"])
         return config
 
     def _sample_sync_rule(self) -> Tree:
         others = ["elastic", "gossip", "fedaware", "qsparse", "downpour"]
         kind = self.rng.choice(["average"] * 3 + ["leader"] * 2 + others)
         config: Tree = {"kind": kind, "every": self.rng.choice([1, 3, 5])}
-        config |= self._sample_keys(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
+        config |= self._pick_keys(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
         if kind == "average":
-            config |= self._sample_keys(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
-            config |= self._sample_keys(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
-            config |= self._sample_keys(0.1, unit=["total_steps"], adapt=["diversity"])
+            config |= self._pick_keys(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
+            config |= self._pick_keys(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
+            config |= self._pick_keys(0.1, unit=["total_steps"], adapt=["diversity"])
         if kind == "leader":
-            config |= self._sample_keys(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
+            config |= self._pick_keys(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
             config |= {"probe_samples": 9} if config.get("score") else {}
         if kind in ("leader", "elastic"):
-            config |= self._sample_keys(0.2, asynchronous=[True])
+            config |= self._pick_keys(0.2, asynchronous=[True])
         if kind == "gossip":
-            config |= self._sample_keys(
+            config |= self._pick_keys(
                 0.5, graph=["ring", "full"], order=["after"], measure_every=[3]
             )
         if kind == "qsparse":
@@ -305,9 +303,8 @@ def train_trial(
             polls += 1
             return stop_request.STOP_FILE if polls == stop_at else stop_request.NONE
 
-        with open_trainer(
-            loaded, ProcessGroupInfo(comm), StartOptions(out=out, resume="auto")
-        ) as trainer:
+        options = StartOptions(out=out, resume="auto")
+        with open_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
             with mock.patch.object(trainer.ctx.run_manager.stop, "poll", poll):
                 complete = trainer.train() is None
             trainer.ctx.logger.close()
@@ -336,9 +333,8 @@ def diff_metrics(reference: Path, resumed: Path) -> list[str]:
     first, second = read_metrics(reference), read_metrics(resumed)
     steps, others = ([line[:2] for line in lines] for lines in (first, second))
     if steps != others:
-        extra, lacking = (
-            [s for s in a if s not in b] for a, b in ((steps, others), (others, steps))
-        )
+        extra = [row for row in steps if row not in others]
+        lacking = [row for row in others if row not in steps]
         return [f"lines that only the undisturbed run has: {extra}, only the other: {lacking}"]
     for row, other in zip(first, second, strict=True):
         if row != other:

@@ -58,22 +58,16 @@ LOOPS: list[Loop] = [
 ]
 
 
-def attach_dense(
-    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any
-) -> Any:
+def attach_dense(model: nn.Module, optimizer: Any, *, comm: Communicator, **options: Any) -> Any:
     return hpctrain.attach(model, optimizer, comm=comm, **options)
 
 
-def attach_topk(
-    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **options: Any
-) -> Any:
+def attach_topk(model: nn.Module, optimizer: Any, *, comm: Communicator, **options: Any) -> Any:
     exchange = Topk(gives="gradient", density=0.1, dense_below=0, hierarchy=False)
     return hpctrain.attach(model, optimizer, exchange, comm, **options)
 
 
-def reconcile_average(
-    model: nn.Module, optimizer: Any = None, *, comm: Communicator, **_: Any
-) -> Any:
+def reconcile_average(model: nn.Module, optimizer: Any, *, comm: Communicator, **_: Any) -> Any:
     """Use periodic model averaging, ignoring the options: loss and batch norm are per replica."""
     return hpctrain.reconcile(model, optimizer, Average(every=3), comm=comm)
 
@@ -134,7 +128,7 @@ class MultiRankApi:
         if "loss" in values:
             self.losses.append(values["loss"].item())
             if len(self.losses) == self._stops_after:
-                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
+                sync._context.resume_manager._run_manager.stop._stop_file_seen = True
 
 
 Weights = list[Tensor]

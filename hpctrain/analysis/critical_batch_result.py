@@ -211,10 +211,8 @@ class CalibrationResult:
             "less than twice": f"critical  less than {self.too_large} samples",
         }[self.bound]
         if self.noise is None:
-            return [
-                headline,
-                "measured  B_S is not known; with --set batch.measure=on it is measured",
-            ]
+            hint = "measured  B_S is not known; with --set batch.measure=on it is measured"
+            return [headline, hint]
         lines = [headline, f"measured  {format_noise_estimate(self.noise)}"]
         if self.noise_scale_factor is not None:
             note = {"found": "", "at least": "  # or more", "less than twice": "  # or less"}

@@ -30,16 +30,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.analysis.critical_batch_result import (
-    RESULT_FILE,
-    TABLE_HEADER,
-    BranchResult,
-    CalibrationRequest,
-    CalibrationResult,
-    LrScaling,
-    block_mean_losses,
-    exponential_average,
-)
+from hpctrain.analysis import critical_batch_result as calibration
 from hpctrain.batch.lr_schedule import adascale_gain
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite, UsageError
@@ -57,9 +48,9 @@ def find_critical_batch(
     world: ProcessGroupInfo,
     loaded: LoadedConfig,
     checkpoint: Path,
-    request: CalibrationRequest,
+    request: calibration.CalibrationRequest,
     log: Callable[[str], None],
-) -> CalibrationResult | None:
+) -> calibration.CalibrationResult | None:
     """Measure a run's critical batch size and write calibration.json to its folder. Collective.
 
     Nothing else in the folder is changed.
@@ -87,7 +78,7 @@ def find_critical_batch(
         check_not_running(folder)
         check_run_formats(folder)
     config = _calibration_config(loaded, world.comm.size)
-    branches: list[BranchResult] = []
+    branches: list[calibration.BranchResult] = []
     noise: NoiseEstimate | None = None
     with open_trainer(config, world, StartOptions(dry_run=True)) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
@@ -97,12 +88,11 @@ def find_critical_batch(
         rule = request.lr or default_lr_scaling(trainer)
         log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
         log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
-        log(TABLE_HEADER)
+        log(calibration.TABLE_HEADER)
         for multiple in request.multiples:
             factor = lr_scale_factor(rule, multiple, batch / trainer.ctx.replicas.n_replicas, noise)
-            branch = train_branch(
-                trainer, ckpt, multiple, factor, samples, request.max_multiple * batch
-            )
+            block = request.max_multiple * batch
+            branch = train_branch(trainer, ckpt, multiple, factor, samples, block)
             if branch is None:
                 log("stopped on request; nothing is written")
                 return None
@@ -117,7 +107,7 @@ def find_critical_batch(
             "loss or gradient that is inf or NaN; take an earlier checkpoint"
         )
     within = request.tolerance.allows(branches[-1].loss, branches[0].loss)
-    result = CalibrationResult(
+    result = calibration.CalibrationResult(
         run=str(folder),
         step=ckpt.step,
         ranks=world.comm.size,
@@ -130,7 +120,7 @@ def find_critical_batch(
     )
     if world.comm.rank == 0:
         result.write(folder)
-    for line in [*result.format_summary(), f"written   {folder / RESULT_FILE}"]:
+    for line in [*result.format_summary(), f"written   {folder / calibration.RESULT_FILE}"]:
         log(line)
     return result
 
@@ -149,11 +139,13 @@ def check_not_running(folder: Path) -> None:
         )
 
 
-def choose_branch_samples(request: CalibrationRequest, batch: int, trainer: Trainer) -> int:
+def choose_branch_samples(
+    request: calibration.CalibrationRequest, batch: int, trainer: Trainer
+) -> int:
     """Return the number of samples to train on at each batch size. Local.
 
     Raises:
-        UsageError: they do not fit (`CalibrationRequest.samples_per_branch`), or branches of this run
+        UsageError: The requested number does not fit, or the branches of this run
             would not take the same samples.
     """
     clock, left = trainer.ctx.clock, math.inf
@@ -162,22 +154,20 @@ def choose_branch_samples(request: CalibrationRequest, batch: int, trainer: Trai
             "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
             "take the same samples; calibrate a run with synchronous rules"
         )
-    if trainer.ctx.config.lr.schedule not in (
-        "constant",
-        "step",
-    ):  # the others end where the run does
+    # The other schedules end with the run.
+    if trainer.ctx.config.lr.schedule not in ("constant", "step"):
         left = clock.total_samples - clock.samples
     return request.samples_per_branch(batch, clock.samples_per_epoch, left)
 
 
-def default_lr_scaling(trainer: Trainer) -> LrScaling:
+def default_lr_scaling(trainer: Trainer) -> calibration.LrScaling:
     """Return the default learning-rate scaling: linear for SGD, otherwise sqrt. Local."""
     name = trainer.ctx.config.optimiser.kind.rpartition(":")[2].lower()
     return "linear" if name.endswith("sgd") else "sqrt"
 
 
 def lr_scale_factor(
-    rule: LrScaling, multiple: int, batch: float, noise: NoiseEstimate | None
+    rule: calibration.LrScaling, multiple: int, batch: float, noise: NoiseEstimate | None
 ) -> float:
     """Return the learning-rate multiplier f(k) for a batch k times as large. Local, pure.
 
@@ -208,7 +198,7 @@ def train_branch(
     factor: float,
     samples: int,
     block: int,
-) -> BranchResult | None:
+) -> calibration.BranchResult | None:
     """Train from the checkpoint with a multiple of the batch size and record the losses.
 
     Collective.
@@ -251,13 +241,13 @@ def train_branch(
     finite = not diverged and bool(np.isfinite(loss_T).all())
     if finite:
         trainer.evaluator.run()
-    blocks = block_mean_losses(loss_T, samples_T, block)
-    return BranchResult(
+    blocks = calibration.block_mean_losses(loss_T, samples_T, block)
+    return calibration.BranchResult(
         batch_global=multiple * batch_global,
         lr=lrs[0],
         losses=(loss_T / samples_T).tolist(),
         block_losses=blocks,
-        loss=exponential_average(blocks) if finite else math.inf,
+        loss=calibration.exponential_average(blocks) if finite else math.inf,
         held_out_loss=trainer.evaluator.results["loss"] if finite else None,
     )
 
@@ -281,11 +271,9 @@ def _restore_checkpoint(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> 
     """Restore the training state from the checkpoint, exactly as a resume does. Collective."""
     trainer.ctx.control_plane.reset()
     trainer.ctx.rng.seed_rank(0)
-    trainer.load_state_dict(
-        restore.load_states(
-            ckpt.path, trainer.ctx.comm.rank, trainer.ctx.comm.size, trainer.state_dict()
-        )
-    )
+    comm = trainer.ctx.comm
+    states = restore.load_states(ckpt.path, comm.rank, comm.size, trainer.state_dict())
+    trainer.load_state_dict(states)
     if ckpt.size != trainer.ctx.comm.size:
         trainer.ctx.rng.seed_rank(trainer.ctx.clock.samples)
 

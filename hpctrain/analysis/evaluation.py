@@ -54,7 +54,6 @@ def evaluate_checkpoint(
             raise ConfigError(f"{ckpt.path}: {error}") from None
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
             custom = CustomMetrics(trainer.ctx)
-            results = validate(trainer.ctx, trainer.ctx.comm, custom.add_batch) | custom.compute(
-                trainer.ctx.comm
-            )
+            ctx = trainer.ctx
+            results = validate(ctx, ctx.comm, custom.add_batch) | custom.compute(ctx.comm)
         return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

@@ -100,10 +100,8 @@ class MlflowTracker(ExperimentTracker):
             self._client.update_run(run_id, status="RUNNING")
             self._id = run_id
             return run_id
-        existing = self._client.get_experiment_by_name(self._project)
-        exp_id = (
-            existing.experiment_id if existing else self._client.create_experiment(self._project)
-        )
+        known = self._client.get_experiment_by_name(self._project)
+        exp_id = known.experiment_id if known else self._client.create_experiment(self._project)
         self._id = str(self._client.create_run(exp_id, run_name=name).info.run_id)
         return self._id
 
@@ -215,9 +213,8 @@ def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple
             raise make_write_error(file, error) from None
 
     status, settings = read_status(run), read_flat_config(run)
-    points = list(
-        iter_new_metrics(metrics, -1 if tracker.replaces_history else int(progress.get("step", -1)))
-    )
+    after = -1 if tracker.replaces_history else int(progress.get("step", -1))
+    points = list(iter_new_metrics(metrics, after))
     if status is None or status.state not in _ENDED:
         points = points[:-1]  # an evaluation of that step may follow
     with _translate_errors(to):
@@ -325,10 +322,8 @@ def _is_copied_run(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> b
 def read_flat_config(run: Path) -> dict[str, str]:
     """Return a run's configuration as flat key-to-text pairs; {} for a custom loop. Local."""
     try:
-        return {
-            key: text
-            for key, text, _ in load_config(run / "config.toml").iter_values_with_origins()
-        }
+        entries = load_config(run / "config.toml").iter_values_with_origins()
+        return {key: text for key, text, _ in entries}
     except ConfigError:
         return {}
 

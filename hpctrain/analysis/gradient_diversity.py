@@ -15,12 +15,9 @@ from typing import Any
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
+from hpctrain.noise import full_dataset_diversity
 from hpctrain.noise.diversity import GradientDiversity, GradientMoments
-from hpctrain.noise.full_dataset_diversity import (
-    choose_sample_indices,
-    measure_diversity,
-    measure_effective_rank,
-)
+from hpctrain.noise.full_dataset_diversity import measure_diversity, measure_effective_rank
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.lock.open_run import resolve_checkpoint
@@ -102,7 +99,7 @@ def measure_run_diversity(
     flat.module.eval()
     seed, spec = run.seed, data.spec
     # Fail on bad arguments before the slow measurement.
-    choose_sample_indices(len(data.train), samples, seed)
+    full_dataset_diversity.choose_sample_indices(len(data.train), samples, seed)
     check_no_batch_norm(flat.module)
     diversity = measure_diversity(flat, spec, data.train, comm, count=samples, seed=seed)
     n_rank = min(rank_samples, diversity.samples)

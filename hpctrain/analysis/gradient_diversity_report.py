@@ -21,9 +21,8 @@ def print_diversity_report(report: DiversityReport, console: Console, *, layers:
         console: The console to print to.
         layers: Also print one row per parameter tensor.
     """
-    origin = (
-        f"{report.checkpoint} (step {report.step:,})" if report.checkpoint else "initial values"
-    )
+    ckpt = report.checkpoint
+    origin = f"{ckpt} (step {report.step:,})" if ckpt else "initial values"
     console.print(f"gradient diversity of {report.source}, {report.ranks}")
     console.print(f"parameters: {origin}")
     console.print(_summary_table(report))
@@ -52,13 +51,13 @@ def interpret_diversity(total: GradientDiversity, batch_global: int) -> list[str
             f"Not resolved: of the mean gradient of {total.samples:,} samples, squared, more than "
             f"half is noise. B_S is about {_format_number(b_s)} or more; take more samples."
         ]
+    safe, double = _format_number(1 + b_s / 10), _format_number(1 + b_s)
     return [
         "For SGD at these parameters, to first order: with a learning rate proportional to B, "
-        f"a step of B samples has 1 + (B - 1) / B_S times the second moment of B steps of one "
-        f"sample. Up to B = {_format_number(1 + b_s / 10)} that is 10 % more, and such scaling is safe; at "
-        f"B = {_format_number(1 + b_s)} it is twice as much, and beyond that a larger batch hardly "
-        f"saves steps. For this configuration's batch of {batch_global:,} it is "
-        f"{1 + (batch_global - 1) / b_s:.3g}.",
+        "a step of B samples has 1 + (B - 1) / B_S times the second moment of B steps of one "
+        f"sample. Up to B = {safe} that is 10 % more, and such scaling is safe; at B = {double} "
+        "it is twice as much, and beyond that a larger batch hardly saves steps. For this "
+        f"configuration's batch of {batch_global:,} it is {1 + (batch_global - 1) / b_s:.3g}.",
         "B_S moves while a model trains, usually up. It says nothing about Adam, nor about how "
         "well the model will do on new data.",
     ]
@@ -74,21 +73,15 @@ def _summary_table(report: DiversityReport) -> Table:
     table.add_row("n", f"{total.samples:,}", f"training samples measured: {chosen}")
     at_least = "" if total.resolved else ">= "
     table.add_row("Delta_S", f"{at_least}{total.delta_s:.4g}", "sum |g_i|^2 / |sum g_i|^2")
-    table.add_row(
-        "B_S", f"{at_least}{_format_number(total.b_s)}", "n Delta_S, the bound on the batch"
-    )
+    table.add_row("B_S", at_least + _format_number(total.b_s), "n Delta_S, the bound on the batch")
     table.add_row("s2", f"{total.s2:.4g}", "trace of the covariance of one sample's gradient")
     table.add_row("mu2", f"{total.mu2:.4g}", "squared norm of the mean gradient")
-    table.add_row(
-        "s2 / mu2", f"{at_least}{_format_number(total.b_s - 1)}", "simple noise scale, B_S - 1"
-    )
+    noise_scale = at_least + _format_number(total.b_s - 1)
+    table.add_row("s2 / mu2", noise_scale, "simple noise scale, B_S - 1")
     if report.effective_rank is not None:
-        table.add_row(
-            "grad_erank",
-            f"{report.effective_rank:.1f}",
-            f"effective rank of {report.rank_samples} gradients (how many directions they use; "
-            "another quantity)",
-        )
+        note = "(how many directions they use; another quantity)"
+        text = f"effective rank of {report.rank_samples} gradients {note}"
+        table.add_row("grad_erank", f"{report.effective_rank:.1f}", text)
     return table
 
 

@@ -37,9 +37,8 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
             memory_report.explain_out_of_memory(comm),
             open_trainer(local, ProcessGroupInfo(comm), options) as trainer,
         ):
-            accumulate_gradients(
-                trainer.ctx, trainer.ctx.loader.next_batch(share, trainer.ctx.clock.samples_left)
-            )
+            ctx = trainer.ctx
+            accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))
             return memory_report.format_memory_report(trainer.ctx, ranks)
 
     try:

@@ -599,13 +599,8 @@ class CustomData(ItemSource):
         """Return the function that calls the user's dataset function, and its arguments."""
         from hpctrain.data.sources.custom_dataset import call_dataset_function
 
-        return call_dataset_function, (
-            self.kind,
-            self.args,
-            self.inputs,
-            self.targets,
-            self._in_pairs,
-        )
+        arguments = (self.kind, self.args, self.inputs, self.targets, self._in_pairs)
+        return call_dataset_function, arguments
 
 
 DataConfig = Annotated[

@@ -14,6 +14,8 @@ from torch.utils.data import Dataset
 from hpctrain.data.label_detection import unwrap_subset
 from hpctrain.errors import ConfigError, DataError
 
+FieldNames = str | list[str]
+"""The name of one field of a dictionary item, or the names of several."""
 _KEYS = "data.inputs and data.targets"
 _LABEL_FIELDS = ("label", "labels", "target", "targets")
 
@@ -33,7 +35,7 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
         ConfigError: Items are not dictionaries, lack a field, or hold text in it.
     """
 
-    def __init__(self, dataset: Any, inputs: str | list[str], targets: str | list[str]) -> None:
+    def __init__(self, dataset: Any, inputs: FieldNames, targets: FieldNames) -> None:
         names = [name for fields in (inputs, targets) for name in _as_list(fields)]
         first: Any = dataset[0] if len(dataset) else dict.fromkeys(names)
         if not isinstance(first, Mapping):
@@ -74,10 +76,8 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
     def __getitems__(self, rows: Sequence[int]) -> list[tuple[Any, Any]]:
         """Read several items in one call if the dataset supports it, about 10 times faster."""
         fetch = getattr(self.dataset, "__getitems__", None)
-        return [
-            self._to_pair(i)
-            for i in (fetch(rows) if fetch else map(self.dataset.__getitem__, rows))
-        ]
+        items = fetch(rows) if fetch else map(self.dataset.__getitem__, rows)
+        return [self._to_pair(item) for item in items]
 
     @cached_property
     def targets(self) -> Any:
@@ -115,11 +115,11 @@ def _scale_uint8_image(value: Any) -> Any:
     return value / 255 if image else value
 
 
-def _as_list(names: str | list[str]) -> list[str]:
+def _as_list(names: FieldNames) -> list[str]:
     return [names] if isinstance(names, str) else names
 
 
-def _select_fields(item: Mapping[str, Any], names: str | list[str]) -> Any:
+def _select_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
     """Return one field of an item, or several: as a vector if all are scalars, else a dict."""
     if isinstance(names, str):
         return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]

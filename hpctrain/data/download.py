@@ -71,11 +71,8 @@ def find_verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | N
     for path in next(filter(None, copies), []):
         digest = hashlib.new(file.algorithm, usedforsecurity=False)
         with suppress(OSError, DataError):
-            with (
-                open(path, "rb")
-                if path.name == Path(file.path).name
-                else FileStream(path) as stream
-            ):
+            as_published = path.name == Path(file.path).name
+            with open(path, "rb") if as_published else FileStream(path) as stream:
                 while block := stream.read(_BLOCK_BYTES):
                     digest.update(block)
             if digest.hexdigest() == file.checksum:
@@ -173,9 +170,8 @@ def _format_download_error(url: str, error: Exception) -> str:
     if parts.scheme == "file":
         return f"{url}: {reason}. A mirror has the layout of a folder that `hpctrain data` filled"
     variable = f"${parts.scheme}_proxy"
-    if parts.scheme in urllib.request.getproxies() and not urllib.request.proxy_bypass(
-        parts.netloc
-    ):
+    has_proxy = parts.scheme in urllib.request.getproxies()
+    if has_proxy and not urllib.request.proxy_bypass(parts.netloc):
         reason, remedy = f"{reason} (through the proxy of {variable})", f"check {variable}"
     else:
         remedy = f"set {variable} if your site has a proxy"

@@ -185,9 +185,8 @@ class Loader:
             ConfigError: batch_global or samples_left is below 1.
             Exception: whatever reading the samples raised, unchanged; the sampler has not advanced.
         """
-        step = self._next_step = self._sampler.plan_step(
-            self._sampler.position, batch_global, samples_left
-        )
+        step = self._sampler.plan_step(self._sampler.position, batch_global, samples_left)
+        self._next_step = step
         if self._pool is None:
             batch = self._load_batch(step)
         else:
@@ -232,9 +231,8 @@ class Loader:
             if samples_left is not None:
                 samples_left -= step.batch_global
         while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
-            step = self._sampler.plan_step(
-                self._prefetched[-1][0].after, batch_global, samples_left
-            )
+            position = self._prefetched[-1][0].after
+            step = self._sampler.plan_step(position, batch_global, samples_left)
             self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
             if samples_left is not None:
                 samples_left -= step.batch_global
@@ -242,17 +240,13 @@ class Loader:
     def _start_next_copy(self) -> None:
         """Start the GPU copy of the next batch if it is loaded; else its thread does so later."""
         if self._copier is not None and self._prefetched:
-            self._next_step, future = self._prefetched[0]
-            if (
-                future.done()
-                and not future.exception()
-                and (parts := future.result().micro_batches)
-            ):
-                parts.start_first_copy()
+            self._next_step, job = self._prefetched[0]
+            if job.done() and not job.exception() and (micro := job.result().micro_batches):
+                micro.start_first_copy()
 
     def _discard_prefetched(self) -> None:
-        for _, future in self._prefetched:
-            future.cancel()  # one that already runs ends by itself before the next one starts
+        for _, job in self._prefetched:
+            job.cancel()  # one that already runs ends by itself before the next one starts
         self._prefetched.clear()
 
     def _load_batch(self, step: GlobalBatchRange) -> Batch:

@@ -38,9 +38,8 @@ class ItemReader:
             DataError: The items cannot be collated into tensors, or a file cannot be read.
         """
         items: list[Any] = []
-        batched = isinstance(dataset, ArrayPairDataset) or hasattr(
-            unwrap_subset(dataset), "__getitems__"
-        )
+        is_array = isinstance(dataset, ArrayPairDataset)
+        batched = is_array or hasattr(unwrap_subset(dataset), "__getitems__")
         with self.lock:
             try:
                 if isinstance(dataset, ArrayPairDataset) and not self.collate:
@@ -65,9 +64,9 @@ class ItemReader:
             batch = self.collate(items) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:
             raise DataError(
-                f'data.kind = "{self.kind}": {_describe_mismatched_item(items, rows) or error}; items must hold '
-                "numbers, arrays or tensors of one shape, or data.collate must name a function "
-                "that makes a batch of them"
+                f'data.kind = "{self.kind}": {_describe_mismatched_item(items, rows) or error}; '
+                "items must hold numbers, arrays or tensors of one shape, or data.collate must "
+                "name a function that makes a batch of them"
             ) from error
         if isinstance(batch, list | tuple) and len(batch) == 2:
             return self._check_and_cast(batch[0], rows), self._check_and_cast(batch[1], rows)

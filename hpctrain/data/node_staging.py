@@ -53,9 +53,8 @@ def stage_data(source: Any, node: Communicator, log: Callable[[str], None]) -> A
 
     def copy_all() -> dict[str, str]:
         folder = _resolve_stage_dir(source.stage)
-        return {
-            key: str(_stage_path(path, folder, log)) for key, path in source.find_files().items()
-        }
+        files = source.find_files()
+        return {key: str(_stage_path(path, folder, log)) for key, path in files.items()}
 
     return source.with_paths(run_on_first_rank(node, copy_all))
 
@@ -84,9 +83,7 @@ def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
         target = dst / source.name
         listing = _list_files(source) if source.is_dir() else {".": [source.name]}
         _prepare_copy_dir(dst, listing, private / "copied.jsonl")
-        pairs = (
-            (src / subdir / n, dst / subdir / n) for subdir in listing for n in listing[subdir]
-        )
+        pairs = ((src / sub / n, dst / sub / n) for sub in listing for n in listing[sub])
         pending = [(a, b) for a, b in pairs if not _is_up_to_date(a, b)]
         sizes = {a: a.stat().st_size for a, _ in pending}
         total = sum(sizes.values())
@@ -119,10 +116,8 @@ def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
 
 def _list_files(folder: Path) -> dict[str, list[str]]:
     """Return the file names in each directory of a tree, keyed by path from the tree's parent."""
-    return {
-        os.path.relpath(parent, folder.parent): names
-        for parent, _, names in walk_following_links(folder)
-    }
+    tree = walk_following_links(folder)
+    return {os.path.relpath(parent, folder.parent): names for parent, _, names in tree}
 
 
 def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
@@ -139,9 +134,7 @@ def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest
         DataError: `copy` holds a file that staging did not put there.
     """
     existing = list(os.walk(copy, topdown=False))
-    expected = {
-        os.path.normpath(f"{subdir}/{name}") for subdir in listing for name in listing[subdir]
-    }
+    expected = {os.path.normpath(f"{sub}/{name}") for sub in listing for name in listing[sub]}
     copied = set()
     # Read the manifest after the scan: a concurrent job lists a file before it creates it.
     with manifest.open("a+") as file:
@@ -166,8 +159,8 @@ def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest
         if os.path.relpath(parent, copy) not in listing:
             with suppress(OSError):  # not empty
                 os.rmdir(parent)
-    for subdir in listing:
-        (copy / subdir).mkdir(parents=True, exist_ok=True)
+    for sub in listing:
+        (copy / sub).mkdir(parents=True, exist_ok=True)
 
 
 def _foreign_file_error(path: Path) -> DataError:

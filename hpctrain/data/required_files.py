@@ -7,16 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from hpctrain.data.config import (
-    ArrayFiles,
-    CifarBinary,
-    Idx,
-    ImageFolder,
-    Libsvm,
-    NamedColumns,
-    Source,
-    Text,
-)
+from hpctrain.data import config
 from hpctrain.data.dataset_registry import find_dataset_name
 from hpctrain.data.file_io import COMPRESSED, DataRoot, compression_variants
 from hpctrain.errors import DataError
@@ -33,7 +24,7 @@ class _RequiredFile(NamedTuple):
     paths: list[str]
 
 
-def find_required_files(source: Source) -> dict[str, Path]:
+def find_required_files(source: config.Source) -> dict[str, Path]:
     """Return the path of each data file or folder, by the config key that names it. Local.
 
     Raises:
@@ -41,11 +32,10 @@ def find_required_files(source: Source) -> dict[str, Path]:
     """
     root = DataRoot.resolve(source.root)
     try:
-        return {
-            key: root.find_file(*needed, key=key) for key, needed in _required_files(source).items()
-        }
+        return {key: root.find_file(*file, key=key) for key, file in _list_required(source).items()}
     except DataError as error:
-        if isinstance(source, CifarBinary) and (pickled := root.first_existing(_CIFAR_PICKLED)):
+        pickled = isinstance(source, config.CifarBinary) and root.first_existing(_CIFAR_PICKLED)
+        if pickled:
             raise DataError(
                 f"{pickled} is CIFAR-10's version for Python, whose files can run code when they "
                 f"are read. Fetch the binary version, {_CIFAR_ARCHIVE}.gz: "
@@ -54,14 +44,11 @@ def find_required_files(source: Source) -> dict[str, Path]:
         raise
 
 
-def describe_missing_data(source: Source, environment: Mapping[str, str]) -> str | None:
+def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
     """Return a message on the missing data files and how to get them, or None. Local."""
     root = DataRoot.resolve(source.root, environment)
-    missing = {
-        key: file
-        for key, file in _required_files(source).items()
-        if not root.first_existing(file.paths)
-    }
+    required = _list_required(source)
+    missing = {key: file for key, file in required.items() if not root.first_existing(file.paths)}
     if not missing:
         return None
     key, needed = next(iter(missing.items()))
@@ -71,42 +58,41 @@ def describe_missing_data(source: Source, environment: Mapping[str, str]) -> str
     return f"data not found{folders}: {names}. {root.format_missing_hint(needed.paths, key)}"
 
 
-def registered_dataset_name(source: Source) -> str | None:
+def registered_dataset_name(source: config.Source) -> str | None:
     """Return the dataset's name for `hpctrain data`, or None if it is not an example. Local."""
-    return find_dataset_name(
-        [path for needed in _required_files(source).values() for path in needed.paths]
-    )
+    files = _list_required(source).values()
+    return find_dataset_name([path for file in files for path in file.paths])
 
 
-def _required_files(source: Source) -> dict[str, _RequiredFile]:
+def _list_required(source: config.Source) -> dict[str, _RequiredFile]:
     """Return the files that a dataset configuration needs, by the key that names each."""
-    if isinstance(source, Idx):
+    if isinstance(source, config.Idx):
         keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
         return {
             key: _RequiredFile(f"the {key.replace('_', ' ')}", _idx_paths(source.folder, name))
             for key, name in _configured_paths(source, *keys).items()
         }
-    if isinstance(source, CifarBinary):
+    if isinstance(source, config.CifarBinary):
         paths = [source.path] if source.path else _cifar_paths()
         return {"path": _RequiredFile("CIFAR-10 (binary version)", paths)}
-    if isinstance(source, ArrayFiles):
+    if isinstance(source, config.ArrayFiles):
         arrays = _configured_paths(source, "inputs", "targets", "test_inputs", "test_targets")
         return {
             key: _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
             for key, name in arrays.items()
         }
-    if isinstance(source, ImageFolder):
+    if isinstance(source, config.ImageFolder):
         return {
             key: _RequiredFile(f"the {_SPLITS[key]} images", [name])
             for key, name in _configured_paths(source, *_SPLITS).items()
         }
-    if isinstance(source, NamedColumns):
+    if isinstance(source, config.NamedColumns):
         return {
             key: _RequiredFile(f"the table of data.{key}", compression_variants(name))
             for key, name in _configured_paths(source, *_SPLITS).items()
         }
-    if isinstance(source, Text | Libsvm):
-        content = "text" if isinstance(source, Text) else "examples"
+    if isinstance(source, config.Text | config.Libsvm):
+        content = "text" if isinstance(source, config.Text) else "examples"
         return {
             key: _RequiredFile(f"the {_SPLITS[key]} {content}", compression_variants(name))
             for key, name in _configured_paths(source, *_SPLITS).items()
@@ -114,7 +100,7 @@ def _required_files(source: Source) -> dict[str, _RequiredFile]:
     return {}
 
 
-def _configured_paths(source: Source, *keys: str) -> dict[str, str]:
+def _configured_paths(source: config.Source, *keys: str) -> dict[str, str]:
     """Return the values of the given config keys, omitting optional ones that are empty."""
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
     return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
@@ -124,9 +110,8 @@ def _idx_paths(folder: str, name: str) -> list[str]:
     """Return an IDX file's candidate paths, including torchvision's raw/ and ".idx" names."""
     names = [name, name.replace("-idx", ".idx")]
     places = [Path(folder) / below / variant for below in ("", "raw") for variant in names]
-    return list(
-        dict.fromkeys(file for place in places for file in compression_variants(str(place)))
-    )
+    paths = (path for place in places for path in compression_variants(str(place)))
+    return list(dict.fromkeys(paths))
 
 
 def _cifar_paths() -> list[str]:

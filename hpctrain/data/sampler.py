@@ -161,7 +161,7 @@ class GlobalBatchSampler:
                 f"a step takes at least one sample; got batch_global = {batch_global}, "
                 f"samples left = {samples_left}"
             )
-        bounds = self._iid_bounds if self._counts_P is None else self._sharded_bounds
+        bounds = self._cut_iid if self._counts_P is None else self._sharded_bounds
         start, stop = bounds(at.cursor, batch_global, samples_left)
         before = self._consumed(start)
         ends = self._consumed(stop) == self.n_samples
@@ -173,9 +173,7 @@ class GlobalBatchSampler:
             starts_epoch=before == 0,
         )
 
-    def _iid_bounds(
-        self, start: int, batch_global: int, samples_left: int | None
-    ) -> tuple[int, int]:
+    def _cut_iid(self, start: int, batch_global: int, samples_left: int | None) -> tuple[int, int]:
         """Return the (start, stop) cursors of the next global batch under iid sampling."""
         last = min(self._end, start + (samples_left or self._end))
         stop = min(start + max(batch_global, 1 + self.never_single), last)
@@ -196,9 +194,8 @@ class GlobalBatchSampler:
     ) -> tuple[int, int]:
         """Return the (start, stop) cursors of the next global batch with per-rank shards."""
         stop = min(start + batch_global, self._end)
-        while self._consumed(stop) == self._consumed(
-            start
-        ):  # only ranks that have used up their shards
+        # Skip positions that belong only to ranks with exhausted shards.
+        while self._consumed(stop) == self._consumed(start):
             start, stop = stop, min(stop + batch_global, self._end)
         before = self._consumed(start)
         if samples_left is not None and self._consumed(stop) - before > samples_left:
@@ -344,9 +341,8 @@ class GlobalBatchSampler:
                 make_generator(RngStream.ORDER, self._seed, epoch).shuffle(entries)
             else:
                 entries = self._local_shard.copy()
-                make_generator(RngStream.SHARD_ORDER, self._seed, epoch, self._rank).shuffle(
-                    entries
-                )
+                rng = make_generator(RngStream.SHARD_ORDER, self._seed, epoch, self._rank)
+                rng.shuffle(entries)
             self._shuffled = (epoch, entries)
         return self._shuffled[1]
 

@@ -48,7 +48,8 @@ def check_equal_sample_counts(data: DataSets, comm: Communicator) -> None:
 
 _ALIGNMENT_BYTES = 64
 
-Shapes = Mapping[str, tuple[tuple[int, ...], Any]]
+Shape = tuple[int, ...]
+Shapes = Mapping[str, tuple[Shape, Any]]
 """Array name -> (shape, dtype)."""
 Fill = Callable[[dict[str, np.ndarray]], dict[str, Any]]
 
@@ -134,9 +135,7 @@ def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSh
         return {"arrays": shapes, "facts": plan.metadata}
 
     header = run_on_first_rank(node, plan_and_describe)
-    layout, nbytes = _compute_offsets(
-        {name: (tuple(s), d) for name, (s, d) in header["arrays"].items()}
-    )
+    layout, nbytes = _compute_offsets({k: (tuple(s), d) for k, (s, d) in header["arrays"].items()})
     windows: list[SharedWindow] = []
     if node.size > 1 and nbytes:
         windows.append(node.window(nbytes if node.rank == 0 else 0))
@@ -199,9 +198,7 @@ def _check_free_memory(nbytes: int) -> None:
         )
 
 
-def _compute_offsets(
-    shapes: Shapes,
-) -> tuple[dict[str, tuple[int, int, tuple[int, ...], np.dtype[Any]]], int]:
+def _compute_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Shape, Any]], int]:
     """Return each array's (offset, bytes, shape, dtype) in one aligned buffer, and its size."""
     layout, end = {}, 0
     for name, (shape, dtype_like) in shapes.items():

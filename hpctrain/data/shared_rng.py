@@ -108,9 +108,7 @@ class SharedRng(RngSet):
 
     def checksum_terms(self) -> list[int]:
         """Return this rank's RNG checksums and their squares, to be summed over all ranks."""
-        return [
-            term for number in (self._checksum, *self._last_shuffle) for term in (number, number**2)
-        ]
+        return [term for n in (self._checksum, *self._last_shuffle) for term in (n, n**2)]
 
     def verify_checksums(self, sums: list[int], ranks: int) -> bool:
         """Return True if all ranks shuffled the data identically, given all-reduced checksums.
@@ -170,9 +168,8 @@ def patch_rng_functions() -> None:
                 setattr(module, name, by_id[id(value)])
     for sampler in (RandomSampler, WeightedRandomSampler):
         sampler.__iter__ = _wrap_sampler_iter(sampler.__iter__)  # type: ignore[method-assign]
-    os.register_at_fork(
-        after_in_child=_deactivate_shared_rng
-    )  # a loader's worker has seeds of its own
+    # A DataLoader worker has its own seeds.
+    os.register_at_fork(after_in_child=_deactivate_shared_rng)
 
 
 def _redirect_to_shared_rng(

@@ -24,9 +24,7 @@ def check_text_files(source: Source) -> None:
     """
     if not isinstance(source, NamedColumns | Libsvm):
         return
-    small = [
-        not path.is_dir() and _ends_within_preview(path) for path in source.find_files().values()
-    ]
+    small = [not p.is_dir() and _ends_within_preview(p) for p in source.find_files().values()]
     if isinstance(source, NamedColumns) and all(small) and importlib.util.find_spec("pandas"):
         from hpctrain.data.sources.tabular import plan_table_load
 

@@ -39,6 +39,7 @@ _JOIN_TIMEOUT_S = 5.0
 
 BatchReader = Callable[[Any, Sequence[int], int], Any]
 """A function (split, sample indices, epoch) -> batch."""
+ReaderFactory = Callable[..., BatchReader]
 
 
 @dataclass(frozen=True)
@@ -61,12 +62,7 @@ class WorkerPool:
     """
 
     def __init__(
-        self,
-        count: int,
-        make: Callable[..., BatchReader],
-        arguments: Sequence[Any],
-        seed: int,
-        kind: str,
+        self, count: int, make: ReaderFactory, arguments: Sequence[Any], seed: int, kind: str
     ) -> None:
         check_tmpdir_length()
         self._kind = kind
@@ -75,9 +71,8 @@ class WorkerPool:
         context.set_forkserver_preload(["hpctrain.data.worker_processes"])
         self._processes: list[BaseProcess] = []
         # Runs at exit at the latest, before multiprocessing joins its children.
-        self._finalizer = Finalize(
-            self, _shutdown_workers, (self._idle, self._processes), exitpriority=0
-        )
+        pool = (self._idle, self._processes)
+        self._finalizer = Finalize(self, _stop_workers, pool, exitpriority=0)
         with _hide_main_module():
             for helper in (resource_tracker, forkserver):
                 with stop_signals_blocked():  # per helper: starting the first one unblocks them
@@ -118,7 +113,7 @@ class WorkerPool:
         self._finalizer()
 
 
-def _shutdown_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseProcess]) -> None:
+def _stop_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseProcess]) -> None:
     """Close the workers' pipes, wait for them to exit, and kill those that do not."""
     while not idle.empty():
         idle.get().close()
@@ -130,12 +125,7 @@ def _shutdown_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseP
 
 
 def _worker_loop(
-    connection: Connection,
-    make: Callable[..., BatchReader],
-    arguments: tuple[Any, ...],
-    seed: int,
-    worker_id: int,
-    count: int,
+    connection: Connection, make: ReaderFactory, args: Any, seed: int, worker_id: int, count: int
 ) -> None:
     """Serve batch requests in a data worker until the rank closes the pipe or dies."""
     for signum in STOP_SIGNALS:
@@ -151,7 +141,7 @@ def _worker_loop(
         while True:
             split, rows, epoch = connection.recv()
             try:
-                read = read or make(*arguments)
+                read = read or make(*args)
                 connection.send(_read_seeded(read, split, rows, epoch, seed))
             except Exception as error:
                 connection.send(_WorkerError(_make_picklable(error), traceback.format_exc()))

@@ -24,10 +24,8 @@ def make_stripe_images(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
 def mnist(hpctrain: Any, noise: float) -> list[nn.Module]:
     """Train a CNN as in pytorch/examples, mnist: dropout, a scheduler and per-epoch evaluation."""
     torch.manual_seed(1)
-    train_set, test_set = (
-        TensorDataset(*make_stripe_images(70)),
-        TensorDataset(*make_stripe_images(30)),
-    )
+    train_set = TensorDataset(*make_stripe_images(70))
+    test_set = TensorDataset(*make_stripe_images(30))
     train_loader = DataLoader(train_set, batch_size=16, shuffle=True)
     test_loader = DataLoader(test_set, batch_size=16)
     model = nn.Sequential(

@@ -127,11 +127,8 @@ def actor_critic(hpctrain: Any, noise: float) -> list[nn.Module]:
 class GCN(nn.Module):
     def __init__(self, noise: float) -> None:
         super().__init__()
-        self.layer1, self.layer2, self.drop = (
-            nn.Linear(8, 12),
-            nn.Linear(12, 3),
-            nn.Dropout(0.5 * noise),
-        )
+        self.layer1, self.layer2 = nn.Linear(8, 12), nn.Linear(12, 3)
+        self.drop = nn.Dropout(0.5 * noise)
 
     def forward(self, features: Tensor, near: Tensor) -> Tensor:
         hidden = self.drop(F.relu(near @ self.layer1(features)))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 
-def note_updates(folder: Path, pause_s: float) -> None:
+def log_updates(folder: Path, pause_s: float) -> None:
     """Log hashes of the inputs and parameters at each update, to one file per launch and rank."""
     import torch
     from torch.nn.modules.module import register_module_forward_pre_hook
@@ -45,7 +45,7 @@ def note_updates(folder: Path, pause_s: float) -> None:
     register_optimizer_step_post_hook(write)
 
 
-def give_cpus_for_gpus() -> None:
+def redirect_gpus_to_cpu() -> None:
     """Patch torch so that the script's GPU calls use the CPU; libraries still see no GPU."""
     import torch
     import torch.distributed as dist
@@ -81,5 +81,5 @@ if "RANK" in os.environ and "UPDATES" in os.environ:
     ranks, per_node = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
     os.environ["PL_TRAINER_DEVICES"] = str(per_node)
     os.environ["PL_TRAINER_NUM_NODES"] = str(ranks // per_node)
-    give_cpus_for_gpus()
-    note_updates(Path(os.environ["UPDATES"]), float(os.environ["PAUSE_S"]))
+    redirect_gpus_to_cpu()
+    log_updates(Path(os.environ["UPDATES"]), float(os.environ["PAUSE_S"]))

@@ -31,9 +31,8 @@ class RankGroups:
         """Number of ranks in the largest group."""
         self.group_rank_P = np.empty_like(group_of_P)
         """Each global rank's index within its group."""
-        self.group_rank_P[self._order] = np.arange(len(group_of_P)) - np.repeat(
-            self._starts, counts
-        )
+        starts_P = np.repeat(self._starts, counts)
+        self.group_rank_P[self._order] = np.arange(len(group_of_P)) - starts_P
         pairs = np.unique(np.stack([group_of_P, node_of_P]), axis=1)
         self.nodes = int(np.bincount(pairs[0]).max())
         """The largest number of nodes that one group spans."""

@@ -135,10 +135,8 @@ def read_doctor_report(path: Path) -> NetworkModel:
         for scope in ("node", "cross"):
             check = values.get(f"allreduce_{scope}", {"seconds": {}})
             for n_bytes, seconds in check["seconds"].items():
-                ranks = int(check["ranks"])
-                measured.append(
-                    BandwidthSample(scope, "", ranks, int(n_bytes), float(seconds), "", {})
-                )
+                ranks, size, time_s = int(check["ranks"]), int(n_bytes), float(seconds)
+                measured.append(BandwidthSample(scope, "", ranks, size, time_s, "", {}))
         if measured:
             return fit_network(measured, nodes)
     except RejectedFileError:

@@ -15,23 +15,18 @@ import numpy as np
 from hpctrain.analysis.plan.communication_trace import CallTrace, CommCall, CommOp, RankGroups
 from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
+from hpctrain.transport import communicator_base as base
 from hpctrain.transport.communicator import Communicator, Handle, ReduceOp, TrafficCounter
-from hpctrain.transport.communicator_base import (
-    CommunicatorBase,
-    as_bytes,
-    check_buffer,
-    check_reduction,
-    check_send_recv_buffers,
-)
 from hpctrain.transport.topology import Topology
+
+_Copy = tuple[np.ndarray, np.ndarray]
+"""(target, source) of the copy that completes a fake collective."""
 
 
 class _TracedHandle:
     """A `Handle` for a fake collective that completes at once and records the wait."""
 
-    def __init__(
-        self, trace: CallTrace, call: int, fill: tuple[np.ndarray, np.ndarray] | None
-    ) -> None:
+    def __init__(self, trace: CallTrace, call: int, fill: _Copy | None) -> None:
         self._trace, self._call, self._fill = trace, call, fill
         self._waited = False
 
@@ -49,7 +44,7 @@ class _TracedHandle:
             self._fill = None
 
 
-class FakeCommunicator(CommunicatorBase):
+class FakeCommunicator(base.CommunicatorBase):
     """A `Communicator` that sends nothing, and traces one rank's calls for simulation. Local.
 
     Args:
@@ -88,32 +83,31 @@ class FakeCommunicator(CommunicatorBase):
         self.iallreduce(buffer, op).wait()
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
-        check_reduction(buffer, op)
+        base.check_reduction(buffer, op)
         handle = self._record_start("sum", buffer.nbytes)
         if op == "sum":
             buffer *= self.size
         return handle
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
+        base.check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
         rows = recv.reshape(self.size, -1)
         return self._record_start("gather", send.nbytes, (rows, send.reshape(1, -1)))
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
+        base.check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         local = send.reshape(self.size, -1)[self.rank : self.rank + 1]
-        return self._record_start(
-            "each to each", local.nbytes, (recv.reshape(self.size, -1), local)
-        )
+        rows = recv.reshape(self.size, -1)
+        return self._record_start("each to each", local.nbytes, (rows, local))
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
-        check_reduction(buffer, "sum")
+        base.check_reduction(buffer, "sum")
         self._record_blocking("scatter", buffer.nbytes)
         local = slice(*shard_bounds(buffer.size, self.rank, self.size))
         buffer.reshape(-1)[local] *= self.size
 
     def allgather(self, buffer: np.ndarray) -> None:
-        check_buffer(buffer)
+        base.check_buffer(buffer)
         self._record_blocking("gather", -(-buffer.nbytes // self.size))
         flat = buffer.reshape(-1)
         start, stop = shard_bounds(buffer.size, self.rank, self.size)
@@ -124,7 +118,7 @@ class FakeCommunicator(CommunicatorBase):
         return [payload] * self.size
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
-        check_buffer(buffer)
+        base.check_buffer(buffer)
         self._record_blocking("broadcast", buffer.nbytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
@@ -134,14 +128,14 @@ class FakeCommunicator(CommunicatorBase):
         return payload
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
-        check_buffer(buffer)
-        self._sent[buffer.nbytes] = as_bytes(buffer)
+        base.check_buffer(buffer)
+        self._sent[buffer.nbytes] = base.as_bytes(buffer)
         return self._record_start("message", buffer.nbytes)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
         """Return a handle that receives this rank's own last message of the same length."""
-        check_buffer(buffer)
-        return _FakeRecvHandle(self._sent, as_bytes(buffer))
+        base.check_buffer(buffer)
+        return _FakeRecvHandle(self._sent, base.as_bytes(buffer))
 
     def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
         return self.isend(buffer, dest)
@@ -176,9 +170,7 @@ class FakeCommunicator(CommunicatorBase):
     def _record_blocking(self, op: CommOp, nbytes: int) -> None:
         self._record_start(op, nbytes).wait()
 
-    def _record_start(
-        self, op: CommOp, nbytes: int, fill: tuple[np.ndarray, np.ndarray] | None = None
-    ) -> Handle:
+    def _record_start(self, op: CommOp, nbytes: int, fill: _Copy | None = None) -> Handle:
         number = self._trace.record_start(CommCall(op, nbytes, self._groups))
         return _TracedHandle(self._trace, number, fill)
 

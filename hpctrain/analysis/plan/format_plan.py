@@ -37,9 +37,8 @@ def format_recommendations(results: Sequence[Forecast]) -> Iterator[str]:
         yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
     limit = max_efficient_nodes(results)
     if limit < fastest[-1].nodes:
-        yield (
-            f"more than {limit} nodes waste the allocation: the run takes over twice the node-hours"
-        )
+        reason = "the run takes over twice the node-hours"
+        yield f"more than {limit} nodes waste the allocation: {reason}"
     if len({fc.method for fc in results}) > 1:
         yield "all methods are given the same number of steps; some need more for the same loss"
 

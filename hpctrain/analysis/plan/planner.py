@@ -167,9 +167,8 @@ def _make_forecast(
     if request.noise:
         first = base.batch.batch_global
         # With train.steps the trial's total is that of as many steps of `batch`.
-        samples = TrainingClock.from_config(
-            base.train, clock.samples_per_epoch, first
-        ).total_samples
+        base_clock = TrainingClock.from_config(base.train, clock.samples_per_epoch, first)
+        samples = base_clock.total_samples
         samples *= (request.noise + batch) / (request.noise + first)
     step_s = result.seconds / len(steps)
     return Forecast(
@@ -220,9 +219,8 @@ def run_trial_steps(
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         for _ in range(WARMUP_STEPS + count):
             first, began_s = len(trace.events), time.perf_counter()
-            decision = (
-                trainer.next_batch_decision()
-            )  # only timed: the batch size stays as requested
+            # The decision is only timed: the batch size stays as requested.
+            decision = trainer.next_batch_decision()
             batch = trainer.ctx.loader.next_batch(loaded.run.batch.batch_global)
             lr = trainer.learning_rate(batch, decision.gain)
             trainer.step_runner.run(batch, lr, began_s)

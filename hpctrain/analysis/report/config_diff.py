@@ -33,15 +33,11 @@ def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Setti
         run: The run folder.
         attempts: The attempt numbers to look up.
     """
-    known = {
-        last: _parse_config(path, text)
-        for last, path, text in _iter_file_versions(run / "config.toml")
-    } or {
-        last: _parse_script_options(text) for last, _, text in _iter_file_versions(run / "env.json")
-    }
-    ranks = {
-        last: _parse_world_size(text) for last, _, text in _iter_file_versions(run / "env.json")
-    }
+    configs = _iter_file_versions(run / "config.toml")
+    envs = list(_iter_file_versions(run / "env.json"))
+    known = {last: _parse_config(path, text) for last, path, text in configs}
+    known = known or {last: _parse_script_options(text) for last, _, text in envs}
+    ranks = {last: _parse_world_size(text) for last, _, text in envs}
     return {
         number: _settings_at_attempt(number, known) | _settings_at_attempt(number, ranks)
         for number in attempts
@@ -106,9 +102,7 @@ def _parse_config(path: Path, text: str) -> Settings:
         flat = dict(iter_dotted_items(parse_toml(text, str(path))))
     except ConfigError:
         return {}
-    calls = any(
-        isinstance(value, str) and re.match(IMPORT_PATH_RE, value) for value in flat.values()
-    )
+    calls = any(isinstance(v, str) and re.match(IMPORT_PATH_RE, v) for v in flat.values())
     if calls or text.startswith(add_version_header("")):  # the latter has all keys
         return flat
     run = load_checkpoint_config(path.parent, "" if path.name == "config.toml" else text)

@@ -13,14 +13,10 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.analysis.report import run_comparison
 from hpctrain.analysis.report.chart_titles import sync_metric_titles
 from hpctrain.analysis.report.charts import COLOURS, Curve, render_chart
-from hpctrain.analysis.report.run_comparison import (
-    build_comparison_table,
-    differing_settings,
-    format_name_list,
-    format_number,
-)
+from hpctrain.analysis.report.run_comparison import format_name_list, format_number
 from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
 from hpctrain.errors import escape_controls
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
@@ -37,7 +33,9 @@ _LONG_HEAD = 9
 _EMPTY = np.empty(0)
 _CUSTOM = "own"
 
+Runs = list[RunHistory]
 SeriesGetter = Callable[[RunHistory], Pair]
+ColumnsGetter = Callable[[RunHistory], Columns]
 
 
 def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: str = "") -> str:
@@ -80,7 +78,7 @@ def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: st
     )
 
 
-def _legend_swatch(number: int) -> str:
+def _swatch(number: int) -> str:
     """Return the HTML of a short line in a run's colour and dash style."""
     line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
@@ -99,24 +97,18 @@ def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: 
     )
 
 
-def _comparison_table(runs: list[RunHistory], by: str) -> str:
-    heads, rows = build_comparison_table(runs, by, settings=False)
-    cells = [
-        [_legend_swatch(number) + escape(row[0]), *map(escape, row[1:])]
-        for number, row in enumerate(rows)
-    ]
+def _comparison_table(runs: Runs, by: str) -> str:
+    heads, rows = run_comparison.build_comparison_table(runs, by, settings=False)
+    cells = [[_swatch(n) + escape(row[0]), *map(escape, row[1:])] for n, row in enumerate(rows)]
     return _render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
-def _settings_diff_section(runs: list[RunHistory]) -> Iterator[str]:
+def _settings_diff_section(runs: Runs) -> Iterator[str]:
     """Yield a table of the settings that differ, if there are any."""
-    if settings := differing_settings(runs):
+    if settings := run_comparison.differing_settings(runs):
         heads = [_wrap_heading(escape_line(key)) for key in ("run", *settings)]
         rows = [
-            [
-                _legend_swatch(n) + escape(run.name),
-                *(escape(values[n]) for values in settings.values()),
-            ]
+            [_swatch(n) + escape(run.name), *(escape(cells[n]) for cells in settings.values())]
             for n, run in enumerate(runs)
         ]
         title = "Settings that differ"
@@ -137,7 +129,7 @@ def _axis_max(run: RunHistory, axis: str) -> float:
     return float(np.nan_to_num(run.steps[axis]).max(initial=0.0))
 
 
-def _render_controls(runs: list[RunHistory], unit: str) -> str:
+def _render_controls(runs: Runs, unit: str) -> str:
     """Return the HTML controls for the x axis, the log scale and smoothing, with the legend."""
     choices = [
         f'<label><input type="radio" name="axis" id="by-{axis}"'
@@ -155,22 +147,22 @@ def _render_controls(runs: list[RunHistory], unit: str) -> str:
     )
 
 
-def _render_legend(runs: list[RunHistory]) -> str:
+def _render_legend(runs: Runs) -> str:
     """Return the sticky legend of run names; "" for one run or for more runs than colours."""
     if not 1 < len(runs) <= COLOURS:
         return ""
-    names = "".join(f"<li>{_legend_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
+    names = "".join(f"<li>{_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
     return f'<ul class="legend">{names}</ul>'
 
 
-def _render_setting_changes(runs: list[RunHistory]) -> Iterator[str]:
+def _render_setting_changes(runs: Runs) -> Iterator[str]:
     """Yield an HTML paragraph for each change of settings, which charts mark with dotted lines."""
     for number, run in enumerate(runs):
         for _, text in run.changes:
-            yield f"<p>{_legend_swatch(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
+            yield f"<p>{_swatch(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
 
 
-def _list_custom_metrics(runs: list[RunHistory], by: str) -> list[tuple[str, bool]]:
+def _list_custom_metrics(runs: Runs, by: str) -> list[tuple[str, bool]]:
     """Return the custom metrics as (name, is_held_out), with those that rank the runs first."""
     names = [(name, False) for run in runs for name in run.recorded]
     names += [(name, True) for run in runs for name in run.metrics if name not in EVAL_METRICS]
@@ -190,48 +182,34 @@ def _render_omitted_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator
 
 
 def _render_charts(
-    runs: list[RunHistory],
-    sent: tuple[str, float],
-    custom: Sequence[tuple[str, bool]],
-    sync: list[str],
+    runs: Runs, sent: tuple[str, float], custom: Sequence[tuple[str, bool]], sync: list[str]
 ) -> Iterator[str]:
     """Yield the HTML of all charts: losses, custom metrics, speed, traffic and sync metrics."""
     unit, factor = sent
-    yield from _render_per_axis(runs, "Training loss", "loss", lambda run: run.steps, sent)
+    per_axis = partial(_render_per_axis, runs, sent=sent)
+    yield from per_axis("Training loss", "loss", lambda run: run.steps)
     if not any("accuracy" in run.metrics for run in runs):
-        yield from _render_per_axis(
-            runs, "Training accuracy", "accuracy", lambda run: run.steps, sent
-        )
+        yield from per_axis("Training accuracy", "accuracy", lambda run: run.steps)
     for name in EVAL_METRICS:
-        yield from _render_per_axis(
-            runs, f"Held-out {name}", name, lambda run: run.evaluations, sent
-        )
+        yield from per_axis(f"Held-out {name}", name, lambda run: run.evaluations)
     for position, (name, is_held_out) in enumerate(custom):
         title = f"{'Held-out' if is_held_out else 'Recorded'} {name}"
         source = partial(_custom_metric_columns, name, is_held_out)
         if position < _MAX_ON_ALL_AXES:
-            yield from _render_per_axis(runs, title, _CUSTOM, source, sent)
+            yield from per_axis(title, _CUSTOM, source)
         else:
-            yield from _render_figure(
-                title, runs, partial(_series_by_step, source), "steps", noisy=True
-            )
-    yield from _render_figure("Learning rate", runs, _column_getter("lr"), "steps")
+            yield from _render_figure(title, runs, partial(_series_by_step, source), noisy=True)
+    yield from _render_figure("Learning rate", runs, _step_series("lr"))
     yield from _render_batch_size_chart(runs)
-    yield from _render_figure(
-        "Samples per second", runs, _column_getter("samples_per_s"), "steps", noisy=True
-    )
+    yield from _render_figure("Samples per second", runs, _step_series("samples_per_s"), noisy=True)
     for scope, name in (("inter", "between nodes"), ("intra", "inside nodes")):
         if any(len(run.steps[scope]) and run.steps[scope][-1] for run in runs):
-            yield from _render_figure(
-                f"{unit} sent {name}", runs, _column_getter(scope, factor), "steps"
-            )
+            yield from _render_figure(f"{unit} sent {name}", runs, _step_series(scope, factor))
     if any((run.steps["density"] < 1.0).any() for run in runs):
-        yield from _render_figure(
-            "Fraction of the gradient sent", runs, _column_getter("density"), "steps"
-        )
+        yield from _render_figure("Fraction of the gradient sent", runs, _step_series("density"))
     for name, title in sync_metric_titles(sync).items():
         pick = partial(_sync_metric_series, name)
-        yield from _render_figure(title, runs, pick, "steps", labels=name.endswith(".leader"))
+        yield from _render_figure(title, runs, pick, labels=name.endswith(".leader"))
 
 
 def _sync_metric_series(name: str, run: RunHistory) -> Pair:
@@ -246,21 +224,17 @@ def _custom_metric_columns(name: str, is_held_out: bool, run: RunHistory) -> Col
     return run.steps | {_CUSTOM: run.recorded_column(name)}
 
 
-def _series_by_step(source: Callable[[RunHistory], Columns], run: RunHistory) -> Pair:
+def _series_by_step(source: ColumnsGetter, run: RunHistory) -> Pair:
     columns = source(run)
     return columns["step"], columns[_CUSTOM]
 
 
-def _column_getter(name: str, factor: float = 1.0) -> SeriesGetter:
+def _step_series(name: str, factor: float = 1.0) -> SeriesGetter:
     return lambda run: (run.steps["step"], factor * run.steps[name])
 
 
 def _render_per_axis(
-    runs: list[RunHistory],
-    title: str,
-    name: str,
-    source: Callable[[RunHistory], Columns],
-    sent: tuple[str, float],
+    runs: Runs, title: str, name: str, source: ColumnsGetter, sent: tuple[str, float]
 ) -> Iterator[str]:
     """Yield one chart of a metric for each x axis; the page shows the selected one.
 
@@ -287,9 +261,9 @@ def _render_per_axis(
 
 def _render_figure(
     title: str,
-    runs: list[RunHistory],
+    runs: Runs,
     pick: SeriesGetter,
-    x_label: str,
+    x_label: str = "steps",
     axis: str = "",
     scale: float = 1.0,
     *,
@@ -329,7 +303,7 @@ def _suits_log_axis(curves: Sequence[Curve]) -> bool:
     return bool(y.min() > 0 and y.max() >= 4 * y.min())
 
 
-def _render_batch_size_chart(runs: list[RunHistory]) -> Iterator[str]:
+def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
     """Yield a chart of the planned batch size, and of the measured gradient diversity."""
     curves, changes, noise = [], False, False
     for number, run in enumerate(runs):
@@ -354,7 +328,7 @@ def _render_batch_size_chart(runs: list[RunHistory]) -> Iterator[str]:
         yield _wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
 
 
-def _chart_alt_text(runs: list[RunHistory], curves: Sequence[Curve]) -> str:
+def _chart_alt_text(runs: Runs, curves: Sequence[Curve]) -> str:
     """Return a chart's text for screen readers: each run's first, last and extreme values."""
     parts = []
     for curve in curves:
@@ -372,9 +346,7 @@ def _chart_data_table(runs: Sequence[RunHistory], curves: Sequence[Curve], x_lab
     for run, curve in zip(runs, curves, strict=True):
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
         for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
-            rows.append(
-                [escape(run.name), format_number(curve.x[row]), format_number(curve.y[row])]
-            )
+            rows.append([escape(run.name), *map(format_number, (curve.x[row], curve.y[row]))])
     return _render_table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
 
 
@@ -386,7 +358,7 @@ def _wrap_in_figure(title: str, svg: str, alt_text: str, numbers: str, axis: str
     return f"<figure{kind}><figcaption>{escape(title)}</figcaption>{svg}{details}</figure>"
 
 
-def _render_time_breakdown(runs: list[RunHistory]) -> Iterator[str]:
+def _render_time_breakdown(runs: Runs) -> Iterator[str]:
     """Yield an HTML section with a bar per run: its time in compute, exchange, sync and input."""
     shares = [(number, run, run.time_fractions()) for number, run in enumerate(runs)]
     known = [entry for entry in shares if entry[2]]
@@ -400,13 +372,13 @@ def _render_time_breakdown(runs: list[RunHistory]) -> Iterator[str]:
             for part, share in fractions.items()
         )
         text = ", ".join(f"{part} {share:.0%}" for part, share in fractions.items())
-        yield f"<p>{_legend_swatch(number)}{escape(run.name)}: {text}</p>"
+        yield f"<p>{_swatch(number)}{escape(run.name)}: {text}</p>"
         yield f'<div class="bar" role="img" aria-label="{escape(text)}">{bar}</div>'
     legend = "".join(f'<li><i class="key part-{part}"></i>{part}</li>' for part in parts)
     yield f'<ul class="legend">{legend}</ul></section>'
 
 
-def _render_notes(runs: list[RunHistory]) -> Iterator[str]:
+def _render_notes(runs: Runs) -> Iterator[str]:
     rows = [
         [escape(run.name), f"{step:,}", escape(text)]
         for run in runs

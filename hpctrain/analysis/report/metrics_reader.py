@@ -63,10 +63,8 @@ class ParsedMetrics:
         self.totals += later.totals
         self.notes += later.notes
         self.changes += later.changes
-        for ours, theirs in (
-            (self.sync_metrics, later.sync_metrics),
-            (self.metrics, later.metrics),
-        ):
+        pairs = (self.sync_metrics, later.sync_metrics), (self.metrics, later.metrics)
+        for ours, theirs in pairs:
             for name, (steps, values) in theirs.items():
                 known = ours.setdefault(name, (array("d"), array("d")))
                 known[0].extend(steps)

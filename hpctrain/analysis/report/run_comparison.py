@@ -26,11 +26,8 @@ def format_number(value: float) -> str:
 
 def format_measured_value(name: str, value: float) -> str:
     """Format a metric value for a table, with accuracy as a percentage. Local, pure."""
-    return (
-        format_metric(name, value)
-        if name == "accuracy" and isfinite(value)
-        else format_number(value)
-    )
+    is_percent = name == "accuracy" and isfinite(value)
+    return format_metric(name, value) if is_percent else format_number(value)
 
 
 def format_name_list(names: Sequence[str], limit: int = 20) -> str:
@@ -80,7 +77,7 @@ def build_comparison_table(
     parts = [_result_columns(histories), _totals_columns(histories)]
     metric = choose_comparison_metric(histories, by)
     if isfinite(target := best_common_value(histories, metric)):
-        parts.append(_cost_to_target_columns(histories, metric, target))
+        parts.append(_cost_columns(histories, metric, target))
     if settings:
         parts.append(differing_settings(histories))
     heads = ["run", *(head for part in parts for head in part)]
@@ -127,9 +124,8 @@ def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
     for name in metrics:
         smallest = f"-{name}" in ranked
         head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
-        columns[head] = [
-            format_measured_value(name, h.best_value(name, smallest=smallest)) for h in histories
-        ]
+        bests = (history.best_value(name, smallest=smallest) for history in histories)
+        columns[head] = [format_measured_value(name, value) for value in bests]
     for name in [] if metrics else ["loss", "accuracy"]:  # only without validation metrics
         last = [last_finite(h.steps[name]) for h in histories]
         if any(map(isfinite, last)):
@@ -140,9 +136,7 @@ def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
     return columns
 
 
-def _cost_to_target_columns(
-    histories: Sequence[RunHistory], metric: str, target: float
-) -> TableColumns:
+def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -> TableColumns:
     """Return columns with the steps, time and traffic that each run needed to reach a target."""
     name = metric.removeprefix("-")
     costs = [history.cost_to_reach(metric, target) or {} for history in histories]
@@ -169,9 +163,7 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
     same = {head: cells[0] for head, cells in columns.items() if len(set(cells)) == 1}
     common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
-    titled = [
-        _column_with_heading(head, cells) for head, cells in columns.items() if head not in same
-    ]
+    titled = [_column_with_heading(h, cells) for h, cells in columns.items() if h not in same]
     height = max(map(len, titled))
     by_line = _wrap_columns([[""] * (height - len(column)) + column for column in titled], width)
     if common:

@@ -15,13 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.analysis.report import metrics_reader
 from hpctrain.analysis.report.config_diff import Settings, read_attempt_settings
-from hpctrain.analysis.report.metrics_reader import (
-    STEP_FIELDS,
-    Series,
-    float_or_nan,
-    read_metrics_file,
-)
+from hpctrain.analysis.report.metrics_reader import STEP_FIELDS, Series, float_or_nan
 from hpctrain.errors import UsageError
 from hpctrain.runs.discovery import suggest_runs, unique_run_names
 from hpctrain.runs.file_formats import check_file_format
@@ -52,7 +48,7 @@ class RunHistory:
         notes: (step, text) of each note.
         changes: The notes that report changed settings.
         settings: The settings of each attempt that has rows, in order.
-        totals: The run's `AXES`, `SUMMED_FIELDS` fields and "samples_per_s"; NaN if unknown. They equal
+        totals: The run's `AXES`, `SUMMED_FIELDS` and "samples_per_s"; NaN if unknown. They equal
             the figures of the run's closing summary.
         plan: (steps done, batch size from then on) for each decision of the batch policy.
     """
@@ -164,7 +160,7 @@ def load_history(run: Path) -> RunHistory:
     if not path.is_file():
         raise UsageError(f"{run}: no run with a metrics.jsonl; {suggest_runs(run)}")
     check_file_format(path, path.name)
-    parsed = read_metrics_file(path)
+    parsed = metrics_reader.read_metrics_file(path)
     rows = np.concatenate(parsed.steps)
     steps = {name: rows[:, column] for column, name in enumerate(STEP_FIELDS)}
     sums = _cumulative_sums(steps, parsed.totals)
@@ -205,13 +201,9 @@ def _series_to_arrays(series: Series) -> dict[str, Pair]:
 
 def _read_batch_plan(path: Path) -> list[tuple[int, float]]:
     with suppress(OSError):  # a script has none
-        plan = [
-            (line.get("step", 0), float_or_nan(line.get("batch_global")))
-            for line in read_jsonl(path)
-        ]
-        return [
-            (step, size) for step, size in plan if isfinite(size) and isfinite(float_or_nan(step))
-        ]
+        rows = read_jsonl(path)
+        plan = [(row.get("step", 0), float_or_nan(row.get("batch_global"))) for row in rows]
+        return [(at, size) for at, size in plan if isfinite(size) and isfinite(float_or_nan(at))]
     return []
 
 
@@ -283,9 +275,8 @@ def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
     for axis in POSITION_COLUMNS[1:]:
         logged = np.array([float_or_nan(line.get(axis)) for line in lines])
         if len(steps["step"]):
-            logged = np.where(
-                np.isfinite(logged), logged, np.interp(at, steps["step"], steps[axis])
-            )
+            interpolated = np.interp(at, steps["step"], steps[axis])
+            logged = np.where(np.isfinite(logged), logged, interpolated)
         columns[axis] = logged
     named = [{name: line.get(name) for name in EVAL_METRICS} for line in lines]
     for numbers, line in zip(named, lines, strict=True):

@@ -107,6 +107,6 @@ def _check_numpy_magic(path: Path) -> None:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
     if not start.startswith((b"\x93NUMPY", b"PK")):
         raise DataError(
-            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5_SUFFIXES)}). Tables of text (CSV) are "
-            'read by data.kind = "table"'
+            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5_SUFFIXES)}). Tables of text "
+            '(CSV) are read by data.kind = "table"'
         )

@@ -23,20 +23,19 @@ class ArrayPairDataset:
         return len(self._inputs)
 
     def __getitem__(self, row: int) -> tuple[np.ndarray, np.ndarray]:
-        return _to_native_byte_order(self._inputs[row]), _to_native_byte_order(self.targets[row])
+        return _to_native_order(self._inputs[row]), _to_native_order(self.targets[row])
 
     def read_batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Read several rows in one indexing call, about 10 times faster than singly. Local."""
         check_memmap_intact(self._inputs)
         check_memmap_intact(self.targets)
         ordered, inverse = np.unique(rows, return_inverse=True)  # HDF5 needs sorted indices
-        inputs, targets = (
-            _to_native_byte_order(a[ordered])[inverse] for a in (self._inputs, self.targets)
-        )
+        inputs = _to_native_order(self._inputs[ordered])[inverse]
+        targets = _to_native_order(self.targets[ordered])[inverse]
         return torch.from_numpy(inputs), torch.from_numpy(targets)
 
 
-def _to_native_byte_order(rows: Any) -> np.ndarray:
+def _to_native_order(rows: Any) -> np.ndarray:
     """Return a copy of the array in native byte order, the only one that torch supports."""
     copy = np.array(rows)
     return copy.astype(copy.dtype.newbyteorder("="), copy=False)

@@ -15,12 +15,7 @@ import numpy as np
 
 from hpctrain.data.file_io import DataRoot, FileStream
 from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.base import (
-    apply_limit,
-    build_image_datasets,
-    check_image_config,
-    normalization_stats,
-)
+from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -33,6 +28,7 @@ _SHAPE = (3, 32, 32)
 _RECORD_BYTES = 1 + 3 * 32 * 32
 _BLOCK_RECORDS = 1000
 _TEST_FILE = "test_batch.bin"
+Arrays = dict[str, np.ndarray]
 
 
 def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
@@ -42,28 +38,27 @@ def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, cut short, corrupt, or has a label above 9.
         ConfigError: mean and std do not have three channels.
     """
-    return build_image_datasets(
-        config, load_shared(node, lambda: _plan_load(config)), _CLASSES, seed
-    )
+    shared = load_shared(node, lambda: _plan_load(config))
+    return base.build_image_datasets(config, shared, _CLASSES, seed)
 
 
 def _plan_load(config: CifarBinary) -> LoadPlan:
     """Return the shapes of the CIFAR-10 arrays and a function that fills them."""
-    check_image_config(config, *_SHAPE)
+    base.check_image_config(config, *_SHAPE)
     path = config.find_files()["path"]
-    n_train = apply_limit(config.train_files * config.records_per_file, config.limit_train)
-    n_test = apply_limit(config.records_per_file, config.limit_test)
+    n_train = base.apply_limit(config.train_files * config.records_per_file, config.limit_train)
+    n_test = base.apply_limit(config.records_per_file, config.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, count in (("train", n_train), ("test", n_test)):
         shapes[f"{split}_images"] = ((count, *_SHAPE), np.uint8)
         shapes[f"{split}_labels"] = ((count,), np.uint8)
 
-    def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
+    def fill(arrays: Arrays) -> dict[str, Any]:
         if path.is_dir():
             _fill_from_folder(config, path, arrays)
         else:
             _fill_from_archive(config, path, arrays)
-        return normalization_stats(config, arrays["train_images"])
+        return base.normalization_stats(config, arrays["train_images"])
 
     return LoadPlan(shapes, fill)
 
@@ -77,15 +72,15 @@ def _file_offsets(config: CifarBinary) -> dict[str, tuple[str, int]]:
     return train | {_TEST_FILE: ("test", 0)}
 
 
-def _fill_from_folder(config: CifarBinary, folder: Path, arrays: dict[str, np.ndarray]) -> None:
-    for name, location in _file_offsets(config).items():
+def _fill_from_folder(config: CifarBinary, folder: Path, arrays: Arrays) -> None:
+    for name, slot in _file_offsets(config).items():
         path = DataRoot([folder], "data.path").find_file(name, [name], key="path")
         _check_file_size(config, str(path), path.stat().st_size)
         with FileStream(path) as stream:
-            _read_records(config, stream, str(path), location, arrays)
+            _read_records(config, stream, str(path), slot, arrays)
 
 
-def _fill_from_archive(config: CifarBinary, path: Path, arrays: dict[str, np.ndarray]) -> None:
+def _fill_from_archive(config: CifarBinary, path: Path, arrays: Arrays) -> None:
     missing = _file_offsets(config)
     with FileStream(path) as stream, stream.translate_errors():
         try:
@@ -122,14 +117,10 @@ def _check_file_size(config: CifarBinary, label: str, nbytes: int) -> None:
 
 
 def _read_records(
-    config: CifarBinary,
-    file: Any,
-    label: str,
-    location: tuple[str, int],
-    arrays: dict[str, np.ndarray],
+    config: CifarBinary, file: Any, label: str, slot: tuple[str, int], arrays: Arrays
 ) -> None:
     """Read one CIFAR-10 file's records into the image and label arrays, up to the sample limit."""
-    split, first = location
+    split, first = slot
     images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
     n_records = max(0, min(config.records_per_file, len(labels) - first))
     for done in range(0, n_records, _BLOCK_RECORDS):

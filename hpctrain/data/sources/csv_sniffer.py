@@ -150,11 +150,8 @@ def _sniff_options(path: Path, lines: list[str], given_sep: object) -> dict[str,
     if for_excel:
         sep = first[4]
     else:
-        sep = (
-            given_sep
-            if isinstance(given_sep, str) and len(given_sep) == 1
-            else _detect_separator(bare)
-        )
+        is_usable = isinstance(given_sep, str) and len(given_sep) == 1
+        sep = str(given_sep) if is_usable else _detect_separator(bare)
     check_column_count(path, max(_count_cells(row, sep) for row in bare))
     if for_excel:
         return {"sep": sep, "skiprows": rows[0] + 1}

@@ -11,19 +11,14 @@ from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
 from hpctrain.config_base import load_function
-from hpctrain.data.dict_dataset import DictPairDataset, infer_input_and_label
-from hpctrain.data.label_detection import (
-    get_targets,
-    label_range,
-    regression_target_hint,
-    to_class_indices,
-    unwrap_subset,
-)
+from hpctrain.data import label_detection
+from hpctrain.data.dict_dataset import DictPairDataset, FieldNames, infer_input_and_label
+from hpctrain.data.label_detection import get_targets, unwrap_subset
 from hpctrain.data.map_dataset import DatasetSamples, ItemReader, describe_item_structure
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.partition import train_test_split
 from hpctrain.data.per_sample_seeding import temporary_seed
-from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
+from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
 from hpctrain.data.worker_processes import BatchReader, WorkerPool
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -76,6 +71,7 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
         chosen = f"{fields['targets']} from {fields['inputs']}"
     names = getattr(unwrap_subset(train), "classes", ())
     named = len(names) == spec.n_outputs and all(isinstance(name, str) for name in names)
+    hints = (chosen, question, SAME_SPLIT_HINT if test is train else "")
     return DataSets(
         splits[0],
         splits[1],
@@ -84,9 +80,7 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
         processes=config.workers,
         found=fields,
         classes=list(names) if named else (),
-        question="; ".join(
-            filter(None, (chosen, question, SAME_SPLIT_HINT if test is train else ""))
-        ),
+        question="; ".join(filter(None, hints)),
     )
 
 
@@ -115,25 +109,21 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch):
         raise ConfigError(
             f'data.kind = "{config.kind}": task = "{task}" needs (input, target) pairs of '
-            f"tensors, and items are {describe_item_structure(inputs, targets)}. A model with a loss of its own "
-            "takes them as they are, without task"
+            f"tensors, and items are {describe_item_structure(inputs, targets)}. A model with a "
+            "loss of its own takes them as they are, without task"
         )
     all_targets = getattr(dataset, "targets", None) if config.collate else get_targets(dataset)
     is_float = targets.is_floating_point()
     n_outputs = config.n_outputs
-    if (
-        is_float
-        and task == "classification"
-        and (classes := _to_class_tensor(config, targets)) is not None
-    ):
+    classes = _to_class_tensor(config, targets) if is_float and task == "classification" else None
+    if classes is not None:
         if n_outputs is None and targets[0].numel() > 1:
             n_outputs = targets[0].numel()
         is_float, targets = False, classes
     if _is_label_column(config, inputs, targets):
         targets = targets[:, 0]
-    task = task or (
-        "regression" if is_float else "language" if targets.ndim == 2 else "classification"
-    )
+    integer_task: Task = "language" if targets.ndim == 2 else "classification"
+    task = task or ("regression" if is_float else integer_task)
     if (task == "regression") != is_float or (task == "language" and targets.ndim != 2):
         raise ConfigError(
             f'data.kind = "{config.kind}": targets are {targets.dtype} of shape '
@@ -142,7 +132,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         )
     question = ""
     if is_float and all_targets is not None and not config.collate:
-        question = regression_target_hint(all_targets)
+        question = label_detection.regression_target_hint(all_targets)
     if n_outputs is None and task == "regression":
         n_outputs = targets[0].numel()
     if n_outputs is None and hasattr(dataset, "classes"):
@@ -151,7 +141,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         n_outputs = dataset.num_classes
     if n_outputs is None and task == "classification":
         labels = [all_targets] if all_targets is not None else _read_labels(dataset, reader)
-        if spans := [label_range(part, config.ignore_index) for part in labels]:
+        if spans := [label_detection.label_range(part, config.ignore_index) for part in labels]:
             lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
             question = f"the smallest label is {lowest}" if lowest > 0 else ""
     if n_outputs is None and task == "language":
@@ -177,7 +167,7 @@ def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
 
 
 def _to_class_tensor(config: ItemSource, targets: Tensor) -> Tensor | None:
-    classes = to_class_indices(targets.double().numpy(), config.ignore_index)
+    classes = label_detection.to_class_indices(targets.double().numpy(), config.ignore_index)
     return None if classes is None else torch.from_numpy(classes)
 
 
@@ -190,11 +180,7 @@ def _is_label_column(config: ItemSource, inputs: Tensor, targets: Tensor) -> boo
 
 
 def call_dataset_function(
-    kind: str,
-    args: dict[str, Any],
-    inputs: str | list[str],
-    targets: str | list[str],
-    in_pairs: bool = False,
+    kind: str, args: dict[str, Any], inputs: FieldNames, targets: FieldNames, in_pairs: bool
 ) -> tuple[Any, Any]:
     """Call the user's dataset function and return (training set, validation set or None). Local.
 
@@ -227,9 +213,7 @@ def call_dataset_function(
         inputs, targets = infer_input_and_label(pair[0])
     if not inputs:
         return pair
-    first, second = (
-        part if part is None else DictPairDataset(part, inputs, targets) for part in pair
-    )
+    first, second = (d if d is None else DictPairDataset(d, inputs, targets) for d in pair)
     return first, first if pair[1] is pair[0] else second
 
 

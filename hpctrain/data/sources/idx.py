@@ -16,12 +16,7 @@ import numpy as np
 
 from hpctrain.data.file_io import FileStream, is_compressed
 from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.base import (
-    apply_limit,
-    build_image_datasets,
-    check_image_config,
-    normalization_stats,
-)
+from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -41,7 +36,7 @@ def load(config: Idx, node: Communicator, seed: int) -> DataSets:
         ConfigError: mean, std or augment do not fit the images.
     """
     shared = load_shared(node, lambda: _plan_load(config))
-    return build_image_datasets(config, shared, config.classes, seed)
+    return base.build_image_datasets(config, shared, config.classes, seed)
 
 
 def _plan_load(config: Idx) -> LoadPlan:
@@ -59,7 +54,7 @@ def _plan_load(config: Idx) -> LoadPlan:
             )
         image = (1, *images[1:]) if len(images) == 3 else images[1:]
         counts[split] = images[0]
-        count = apply_limit(images[0], limit)
+        count = base.apply_limit(images[0], limit)
         shapes[f"{split}_images"] = ((count, *image), np.uint8)
         shapes[f"{split}_labels"] = ((count,), np.uint8)
     train, test = (shapes[f"{split}_images"][0][1:] for split in _SPLITS)
@@ -68,14 +63,14 @@ def _plan_load(config: Idx) -> LoadPlan:
             f"{paths['train_images']} has images of shape {train}, {paths['test_images']} of "
             f"{test}; training and held-out images must have one shape"
         )
-    check_image_config(config, *train)
+    base.check_image_config(config, *train)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         for name, path in paths.items():
             _read_records(path, arrays[name], counts[name.split("_")[0]])
         for split in _SPLITS:
             _check_labels(config, paths[f"{split}_labels"], arrays[f"{split}_labels"])
-        return normalization_stats(config, arrays["train_images"])
+        return base.normalization_stats(config, arrays["train_images"])
 
     return LoadPlan(shapes, fill)
 

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from hpctrain.data.config import ImageFolder
 
 _log = logging.getLogger(__name__)
+_Box = tuple[float, float, float, float]
+"""A crop as (left, top, right, bottom), in pixels."""
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
 _SYSTEM_FOLDERS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
@@ -62,54 +64,42 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, 3, config.side, config.side)
-    classes, files, doubt, every = run_on_first_rank(
-        node, lambda: {"found": _scan_folders(config)}
-    )["found"]
+    scan = run_on_first_rank(node, lambda: {"found": _scan_folders(config)})
+    classes, files, doubt, every = scan["found"]
     labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
     files = [list(chain.from_iterable(group)) for group in files]
     if not files[1]:
         remedy = "name a folder with data.test"
-        train_rows, test_rows = train_test_split(
-            labels_N[0], len(files[0]), config.test_fraction, remedy
-        )
-        selection = [(0, train_rows), (0, test_rows)]
+        train, test = train_test_split(labels_N[0], len(files[0]), config.test_fraction, remedy)
+        selection = [(0, train), (0, test)]
     else:
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
-    arguments = (config.side, config.augment, seed)
-    processes = _DEFAULT_WORKERS if config.workers is None else config.workers
-    workers = (
-        WorkerPool(processes, make_image_reader, arguments, seed, config.kind)
-        if processes
-        else None
-    )
-    read = make_image_reader(*arguments)
+    args = (config.side, config.augment, seed)
+    n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
+    workers = WorkerPool(n_procs, make_image_reader, args, seed, config.kind) if n_procs else None
+    read = make_image_reader(*args)
     limits = (config.limit_train, config.limit_test)
     mean = tuple(255 * value for value in config.mean or _MEAN)
     std = tuple(255 * value for value in config.std or _STD)
     splits = []
-    unreadable: set[str] = set()
+    bad: set[str] = set()
     for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
         count = apply_limit(len(rows), limit)
-        rows = rows[
-            np.arange(count) * len(rows) // count
-        ]  # evenly spaced: rows are sorted by class
-        labels = labels_N[folder][rows]
-        splits.append(
-            ImageFileSamples(
-                files[folder], rows, labels, trains, read, workers, mean, std, unreadable
-            )
-        )
+        # Rows are sorted by class, so take evenly spaced ones.
+        rows = rows[np.arange(count) * len(rows) // count]
+        paths, labels = files[folder], labels_N[folder][rows]
+        splits.append(ImageFileSamples(paths, rows, labels, trains, read, workers, mean, std, bad))
     return DataSets(
         splits[0],
         splits[1],
         Spec("classification", (3, config.side, config.side), "float32", len(classes)),
         windows=[workers] if workers else [],
-        processes=processes,
+        processes=n_procs,
         found={"every_folder": every},
         classes=classes,
         doubt=doubt,
         question=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
-        unreadable=unreadable,
+        unreadable=bad,
     )
 
 
@@ -155,9 +145,8 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
         for parent, folders, entries in walk_following_links(folder / name):
             folders[:] = sorted(folders if every else _drop_hidden(folders))
             images = sorted(file for file in entries if file.lower().endswith(IMAGE_SUFFIXES))
-            files += [
-                os.path.join(parent, file) for file in (images if every else _drop_hidden(images))
-            ]
+            images = images if every else _drop_hidden(images)
+            files += [os.path.join(parent, file) for file in images]
     if not any(by_class.values()):
         raise DataError(
             f"{folder}: no images in its folders; known are {', '.join(IMAGE_SUFFIXES)}"
@@ -222,9 +211,8 @@ class ImageFileSamples:
         chosen = [self._find_readable_index(int(index)) for index in indices]
         while True:
             request = ([self.files[self.rows[index]] for index in chosen], self.is_train)
-            images, damaged = (self.workers.read_batch if self.workers else self.read)(
-                request, rows, epoch
-            )
+            read = self.workers.read_batch if self.workers else self.read
+            images, damaged = read(request, rows, epoch)
             if not damaged:
                 return images, torch.from_numpy(self.labels_N[indices])
             for slot, reason in damaged.items():
@@ -268,12 +256,8 @@ def make_image_reader(side: int, augment: str, seed: int) -> BatchReader:
         request: tuple[Sequence[str], bool], rows: Sequence[int], epoch: int
     ) -> tuple[Tensor, dict[int, str]]:
         files, is_train = request
-        augmented = augment == "crop-flip" and is_train
-        bits = (
-            per_sample_seeds(RngStream.AUGMENT, seed, epoch, np.asarray(rows))
-            if augmented
-            else None
-        )
+        crop = augment == "crop-flip" and is_train
+        bits = per_sample_seeds(RngStream.AUGMENT, seed, epoch, np.asarray(rows)) if crop else None
         images = np.empty((len(rows), 3, side, side), np.uint8)
         damaged = {}
         for slot, file in enumerate(files):
@@ -298,12 +282,7 @@ def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.n
     try:
         with Image.open(file) as opened:
             image = _to_8_bit(opened, file).convert("RGB")
-            width, height = image.size
-            box = (
-                _center_crop_box(width, height)
-                if rng is None
-                else _random_crop_box(width, height, rng)
-            )
+            box = _random_crop_box(*image.size, rng) if rng else _center_crop_box(*image.size)
             small = image.resize((side, side), Image.Resampling.BILINEAR, box=box)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         if isinstance(error, OSError) and error.errno is not None:  # an I/O error, not corruption
@@ -333,15 +312,13 @@ def _to_8_bit(image: Any, file: str) -> Any:
     return image
 
 
-def _center_crop_box(width: int, height: int) -> tuple[float, float, float, float]:
+def _center_crop_box(width: int, height: int) -> _Box:
     cut = min(width, height) / _RESIZE_RATIO
     left, top = (width - cut) / 2, (height - cut) / 2
     return left, top, left + cut, top + cut
 
 
-def _random_crop_box(
-    width: int, height: int, rng: np.random.Generator
-) -> tuple[float, float, float, float]:
+def _random_crop_box(width: int, height: int, rng: np.random.Generator) -> _Box:
     """Sample a crop box like torchvision's RandomResizedCrop; a center crop after ten misses."""
     for _ in range(_TRIES):
         area = width * height * rng.uniform(*_AREA)

@@ -106,7 +106,7 @@ def _plan_load(config: Libsvm) -> LoadPlan:
     regress = config.task == "regression"
     if regress:
         classes = train.labels
-    elif config.task is None and _looks_continuous(train.labels, values):
+    elif config.task is None and _is_continuous(train.labels, values):
         raise DataError(
             f"{train.path}: {len(values)} distinct labels with fractions look like measured "
             'values; set data.task = "regression", or "classification" if they are classes'
@@ -124,18 +124,14 @@ def _plan_load(config: Libsvm) -> LoadPlan:
     else:
         fraction = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
         remedy = "name a file with data.test"
-        train_rows, test_rows = train_test_split(
-            None if regress else classes, len(classes), fraction, remedy
-        )
+        strata = None if regress else classes
+        train_rows, test_rows = train_test_split(strata, len(classes), fraction, remedy)
         rows = {"train": train_rows, "test": test_rows}
         files = {"train": (train, classes), "test": (train, classes)}
     rows = {"train": rows["train"][: config.limit_train], "test": rows["test"][: config.limit_test]}
     n_features = config.n_features or max(file.n_features for file, _ in files.values())
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
-    entries = {
-        split: int(files[split][0].rows.nnz_per_row()[chosen].sum())
-        for split, chosen in rows.items()
-    }
+    entries = {key: int(files[key][0].rows.nnz_per_row()[rows[key]].sum()) for key in rows}
     count = sum(map(len, rows.values()))
     dense, sparse = 4 * count * n_features, 8 * (count + sum(entries.values()))
     keep_sparse = sparse < dense and dense > _DENSE_BYTES
@@ -148,9 +144,8 @@ def _plan_load(config: Libsvm) -> LoadPlan:
                 shapes[f"{split}_{part}"] = ((length,), dtype)
         else:
             shapes[f"{split}_inputs"] = ((len(chosen), n_features), np.float32)
-        shapes[f"{split}_labels"] = (
-            ((len(chosen), 1), np.float32) if regress else ((len(chosen),), np.int64)
-        )
+        label_shape = (len(chosen), 1) if regress else (len(chosen),)
+        shapes[f"{split}_labels"] = (label_shape, np.float32 if regress else np.int64)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         for split, chosen in rows.items():
@@ -172,7 +167,7 @@ def _read_split(config: Libsvm, key: str) -> LibsvmFile:
     return read_examples(path, first_index=config.first_index, n_features=config.n_features)
 
 
-def _looks_continuous(labels: np.ndarray, values: np.ndarray) -> bool:
+def _is_continuous(labels: np.ndarray, values: np.ndarray) -> bool:
     """Return True if labels are fractional and rarely repeat, like regression targets."""
     return bool(np.any(values % 1)) and len(values) > max(20, len(labels) // 10)
 

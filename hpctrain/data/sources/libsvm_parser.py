@@ -81,10 +81,8 @@ def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Li
         DataError: names the file, the line and what is wrong with it.
     """
     with FileStream(path) as stream:
-        parts = [
-            _parse_lines(path, *block, first_index, n_features)
-            for block in _iter_line_blocks(stream)
-        ]
+        blocks = _iter_line_blocks(stream)
+        parts = [_parse_lines(path, *block, first_index, n_features) for block in blocks]
     lines, labels, counts, indices, values = map(np.concatenate, zip(*parts, strict=True))
     if not len(lines):
         raise DataError(f"{path}: holds no example")

@@ -72,9 +72,8 @@ def _plan_load(config: Synthetic) -> LoadPlan:
     linear = config.task == "linear"
     for split, count in counts.items():
         shapes[f"{split}_inputs"] = ((count, config.features), np.float32)
-        shapes[f"{split}_targets"] = (
-            ((count, config.outputs), np.float32) if linear else ((count,), np.int64)
-        )
+        shape = (count, config.outputs) if linear else (count,)
+        shapes[f"{split}_targets"] = (shape, np.float32 if linear else np.int64)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         truth = sample_teacher_weights(config)

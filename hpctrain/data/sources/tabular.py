@@ -15,12 +15,8 @@ from hpctrain.data.file_io import FileStream
 from hpctrain.data.label_detection import regression_target_hint
 from hpctrain.data.partition import train_test_split
 from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.categorical_columns import (
-    describe_similar_spellings,
-    list_categories,
-    to_nfc,
-    unify_unicode_forms,
-)
+from hpctrain.data.sources import categorical_columns as categorical
+from hpctrain.data.sources.categorical_columns import to_nfc
 from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, read_csv
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
@@ -111,13 +107,14 @@ def _preprocess_table(config: NamedColumns) -> LoadPlan:
         rows = [*train_test_split(labels, len(data), share, "name a file with data.test")]
     train, test = rows[0][: config.limit_train], rows[1][: config.limit_test]
 
-    notes = [dropped, describe_similar_spellings(targets[0], meta["classes"])]
+    notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     parts, vocab, texts = [], dict[str, list[str]](), dict[str, str]()
     n_inputs = len(inputs)
     for name in inputs:
         column = _parse_column(config, files, data[name], config.words.get(name, ()))
         if column.dtype != np.float64:
-            vocab[name] = config.words.get(name) or list_categories(path, column.iloc[train])
+            known = config.words.get(name)
+            vocab[name] = known or categorical.list_categories(path, column.iloc[train])
             n_inputs += len(vocab[name]) - 1
             if n_inputs > MAX_COLUMNS:
                 raise DataError(
@@ -127,7 +124,7 @@ def _preprocess_table(config: NamedColumns) -> LoadPlan:
             texts[name] = f"{_join_names(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
-            notes.append(describe_similar_spellings(name, vocab[name] + new))
+            notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
     inputs_ND, scale = _standardize(config, "", np.concatenate(parts, axis=1), train)
@@ -148,9 +145,7 @@ def _preprocess_table(config: NamedColumns) -> LoadPlan:
 
     described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
-    return LoadPlan(
-        {name: (array.shape, array.dtype) for name, array in arrays.items()}, fill, meta
-    )
+    return LoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
 
 def _with_nfc_names(config: NamedColumns) -> NamedColumns:
@@ -248,7 +243,7 @@ def _drop_incomplete_rows(
     if not rows.any():
         return data, ""
     causes = " and ".join(
-        f"{kind} in {_join_names([f'{name} ({n:,})' for name, n in counts.items() if n], _MAX_LISTED)}"
+        f"{kind} in {_join_names([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
         for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
         if counts.any()
     )
@@ -289,13 +284,13 @@ def _parse_column(
     import pandas
 
     name, numbers = column.name, column
-    categorical = name in config.words and name not in config.targets
-    if categorical or not pandas.api.types.is_numeric_dtype(column):
+    is_categorical = name in config.words and name not in config.targets
+    if is_categorical or not pandas.api.types.is_numeric_dtype(column):
         texts = column.astype(str).str.strip()
         numbers = pandas.to_numeric(texts, errors="coerce")
         is_word = numbers.isna() & texts.str.contains(_LETTER)
-        if categorical or is_word.all():
-            return unify_unicode_forms(texts, known)
+        if is_categorical or is_word.all():
+            return categorical.unify_unicode_forms(texts, known)
         if numbers.isna().any():
             _raise_mixed_column(config, files, texts, numbers.notna(), is_word)
     numbers = numbers.astype(np.float64)
@@ -370,9 +365,8 @@ def _encode_targets(
     values = columns[0].to_numpy()
     kinds, classes = np.unique(values, return_inverse=True)
     distinct = np.unique(values[is_train])
-    few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4) and not (
-        text or (distinct % 1).any()
-    )
+    few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4)
+    few = few and not (text or (distinct % 1).any())
     few |= bool(text or config.classes)
     task = config.task or ("classification" if len(columns) == 1 and few else "regression")
     if task == "regression":
@@ -427,10 +421,8 @@ def _standardize(
         raise ConfigError(
             f"data.{prefix}mean has {len(mean_D)} values for {values_ND.shape[1]} columns"
         )
-    return (values_ND - mean_D) / std_D, {
-        f"{prefix}mean": mean_D.tolist(),
-        f"{prefix}std": std_D.tolist(),
-    }
+    stats = {f"{prefix}mean": mean_D.tolist(), f"{prefix}std": std_D.tolist()}
+    return (values_ND - mean_D) / std_D, stats
 
 
 def _join_names(names: list[str], count: int) -> str:

@@ -54,23 +54,18 @@ def _plan_load(config: Text) -> LoadPlan:
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
     train = _open_text(config, paths["train"], tokenizer)
     test = _open_text(config, paths["test"], tokenizer) if config.test else None
-    parts = {
-        "train": _select_range(
-            config, "train", train, 0, train.count if test else _split_position(config, train)
-        ),
-        "test": _select_range(config, "test", test, 0, test.count)
-        if test
-        else _select_range(config, "test", train, _split_position(config, train), train.count),
-    }
+    split_at = train.count if test else _split_position(config, train)
+    start, end = (0, test.count) if test else (split_at, train.count)
+    parts = {"train": _select_range(config, "train", train, 0, split_at)}
+    parts["test"] = _select_range(config, "test", test or train, start, end)
     n_tokens, vocabulary = 256, None
     valid = parts["test"]
     if isinstance(train, Corpus) and isinstance(valid.file, Corpus) and config.tokens == "char":
         stop = parts["train"].stop
         known = {code for code, first in train.first_position.items() if first < stop}
         if len(known) < len(train.first_position):  # some occur only after the training range
-            known |= train.first_position.keys() & valid.file.code_points_between(
-                valid.start, valid.stop
-            )
+            in_test = valid.file.code_points_between(valid.start, valid.stop)
+            known |= train.first_position.keys() & in_test
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
     if n_tokens > 2**16:

@@ -60,9 +60,8 @@ class Corpus:
         points: set[int] = set()
         position = 0
         for codes in self._decode_chunks(self.chunks):
-            points |= set(
-                np.unique(codes[max(start - position, 0) : max(stop - position, 0)]).tolist()
-            )
+            part = codes[max(start - position, 0) : max(stop - position, 0)]
+            points |= set(np.unique(part).tolist())
             position += len(codes)
         return points
 

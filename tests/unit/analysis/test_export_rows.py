@@ -140,7 +140,7 @@ def test_the_command_writes_the_same_rows(tmp_path, monkeypatch, capsys):
     captured = capsys.readouterr()
     assert (json.loads(captured.out), captured.err) == (
         rows,
-        "hpctrain: no record yet that can be read: runs/new\n",
+        "hpctrain: no readable metrics yet: runs/new\n",
     )
     for name in ("x.csv", "x.json"):
         done = CliRunner().invoke(app, ["report", "runs", "--out", name])

@@ -35,7 +35,7 @@ class FakeTracker(ExperimentTracker):
         return known or "there-1"
 
     def log_metrics(self, points):
-        self.calls.append(("send", [(point.step, point.numbers) for point in points]))
+        self.calls.append(("send", [(point.step, point.values) for point in points]))
 
     def end_run(self, state):
         self.calls.append(("end", state))

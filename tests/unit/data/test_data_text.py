@@ -45,7 +45,7 @@ def test_windows_hold_the_text(tmp_path, monkeypatch, ending, tokens, piece_byte
     test_text = text[border:]
     assert decode(data, vocabulary) == test_text[: len(data.test) * 8 + 1]
     assert len(data.test) == (len(test_text) - 1) // 8
-    shift = data.train.shift(3)
+    shift = data.train.epoch_offset(3)
     inputs, targets = data.train.batch(np.array([5, 0]), 3)
     for row, start in enumerate((shift + 5 * 8, shift)):
         assert "".join(vocabulary[t] for t in inputs[row]) == text[start : start + 8]

@@ -59,7 +59,7 @@ COLUMNS = {
 @pytest.fixture(autouse=True)
 def module(monkeypatch):
     hub = types.ModuleType("hub")
-    hub.from_assignment = lambda: Columns(COLUMNS)
+    hub.make = lambda: Columns(COLUMNS)
     named = types.SimpleNamespace(names=["cat", "dog", "owl", "rat"])
     hub.named = lambda: Columns(COLUMNS, features={"label": named})
     hub.pairs = lambda: [(1.0, 2.0)] * 9

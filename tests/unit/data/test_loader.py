@@ -162,8 +162,8 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
 
     class FakeCopier:
         def __init__(self, *_):
-            self.enter = lambda: None
-            self.send = lambda inputs, targets: sent.append(len(targets)) or SimpleNamespace()
+            self.set_thread_device = lambda: None
+            self.start_copy = lambda inputs, targets: sent.append(len(targets)) or SimpleNamespace()
 
     class Counted(ArraySamples):
         def stored(self, indices, epoch):

@@ -248,8 +248,8 @@ def test_never_single_leaves_other_steps_unchanged(n, size, batches, sharded):
     plain, without = make_samplers(n, size, shards=shards), never_single_samplers(n, size, shards)
     for batch in batches:
         before = plain[0].position
-        expected = [sampler.next(batch) for sampler in plain]
-        rest = [sampler.plan(sampler.position, 10**6) for sampler in plain]
+        expected = [sampler.next_indices(batch) for sampler in plain]
+        rest = [sampler.plan_step(sampler.position, 10**6) for sampler in plain]
         left = [len(o.rank_indices(step).indices) for o, step in zip(plain, rest, strict=True)]
         ended = plain[0].position.epoch > before.epoch
         if 1 in [len(part.indices) for part in expected] or (1 in left and not ended):

@@ -36,7 +36,7 @@ def test_one_rank_fills_and_all_see_it(size):
         return load_shared(comm.node(), survey)
 
     for shared in run_threads(size, load):
-        assert shared.facts == {"early": "x", "later": 2.5}
+        assert shared.metadata == {"early": "x", "later": 2.5}
         for number, (name, (shape, dtype)) in enumerate(SHAPES.items()):
             expected = np.arange(np.prod(shape)).reshape(shape).astype(dtype) + dtype(number)
             np.testing.assert_array_equal(shared.arrays[name], expected)
