@@ -23,16 +23,14 @@ from hpctrain.models.sync_batchnorm import DifferentiableAllreduce
 from hpctrain.transport.communicator import Communicator
 
 
-def all_gather_rows(
-    comm: Communicator, local_rows: Any, coordinator: BackwardCoordinator
-) -> Tensor:
+def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordinator) -> Tensor:
     """Concatenate the rows of all ranks in rank order, differentiably. Collective.
 
     The backward pass through the result is collective too.
 
     Args:
         comm: The communicator.
-        local_rows: (rows, ...) of this rank. The rows of a padding sample, which a rank gets if the
+        local: (rows, ...) of this rank. The rows of a padding sample, which a rank gets if the
             batch has too few samples, are left out.
         coordinator: The coordinator of the gradient averaging, which supplies the loss weights.
 
@@ -43,22 +41,19 @@ def all_gather_rows(
         UsageError: On all ranks, if one passes no tensor of rows, or rows of another shape or
             dtype.
     """
-    if isinstance(local_rows, Tensor) and local_rows.is_complex():
-        return torch.view_as_complex(
-            all_gather_rows(comm, torch.view_as_real(local_rows), coordinator)
-        )
+    if isinstance(local, Tensor) and local.is_complex():
+        return torch.view_as_complex(all_gather_rows(comm, torch.view_as_real(local), coordinator))
     coordinator.rendezvous(SyncPoint.COLLECTIVE)
     coordinator.checks_loss = False  # a loss over all rows is equal on all ranks, even a sum
-    if isinstance(local_rows, Tensor) and local_rows.dim() and coordinator.is_padding_batch:
-        local_rows = local_rows[:0]
-    counts = _gather_row_counts(comm, local_rows)
+    if isinstance(local, Tensor) and local.dim() and coordinator.is_padding_batch:
+        local = local[:0]
+    counts = _gather_row_counts(comm, local)
     # MPI cannot sum half precision, booleans or small integer types.
-    sum_dtype = torch.promote_types(
-        local_rows.dtype, torch.float32 if local_rows.is_floating_point() else torch.int64
-    )
+    narrowest = torch.float32 if local.is_floating_point() else torch.int64
+    sum_dtype = torch.promote_types(local.dtype, narrowest)
     before, after = sum(counts[: comm.rank]), sum(counts[comm.rank + 1 :])
-    zeros = local_rows.new_zeros(before + after, *local_rows.shape[1:])
-    padded = torch.cat([zeros[:before], local_rows, zeros[before:]]).to(sum_dtype)
+    zeros = local.new_zeros(before + after, *local.shape[1:])
+    padded = torch.cat([zeros[:before], local, zeros[before:]]).to(sum_dtype)
     rows: Tensor = DifferentiableAllreduce.apply(padded, comm, coordinator)
 
     def rendezvous_in_backward(_: Tensor) -> None:
@@ -66,17 +61,17 @@ def all_gather_rows(
 
     if rows.requires_grad:
         rows.register_hook(rendezvous_in_backward)
-    return rows.to(local_rows.dtype)
+    return rows.to(local.dtype)
 
 
-def _gather_row_counts(comm: Communicator, local_rows: Any) -> list[int]:
+def _gather_row_counts(comm: Communicator, local: Any) -> list[int]:
     """Return the number of rows of every rank. Collective.
 
     Raises:
         UsageError: On all ranks, if a value has no rows, or the row shapes or dtypes differ.
     """
-    shape = list(local_rows.shape) if isinstance(local_rows, Tensor) else []
-    specs = comm.allgather_json([shape, f"{getattr(local_rows, 'dtype', local_rows)!s:.40}"])
+    shape = list(local.shape) if isinstance(local, Tensor) else []
+    specs = comm.allgather_json([shape, f"{getattr(local, 'dtype', local)!s:.40}"])
     if not all(shape for shape, _ in specs) or len({(*s[1:], kind) for s, kind in specs}) > 1:
         raise UsageError(
             "sync.gather takes a tensor with a row for each sample, and the rows must have the "

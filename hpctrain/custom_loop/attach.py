@@ -15,21 +15,12 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.grad_sync.backward_hooks import (
-    ACTIVE_COORDINATORS,
-    BackwardCoordinator,
-    SyncPoint,
-    get_coordinator,
-)
+from hpctrain.custom_loop.dist_info import warn_about_cores
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.custom_loop.grad_sync.handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
 from hpctrain.custom_loop.grad_sync.step_checks import check_model_and_optimizer
-from hpctrain.custom_loop.handle import (
-    finish_deferred_joins,
-    get_script_context,
-    resolve_communicator,
-    warn_about_cores,
-)
+from hpctrain.custom_loop.handle import get_script_context, prepare_training, resolve_communicator
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
 from hpctrain.custom_loop.rng import SharedOptimizerRng
 from hpctrain.errors import UsageError
@@ -97,14 +88,14 @@ def attach(
     """
     warn_s = parse_duration_arg("attach(warn_s=...)", warn_s)
     abort_s = parse_duration_arg("attach(abort_s=...)", abort_s)
-    comm = finish_deferred_joins(comm)
+    comm = prepare_training(comm)
     reshard(model)
     manual_updates = optimizer is None
     if optimizer is None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     optimizer = as_single_optimizer(optimizer)
     check_model_and_optimizer(model, optimizer)
-    coordinator = get_coordinator(comm)
+    coordinator = BackwardCoordinator.find(comm)
     _check_attachable(model, coordinator, comm, loss)
     config = _resolve_exchange_config(model, optimizer, exchange)
     layout = None
@@ -116,24 +107,21 @@ def attach(
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
     if coordinator is None:
         peers = layout.replica_comm if layout else comm
-        coordinator = BackwardCoordinator(
-            peers, get_script_context(comm).heartbeat, comm, sums_grads=loss == "sum"
-        )
-        ACTIVE_COORDINATORS.append((comm, coordinator))
+        heartbeat = get_script_context(comm).heartbeat
+        coordinator = BackwardCoordinator(peers, heartbeat, comm, sums_grads=loss == "sum")
         warn_about_cores(comm)
     elif any((other.shard_comm is None) != (layout is None) for other in coordinator.reducers):
         raise UsageError("either all attached models must be sharded by fully_shard, or none")
     scale = scaler.get_scale if scaler else None
-    reducer = (
-        GradientReducer(model, optimizer, config, comm, coordinator, scale)
-        if layout is None
-        else FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
-    )
+    if layout is None:
+        reducer = GradientReducer(model, optimizer, config, comm, coordinator, scale)
+    else:
+        reducer = FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
     reducer.manual_updates = manual_updates
     reducer.broadcast_from(0)
     coordinator.reducers.append(reducer)
     handle = GradSyncHandle(comm, coordinator, reducer)
-    handle.watchdog.set_limits(warn_s, abort_s)
+    handle.watchdog.update_timeouts(warn_s, abort_s)
     if sync_batchnorm:
         from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
@@ -172,7 +160,7 @@ def share(
     comm = resolve_communicator(comm)
 
     def set_loss_weight(weight: float) -> None:
-        coordinator = get_coordinator(comm)
+        coordinator = BackwardCoordinator.find(comm)
         if coordinator is not None:
             coordinator.loss_weight, coordinator.data_is_split = weight, True
             coordinator.is_padding_batch = weight == 0
@@ -180,15 +168,13 @@ def share(
             handle.has_samples = weight > 0
 
     def on_epoch_start(training: bool) -> None:
-        coordinator = get_coordinator(comm)
+        coordinator = BackwardCoordinator.find(comm)
         if coordinator is not None and training:
             coordinator.rendezvous(SyncPoint.NEXT_BATCH)
         elif coordinator is not None:
             coordinator.is_padding_batch = False
 
-    return DistributedLoader(
-        loader, comm, per_rank=per_rank, set_weight=set_loss_weight, on_start=on_epoch_start
-    )
+    return DistributedLoader(loader, comm, set_loss_weight, on_epoch_start, per_rank=per_rank)
 
 
 def _resolve_exchange_config(
@@ -212,10 +198,8 @@ def _resolve_exchange_config(
             f'attach reduces over all ranks, but this exchange has scope "{config.scope}"; give '
             "attach the communicator of those ranks, or use [[sync]] in hpctrain train"
         )
-    if (
-        any(isinstance(member, torch.optim.LBFGS) for member in unwrap_optimizers(optimizer))
-        and not config.exact
-    ):
+    uses_lbfgs = any(isinstance(o, torch.optim.LBFGS) for o in unwrap_optimizers(optimizer))
+    if uses_lbfgs and not config.exact:
         raise UsageError(
             "LBFGS compares the gradients of several points with each other, and the exchange "
             f'"{config.kind}" compresses or delays them: take Dense(), or an '

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError
@@ -103,6 +104,14 @@ def as_real(values: Tensor) -> Tensor:
     return torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
 
 
+def stored_values(gradient: Tensor) -> Tensor:
+    """Return a gradient's stored values as a dense real tensor. Local.
+
+    A sparse gradient gives its nonzero rows, and a complex one gives (..., 2) pairs.
+    """
+    return as_real(gradient.coalesce().values() if gradient.is_sparse else gradient)
+
+
 def to_host(values: Tensor) -> Tensor:
     """Return a detached, contiguous CPU tensor with lazy conjugation and negation resolved.
 
@@ -129,9 +138,7 @@ def hash_tensors(tensors: Iterable[Tensor], text: str = "") -> bytes:
     return digest.digest()
 
 
-def broadcast_optimizer_state(
-    comm: Communicator, optimizer: torch.optim.Optimizer, root: int = 0
-) -> None:
+def broadcast_optimizer_state(comm: Communicator, optimizer: Optimizer, root: int = 0) -> None:
     """Copy rank `root`'s optimizer state, including learning rates, to all ranks. Collective.
 
     The optimizers are left untouched if their states are already equal.
@@ -151,6 +158,6 @@ def apply_state_dict(target: Any, state: Any) -> None:
     again.
     """
     target.load_state_dict(state)
-    if isinstance(target, torch.optim.Optimizer):
+    if isinstance(target, Optimizer):
         for optimizer in unwrap_optimizers(target):
             match_state_strides(optimizer)

@@ -57,9 +57,8 @@ def install_ddp_guard(model: nn.Module, optimizer: torch.optim.Optimizer) -> Exi
             if not isinstance(module, torch.jit.ScriptModule):  # TorchScript modules take no hooks
                 hook = module.register_forward_pre_hook(_raise_if_inside_ddp)
                 until_first_step.callback(hook.remove)
-        hooks.callback(
-            optimizer.register_step_post_hook(lambda *_: until_first_step.close()).remove
-        )
+        hook = optimizer.register_step_post_hook(lambda *_: until_first_step.close())
+        hooks.callback(hook.remove)
     return hooks
 
 

@@ -8,7 +8,7 @@ import shlex
 import sys
 from typing import TYPE_CHECKING
 
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.launcher_env import detect_torch_launcher
 
 if TYPE_CHECKING:
@@ -40,6 +40,14 @@ def format_launch_command(ranks: int | str) -> str:
     Local.
     """
     return f"`mpirun -n {ranks} hpctrain run --ddp {shlex.join(sys.argv)}`"
+
+
+def warn_about_cores(comm: Communicator) -> None:
+    """Warn on rank 0 if the launcher's CPU binding leaves cores of the node idle. Collective."""
+    from hpctrain.trainer.cpu_affinity import find_cpu_affinity
+
+    if (warning := find_cpu_affinity(comm).warning) and comm.rank == 0:
+        warn_user(warning)
 
 
 def rank() -> int:

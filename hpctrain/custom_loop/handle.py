@@ -7,26 +7,19 @@ import logging
 import os
 import random
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakMethod
 
 from torch import nn
 
-from hpctrain.custom_loop import exit_status
-from hpctrain.custom_loop.collectives import (
-    allreduce_mean,
-    allreduce_sum,
-    apply_state_dict,
-    broadcast_object,
-)
+from hpctrain.custom_loop import collectives, exit_status
 from hpctrain.custom_loop.dist_info import world_communicator
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
 from hpctrain.custom_loop.tracked_model import TrackedModel
 from hpctrain.custom_loop.watchdog import ScriptWatchdog
 from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
-from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 from hpctrain.transport.abort import AbortGuard, exit_code_of
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
@@ -108,10 +101,10 @@ class LoopHandle:
         """
         self._rendezvous(SyncPoint.COLLECTIVE)
         if not isinstance(value, nn.Module):
-            return allreduce_mean(self._comm, value, samples)
+            return collectives.allreduce_mean(self._comm, value, samples)
         for tensor in value.state_dict().values():
             if tensor.is_floating_point() or tensor.is_complex():
-                tensor.copy_(allreduce_mean(self._comm, tensor, samples))
+                tensor.copy_(collectives.allreduce_mean(self._comm, tensor, samples))
         return value
 
     def sum(self, value: Any) -> Any:
@@ -128,7 +121,7 @@ class LoopHandle:
             UsageError: The value has another type.
         """
         self._rendezvous(SyncPoint.COLLECTIVE)
-        return allreduce_sum(self._comm, value)
+        return collectives.allreduce_sum(self._comm, value)
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value on every rank. Collective.
@@ -142,10 +135,10 @@ class LoopHandle:
         """
         self._rendezvous(SyncPoint.COLLECTIVE)
         if not hasattr(value, "state_dict"):
-            return broadcast_object(self._comm, value, "the value")
-        state = broadcast_object(self._comm, value.state_dict(), type(value).__name__)
+            return collectives.broadcast_object(self._comm, value, "the value")
+        state = collectives.broadcast_object(self._comm, value.state_dict(), type(value).__name__)
         if self.rank != 0:
-            apply_state_dict(value, state)
+            collectives.apply_state_dict(value, state)
         return value
 
     def track(
@@ -188,7 +181,8 @@ class LoopHandle:
                 "sync.track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
-        self.watchdog.set_limits(abort_s=parse_duration_arg("sync.track(abort_s=...)", abort_s))
+        abort_s = parse_duration_arg("sync.track(abort_s=...)", abort_s)
+        self.watchdog.update_timeouts(abort_s=abort_s)
         manager = ResumeManager(
             self._comm,
             [handle.model for handle in self._context.handles],
@@ -203,9 +197,8 @@ class LoopHandle:
         )
         self._context.resume_manager = manager
         if guard := self._context.abort_guard:
-            weak_check = WeakMethod(
-                manager.excuse_error_after_completion
-            )  # the guard lives as long as the process
+            # A weak reference, because the guard lives as long as the process.
+            weak_check = WeakMethod(manager.excuse_error_after_completion)
             guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
@@ -273,11 +266,8 @@ class LoopHandle:
             return
         error = sys.exc_info()[1]
         may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
-        if (
-            self._context.abort_guard
-            and self._context.resume_manager
-            and (may_fail or exit_status.pending_exit_code())
-        ):
+        can_defer = self._context.abort_guard and self._context.resume_manager
+        if can_defer and (may_fail or exit_status.pending_exit_code()):
             # Called from a `finally` or `except` block. Whether the run is complete shows when the
             # script ends or begins its next training; saving now would mark its loops as done.
             self._wait_for_all_ranks()
@@ -369,14 +359,13 @@ class ScriptContext:
     def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
         """Return the watchdog that all handles share; the first call starts it. Collective."""
         if self._watchdog is None:
-            if self.abort_guard:
+            if guard := self.abort_guard:
                 from hpctrain.transport import mpi
 
                 mpi.begin_training()
-            self._watchdog = ScriptWatchdog(
-                comm, self.abort_guard.abort if self.abort_guard else os._exit
-            )
-            if self.abort_guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
+            abort: Callable[[int], object] = os._exit
+            self._watchdog = ScriptWatchdog(comm, guard.abort if guard else abort)
+            if guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
                 warn_user(self._watchdog.note)
         return self._watchdog
 
@@ -425,13 +414,7 @@ def resolve_communicator(comm: Communicator | None) -> Communicator:
     return comm
 
 
-def warn_about_cores(comm: Communicator) -> None:
-    """Warn on rank 0 if the ranks' CPU affinity does not suit their thread counts. Collective."""
-    if (warning := find_cpu_affinity(comm).warning) and comm.rank == 0:
-        warn_user(warning)
-
-
-def finish_deferred_joins(comm: Communicator | None) -> Communicator:
+def prepare_training(comm: Communicator | None) -> Communicator:
     """Return the communicator for a new training, after finishing deferred joins. Collective.
 
     A `join` is deferred if it is called while an exception is being handled. The script is now

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
+from torch import nn
+from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import UsageError
 from hpctrain.models.memory_format import match_state_strides
 
 
-class MultiOptimizer(torch.optim.Optimizer):
+class MultiOptimizer(Optimizer):
     """Adapter that presents a list of optimizers as a single one. All methods are local.
 
     The loop either steps the optimizers itself, in order, or calls this object's `step`.
     """
 
-    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         # Skip Optimizer.__init__: this class has no state, and its `step` must not run step hooks.
         self.optimizers = tuple(optimizers)
 
@@ -45,9 +46,7 @@ class MultiOptimizer(torch.optim.Optimizer):
             member.load_state_dict(state_dict[str(index)])
 
 
-def as_single_optimizer(
-    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
-) -> torch.optim.Optimizer:
+def as_single_optimizer(optimizer: Optimizer | Sequence[Optimizer]) -> Optimizer:
     """Wrap a list of optimizers in a `MultiOptimizer`; return a single optimizer as it is. Local.
 
     Raises:
@@ -60,17 +59,17 @@ def as_single_optimizer(
     return MultiOptimizer(optimizer) if len(optimizer) > 1 else optimizer[0]
 
 
-def unwrap_optimizers(optimizer: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, ...]:
+def unwrap_optimizers(optimizer: Optimizer) -> tuple[Optimizer, ...]:
     """Return the members of a `MultiOptimizer`, or a single optimizer as a tuple of one. Local."""
     return optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else (optimizer,)
 
 
-def optimizer_params(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
+def optimizer_params(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the parameters of all of an optimizer's groups, in order. Local."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def sync_state_memory_format(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
+def sync_state_memory_format(optimizer: Optimizer) -> list[RemovableHandle]:
     """Give the optimizer state its parameters' memory format, now and after every load. Local.
 
     Parameters that are views of a flat vector may have other strides than when the script saved its
@@ -79,9 +78,7 @@ def sync_state_memory_format(optimizer: torch.optim.Optimizer) -> list[Removable
     Returns:
         The `load_state_dict` hooks that were registered.
     """
-    for member in unwrap_optimizers(optimizer):
+    optimizers = unwrap_optimizers(optimizer)
+    for member in optimizers:
         match_state_strides(member)
-    return [
-        member.register_load_state_dict_post_hook(match_state_strides)
-        for member in unwrap_optimizers(optimizer)
-    ]
+    return [o.register_load_state_dict_post_hook(match_state_strides) for o in optimizers]

@@ -18,28 +18,19 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim import Optimizer
+from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.compress.numba_fallback import report_fallbacks
+from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
 from hpctrain.custom_loop.ddp_guard import install_ddp_guard
+from hpctrain.custom_loop.dist_info import warn_about_cores
+from hpctrain.custom_loop.grad_sync import step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.fsdp import LocalShards, build_sharding_layout
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.grad_sync.step_checks import (
-    called_from_grad_scaler,
-    check_model_and_optimizer,
-)
-from hpctrain.custom_loop.handle import LoopHandle, finish_deferred_joins, warn_about_cores
-from hpctrain.custom_loop.multi_optimizer import (
-    as_single_optimizer,
-    optimizer_params,
-    sync_state_memory_format,
-    unwrap_optimizers,
-)
+from hpctrain.custom_loop.handle import LoopHandle, prepare_training
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.tracked_model import TrackedModel
 from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
@@ -62,7 +53,7 @@ from hpctrain.units import parse_duration_arg
 
 def reconcile(
     model: nn.Module,
-    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    optimizer: Optimizer | Sequence[Optimizer],
     *rules: SyncConfig,
     comm: Communicator | None = None,
     abort_s: str | float | None = None,
@@ -92,7 +83,7 @@ def reconcile(
             not belong to the model.
     """
     limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
-    comm, optimizer = finish_deferred_joins(comm), as_single_optimizer(optimizer)
+    comm, optimizer = prepare_training(comm), multi_optimizer.as_single_optimizer(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "
@@ -100,7 +91,7 @@ def reconcile(
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
     reshard(model)
-    check_model_and_optimizer(model, optimizer)
+    step_checks.check_model_and_optimizer(model, optimizer)
     for rule in rules:
         _check_rule_supported(rule)
     for rule in rules[:-1]:
@@ -110,7 +101,7 @@ def reconcile(
                 "updates of the rules after it for local training progress: put it last"
             )
     handle = ReplicaSyncHandle(model, optimizer, rules, comm)
-    handle.watchdog.set_limits(abort_s=limit_s)
+    handle.watchdog.update_timeouts(abort_s=limit_s)
     warn_about_cores(comm)
     return handle
 
@@ -129,8 +120,8 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
     def __init__(
         self,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        rules: tuple[SyncConfig, ...],
+        optimizer: Optimizer,
+        rules: Sequence[SyncConfig],
         comm: Communicator,
     ) -> None:
         layout = build_sharding_layout(model, comm)
@@ -144,10 +135,8 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._shards.copy_to_model()
         if not self._shards.sharded_params:
             broadcast_optimizer_state(comm, optimizer)
-        replicas, group = (
-            ReplicaLayout.from_assignment(peers, range(peers.size)),
-            optimizer.param_groups[0],
-        )
+        replicas = ReplicaLayout.from_assignment(peers, range(peers.size))
+        group = optimizer.param_groups[0]
         lr = float(group.get("initial_lr", group["lr"]))  # initial_lr: before any warm-up
         with report_fallbacks(comm):
             self._rules = build_sync_rules(
@@ -165,24 +154,23 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
         self.algorithm = ", ".join(self._rules.names)
         self._payload = SyncPayload(self._flat, {}, replicas.replica_comm, sharded=self._shards)
-        self._all_replicas = ReplicaGroup(
-            peers, replicas.replica_of_rank, (0,) * peers.size, self._payload.size
-        )
+        replica_of_rank, one_group = replicas.replica_of_rank, (0,) * peers.size
+        self._all_replicas = ReplicaGroup(peers, replica_of_rank, one_group, self._payload.size)
         self._elects_by_loss = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
         of_rank = tuple(comm.allgather_json(peers.rank))
         self.replicas = ReplicaLayout(of_rank, self._shard_comm, comm.rank)
         self._restore_rng = seed_per_rank(comm)
         self._step, self._start_s = 0, time.monotonic()
         self._loss: tuple[float, float] | None = None
-        self._optimizers = unwrap_optimizers(optimizer)
+        self._optimizers = multi_optimizer.unwrap_optimizers(optimizer)
         self._mid_update = False
         """True between the first optimizer's step and the last one's."""
         self._hooks = [
             self._optimizers[0].register_step_pre_hook(self._step_pre_hook),
             self._optimizers[-1].register_step_post_hook(self._step_post_hook),
-            register_optimizer_step_pre_hook(self._drop_grads_without_samples),
-            register_optimizer_step_post_hook(self._detect_replaced_optimizer),
-            *sync_state_memory_format(optimizer),
+            torch_optimizer.register_optimizer_step_pre_hook(self._drop_grads_without_samples),
+            torch_optimizer.register_optimizer_step_post_hook(self._detect_replaced_optimizer),
+            *multi_optimizer.sync_state_memory_format(optimizer),
         ]
         self._foreign_steps = 0
         """Steps of other optimizers over this model since the registered optimizer's last step."""
@@ -288,14 +276,14 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
 
     def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Validate the step and run the rules' pre-update phase, before the first optimizer."""
-        if called_from_grad_scaler():
+        if step_checks.called_from_grad_scaler():
             raise UsageError(
                 "a GradScaler skips different steps on each rank, so the others would hang in a "
                 "synchronization round; train in bfloat16, which needs no scaler"
             )
         self._check_step_order(self._mid_update)
         self._mid_update = len(self._optimizers) > 1
-        updated = optimizer_params(self.optimizer)
+        updated = multi_optimizer.optimizer_params(self.optimizer)
         if any(p.grad is not None and p not in self._synced_params for p in updated):
             raise UsageError(
                 "the optimizer updates parameters that were frozen or not there yet when "
@@ -314,9 +302,8 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         loss_sum, samples = self._loss or (0.0, 1.0)
         seconds = time.monotonic() - self._start_s
         lr = float(self.optimizer.param_groups[0]["lr"])
-        self._step_info = StepInfo(
-            ElapsedProgress(self._step, 0.0, self._step, seconds), lr, loss_sum, int(samples)
-        )
+        elapsed = ElapsedProgress(self._step, 0.0, self._step, seconds)
+        self._step_info = StepInfo(elapsed, lr, loss_sum, int(samples))
         with torch.no_grad():
             self._rules.before_update(self._step_info)
 
@@ -338,14 +325,12 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         no_samples = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
         return no_samples and not self._shards.sharded_params
 
-    def _drop_grads_without_samples(
-        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
-    ) -> Any:
+    def _drop_grads_without_samples(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Clear the gradients before any optimizer's step if this replica has no samples.
 
         Torch's optimizers skip parameters without a gradient, so the step changes nothing.
         """
-        updated = optimizer_params(optimizer)
+        updated = multi_optimizer.optimizer_params(optimizer)
         if not self._skips_update or not self._synced_params.intersection(updated):
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
@@ -358,20 +343,19 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
 
         return ((args[0],), {"closure": drop_gradients}) if closure else drop_gradients()
 
-    def _detect_replaced_optimizer(
-        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
-    ) -> None:
+    def _detect_replaced_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         """Count steps of other optimizers, and raise if one has replaced the registered one.
 
         Only the registered optimizer triggers synchronization rounds.
         """
         if optimizer in self._optimizers:
             return
-        self._foreign_steps += any(p in self._synced_params for p in optimizer_params(optimizer))
+        updated = multi_optimizer.optimizer_params(optimizer)
+        self._foreign_steps += any(p in self._synced_params for p in updated)
         if self._foreign_steps == _MAX_FOREIGN_STEPS:
             raise UsageError(
-                f"another optimizer has made {_MAX_FOREIGN_STEPS} steps since the last step of the one "
-                "given to hpctrain.reconcile, whose steps alone synchronize the replicas. Call "
+                f"another optimizer has made {_MAX_FOREIGN_STEPS} steps since the last step of "
+                "the one given to hpctrain.reconcile, which alone synchronizes the replicas. Call "
                 "sync.join(), and hpctrain.reconcile with the new optimizer"
             )
 

@@ -12,24 +12,15 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim import Optimizer
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.dist_info import format_launch_command
+from hpctrain.custom_loop import multi_optimizer
+from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_cores
 from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.custom_loop.handle import (
-    LoopHandle,
-    finish_deferred_joins,
-    get_script_context,
-    warn_about_cores,
-)
-from hpctrain.custom_loop.multi_optimizer import (
-    as_single_optimizer,
-    optimizer_params,
-    unwrap_optimizers,
-)
+from hpctrain.custom_loop.handle import LoopHandle, get_script_context, prepare_training
 from hpctrain.custom_loop.tracked_model import TrackedModel, find_ddp_wrapper, unwrap_model
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import reshard
@@ -38,7 +29,7 @@ from hpctrain.transport.communicator import Communicator
 
 def track(
     model: nn.Module,
-    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    optimizer: Optimizer | Sequence[Optimizer],
     *,
     out: str | os.PathLike[str] | None = None,
     every: str | float = "10m",
@@ -85,16 +76,15 @@ def track(
         UsageError: An object cannot be saved, another job holds the run folder, or several ranks
             were started without a process group.
     """
-    combined = as_single_optimizer(optimizer)
+    combined = multi_optimizer.as_single_optimizer(optimizer)
     # Accelerate's optimizer wrapper holds the gradient accumulation state and the loss scaler.
-    gradient_state = getattr(unwrap_optimizers(combined)[0], "gradient_state", None)
-    scaler = getattr(unwrap_optimizers(combined)[0], "scaler", None) if gradient_state else None
+    optimizers = multi_optimizer.unwrap_optimizers(combined)
+    gradient_state = getattr(optimizers[0], "gradient_state", None)
+    scaler = getattr(optimizers[0], "scaler", None) if gradient_state else None
     if scaler is not None and not any(value is scaler for value in objects.values()):
         objects["accelerate.scaler"] = scaler
-    for index, member in enumerate(unwrap_optimizers(combined)):
-        *wrappers, inner = (
-            layer for layer in _optimizer_wrapper_chain(member) if not _is_accelerate_wrapper(layer)
-        )
+    for index, member in enumerate(optimizers):
+        *wrappers, inner = (o for o in _wrapper_chain(member) if not _is_accelerate_wrapper(o))
         if wrappers and hasattr(wrappers[0], "load_state_dict"):
             from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapperState
 
@@ -116,7 +106,7 @@ def track(
 
 def get_or_create_handle(
     model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    optimizer: Optimizer,
     comm: Communicator | None,
     is_accumulating: Callable[[], bool],
 ) -> LoopHandle:
@@ -131,20 +121,16 @@ def get_or_create_handle(
     Raises:
         UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
-    ranks = finish_deferred_joins(comm)
+    ranks = prepare_training(comm)
     inner = unwrap_model(model)
     reshard(inner)
-    handles = get_script_context(ranks).handles
-    existing = next(
-        (handle for handle in handles if unwrap_model(handle.model.user_model) is inner), None
-    )
-    if existing is not None:
-        return existing
+    for handle in get_script_context(ranks).handles:
+        if unwrap_model(handle.model.user_model) is inner:
+            return handle
     if comm is None:
         _check_process_group(ranks)
-    plain = as_single_optimizer(
-        [_optimizer_wrapper_chain(member)[-1] for member in unwrap_optimizers(optimizer)]
-    )
+    members = [_wrapper_chain(o)[-1] for o in multi_optimizer.unwrap_optimizers(optimizer)]
+    plain = multi_optimizer.as_single_optimizer(members)
     _check_optimizer_updates_model(inner, plain)
     handle = LoopHandle(ranks, TrackedModel(inner, plain, is_accumulating, find_ddp_wrapper(model)))
     warn_about_cores(ranks)
@@ -158,7 +144,7 @@ def _is_accelerate_wrapper(optimizer: Any) -> bool:
     return type(optimizer).__module__.startswith("accelerate.")
 
 
-def _optimizer_wrapper_chain(optimizer: Any) -> list[Any]:
+def _wrapper_chain(optimizer: Any) -> list[Any]:
     """Return an optimizer's wrappers, outermost first, and then the torch optimizer inside. Local.
 
     Raises:
@@ -173,7 +159,7 @@ def _optimizer_wrapper_chain(optimizer: Any) -> list[Any]:
             f"the optimizer is a {type(optimizer).__name__}. Give track a torch.optim.Optimizer, "
             "a wrapper that has one as an attribute, or a list of these"
         )
-    return [optimizer, *_optimizer_wrapper_chain(inner)]
+    return [optimizer, *_wrapper_chain(inner)]
 
 
 def _check_process_group(comm: Communicator) -> None:
@@ -186,19 +172,19 @@ def _check_process_group(comm: Communicator) -> None:
     if comm.size not in (1, ranks) and "horovod.torch" not in sys.modules:
         raise UsageError(
             f"{comm.size} ranks have started, and torch.distributed joins {ranks}: "
-            f"{NO_PROCESS_GROUP_TEXT}. Start the script with {format_launch_command(comm.size)}, and let it call "
-            "torch.distributed.init_process_group() before hpctrain.track, or use hpctrain.attach. "
-            "Accelerate does so on CPUs where ACCELERATE_USE_CPU=true is set"
+            f"{NO_PROCESS_GROUP_TEXT}. Start the script with {format_launch_command(comm.size)}, "
+            "and let it call torch.distributed.init_process_group() before hpctrain.track, or use "
+            "hpctrain.attach. Accelerate does so on CPUs where ACCELERATE_USE_CPU=true is set"
         )
 
 
-def _check_optimizer_updates_model(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def _check_optimizer_updates_model(model: nn.Module, optimizer: Optimizer) -> None:
     """Check that the optimizer holds at least one of the model's parameters. Local.
 
     Raises:
         UsageError: It holds none, usually because the parameters were replaced after it was made.
     """
-    param_ids = set(map(id, optimizer_params(optimizer)))
+    param_ids = set(map(id, multi_optimizer.optimizer_params(optimizer)))
     if param_ids and param_ids.isdisjoint(map(id, model.parameters())):
         raise UsageError(
             "the optimizer holds none of the model's parameters, so its steps would change nothing."

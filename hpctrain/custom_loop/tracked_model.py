@@ -37,15 +37,15 @@ class PendingGradients:
         self._sampled = sample_parameters(optimizer)
         self._ran_forward = self._has_stepped = False
         self._marked: Tensor | None = None
-        """The parameter whose pending gradient was marked by the last read of `exist`."""
+        """The parameter whose pending gradient was marked by the last read of `has_pending`."""
         self._are_discarded = False
         """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
         self._hooks = [optimizer.register_step_post_hook(self._step_post_hook)]
-        for root in _find_fsdp2_roots(module):
+        for root in _fsdp2_roots(module):
             self._hooks.append(root.register_forward_pre_hook(self._forward_pre_hook))
 
     @property
-    def exist(self) -> bool:
+    def has_pending(self) -> bool:
         """True if a gradient is waiting for an optimizer step. May synchronize with the GPU."""
         has_stepped, self._has_stepped = self._has_stepped, False
         self._detect_discarded_grads()
@@ -53,9 +53,8 @@ class PendingGradients:
             return False
         if not any(p.grad is not None for p in self._sampled):
             self._sampled = sample_parameters(self._optimizer)
-        self._marked = next(
-            (p for p in self._sampled if p.grad is not None and _is_pending_gradient(p.grad)), None
-        )
+        with_grad = (p for p in self._sampled if p.grad is not None)
+        self._marked = next((p for p in with_grad if _is_pending_gradient(p.grad)), None)
         if self._marked is not None:
             self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
         return self._marked is not None or self._ran_forward
@@ -85,7 +84,7 @@ class PendingGradients:
             self._are_discarded = True
 
 
-def sample_parameters(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+def sample_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
     """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
 
     Parameters that have a gradient are preferred.
@@ -103,14 +102,12 @@ def _is_pending_gradient(gradient: Tensor) -> bool:
     return bool((local.coalesce().values() if local.is_sparse else local).any())
 
 
-def _find_fsdp2_roots(module: nn.Module) -> list[nn.Module]:
+def _fsdp2_roots(module: nn.Module) -> list[nn.Module]:
     """Return the outermost modules to which `fully_shard` was applied."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if isinstance(module, getattr(fsdp, "FSDPModule", ())):
         return [module]
-    return (
-        [root for child in module.children() for root in _find_fsdp2_roots(child)] if fsdp else []
-    )
+    return [root for child in module.children() for root in _fsdp2_roots(child)] if fsdp else []
 
 
 class TrackedModel:
@@ -139,15 +136,9 @@ class TrackedModel:
         is_accumulating: Callable[[], bool] = lambda: False,
         ddp: nn.Module | None = None,
     ) -> None:
-        self.user_model, self.optimizer, self._is_accumulating = (
-            user_model,
-            optimizer,
-            is_accumulating,
-        )
-        self.ddp = ddp
-        self._pending_grads = [
-            PendingGradients(member, user_model) for member in unwrap_optimizers(optimizer)
-        ]
+        self.user_model, self.optimizer, self.ddp = user_model, optimizer, ddp
+        self._is_accumulating = is_accumulating
+        self._detectors = [PendingGradients(o, user_model) for o in unwrap_optimizers(optimizer)]
 
     def step_metrics(self) -> dict[str, Any]:
         """Return this model's fields of the step's row in metrics.jsonl. Local.
@@ -164,9 +155,8 @@ class TrackedModel:
     @property
     def has_pending_grads(self) -> bool:
         """True if there are gradients that no optimizer step has applied yet. Local."""
-        return any(
-            [pending.exist for pending in self._pending_grads]
-        )  # a list, as each read has side effects
+        # A list, not a generator: every detector must update its marks.
+        return any([detector.has_pending for detector in self._detectors])
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the model's checkpoint components, without the optimizer state. Collective."""
@@ -186,8 +176,8 @@ class TrackedModel:
 
     def close(self, *, collective: bool) -> None:
         """Remove the hooks from the model and the optimizer; `collective` is ignored here."""
-        for pending in self._pending_grads:
-            pending.close()
+        for detector in self._detectors:
+            detector.close()
 
 
 def _model_wrapper_chain(model: Any) -> list[Any]:

@@ -46,7 +46,7 @@ class ScriptWatchdog(Watchdog):
         self._uneven_reported = False
         super().__init__(comm, (), _WARN_S, None, warn_user, abort, heartbeat_s=_HEARTBEAT_S)
 
-    def set_limits(self, warn_s: float | None = None, abort_s: float | None = None) -> None:
+    def update_timeouts(self, warn_s: float | None = None, abort_s: float | None = None) -> None:
         """Set the warning and abort timeouts; None keeps the current value. Local.
 
         All ranks must pass the same values.
@@ -71,7 +71,7 @@ class ScriptWatchdog(Watchdog):
         """
         self._uses_ddp = True
         self._group_timeout_s = _user_group_timeout_s()
-        self.set_limits()
+        self.update_timeouts()
 
     def _handle_stall(self, stall: Stall | None) -> None:
         """Warn about a stall, or abort all ranks if it exceeds a timeout."""
@@ -83,9 +83,8 @@ class ScriptWatchdog(Watchdog):
             self._report_from_s = max(self._report_from_s, 2 * self._reported_s)
             self._last_key = None
         elif limit := self._describe_expired_timeout(stall):
-            self._report_and_abort(
-                EXIT_PROCESS_LOST, f"{stall.message}\n  ending all ranks after {limit}"
-            )
+            message = f"{stall.message}\n  ending all ranks after {limit}"
+            self._report_and_abort(EXIT_PROCESS_LOST, message)
         elif stall.duration_s >= self._report_from_s:
             self._reported_s = stall.duration_s
             self._report_once(stall)
@@ -108,11 +107,8 @@ class ScriptWatchdog(Watchdog):
         """
         waited_s = min(position.idle_s for position in ranks)
         max_step = max(position.step for position in ranks)
-        behind = [
-            rank
-            for rank, p in enumerate(ranks)
-            if p.step < max_step and p.phase != SYNC_ROUND_PHASE
-        ]
+        outside_round = [rank for rank, p in enumerate(ranks) if p.phase != SYNC_ROUND_PHASE]
+        behind = [rank for rank in outside_round if ranks[rank].step < max_step]
         if not behind or waited_s < _UNEVEN_WARN_S or not all(position.waits for position in ranks):
             self._uneven_reported = False
             return
@@ -120,8 +116,7 @@ class ScriptWatchdog(Watchdog):
         text = (
             "the replicas wait for each other: they have made different numbers of steps "
             f"({steps}), and rank {behind[0]} is in {ranks[behind[0]].phase}. All ranks need the "
-            "same number of batches, which hpctrain.share(loader) gives them, and none may skip a "
-            "step"
+            "same number of batches, as from hpctrain.share(loader), and none may skip a step"
         )
         if waited_s >= _UNEVEN_ABORT_S:
             self._report_and_abort(EXIT_USAGE, f"{text}; ending all ranks")

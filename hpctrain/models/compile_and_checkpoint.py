@@ -87,13 +87,9 @@ def _checkpointed_forward(layer: nn.Module) -> Callable[..., Any]:
         if torch.compiler.is_compiling():  # compiled code updates buffers only once anyway
             return checkpoint(forward, *args, use_reentrant=False, **kwargs)
         replay = _BufferReplay(layer, mutable)
-        result = checkpoint(
-            forward,
-            *args,
-            use_reentrant=False,
-            context_fn=lambda: (nullcontext(), replay),
-            **kwargs,
-        )
+        contexts = nullcontext(), replay  # for the forward pass and for the recomputation
+        options: dict[str, Any] = {"use_reentrant": False, "context_fn": lambda: contexts}
+        result = checkpoint(forward, *args, **options, **kwargs)
         if mutable is None and layer.training:
             mutable = replay.changed_buffers()
         return result
@@ -153,12 +149,8 @@ def _find_blocks(module: nn.Module) -> Iterator[nn.Module]:
     is_container = _is_block_container(module)
     for child in _composite_children(module):
         has_containers = not is_container and any(map(_is_block_container, child.modules()))
-        inner = (
-            list(_find_blocks(child))
-            if has_containers or isinstance(child, _CONTAINER_TYPES)
-            else []
-        )
-        if inner:
+        descend = has_containers or isinstance(child, _CONTAINER_TYPES)
+        if descend and (inner := list(_find_blocks(child))):
             yield from inner
         elif not isinstance(child, (nn.ModuleList, nn.ModuleDict)):  # these have no forward
             yield child

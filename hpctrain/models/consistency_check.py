@@ -29,13 +29,10 @@ def check_same_tensors(comm: Communicator, named: Iterable[tuple[str, Tensor]], 
     if len(set(digests)) == 1:
         return
     other = next(rank for rank, remote in enumerate(digests) if remote != digests[0])
-    pairs = zip_longest(
-        comm.broadcast_json(local), comm.broadcast_json(local, other), fillvalue=("", "")
-    )
-    first, second = (
-        f'"{name}" {kind}' if kind else "no more"
-        for name, kind in next((a, b) for a, b in pairs if a[1] != b[1])
-    )
+    of_root, of_other = comm.broadcast_json(local), comm.broadcast_json(local, other)
+    pairs = zip_longest(of_root, of_other, fillvalue=("", ""))
+    mismatch = next((a, b) for a, b in pairs if a[1] != b[1])
+    first, second = (f'"{name}" {kind}' if kind else "no more" for name, kind in mismatch)
     raise ConfigError(
         f"the ranks' models differ in their {label}: rank 0 has {first} where rank {other} has "
         f"{second}. Build and freeze the same model on all ranks; count classes or tokens in all "

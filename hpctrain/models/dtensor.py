@@ -28,9 +28,8 @@ def reshard(module: nn.Module) -> None:
 def uses_fsdp1(module: nn.Module) -> bool:
     """Return whether any part of the module is a `FullyShardedDataParallel`. Local."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    return fsdp is not None and any(
-        isinstance(part, fsdp.FullyShardedDataParallel) for part in module.modules()
-    )
+    wrapper = fsdp.FullyShardedDataParallel if fsdp else None
+    return wrapper is not None and any(isinstance(part, wrapper) for part in module.modules())
 
 
 def local_shard(tensor: Any) -> Tensor:
@@ -52,7 +51,7 @@ def shard_coordinates(tensor: Any) -> list[int]:
 
 
 def _is_sharded(placement: Any) -> bool:
-    """Return True for a sharding placement, including `_StridedShard`, which is not a `GradientShard`.
+    """Return True for a sharding placement, including `_StridedShard`, which is not a `Shard`.
 
     Torch uses `_StridedShard` for tensor parallelism below FSDP2.
     """

@@ -137,9 +137,8 @@ class FlatModel:
 
     def view(self, position: int, entries_N: Tensor) -> Tensor:
         """View a flat slice with the shape and strides of the parameter at `position`. Local."""
-        return view_as_weight(
-            entries_N, self.shapes[position], channels_last=self._channels_last[position]
-        )
+        channels_last = self._channels_last[position]
+        return view_as_weight(entries_N, self.shapes[position], channels_last=channels_last)
 
     def views(self, vector_P: Tensor) -> list[Tensor]:
         """Split a flat vector (P,) into one view per parameter, shaped like that parameter.
@@ -160,9 +159,8 @@ class FlatModel:
         The caller must overwrite any other flat vectors, such as optimizer moments.
         """
         named = zip(self.names, self.shapes, strict=True)
-        self._set_channels_last(
-            [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
-        )
+        flags = [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
+        self._set_channels_last(flags)
 
     @torch.no_grad()
     def _set_channels_last(self, flags: list[bool]) -> None:
@@ -184,9 +182,8 @@ class FlatModel:
         Raises:
             ConfigError: On all ranks, if their trainable parameters differ in shape or dtype.
         """
-        check_same_tensors(
-            comm, zip(self.names, self.parameters, strict=True), "trainable parameters"
-        )
+        named = zip(self.names, self.parameters, strict=True)
+        check_same_tensors(comm, named, "trainable parameters")
         flags = np.array(self._channels_last, np.uint8)
         comm.broadcast(flags, root)
         self._set_channels_last(flags.astype(bool).tolist())
@@ -247,8 +244,7 @@ class FlatModel:
         return grad is view or (
             grad is not None
             and grad.data_ptr() == view.data_ptr()
-            and grad.shape == view.shape
-            and grad.stride() == view.stride()
+            and (grad.shape, grad.stride()) == (view.shape, view.stride())
         )
 
     def adopt_gradient(self, parameter: nn.Parameter) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 import torch
@@ -28,6 +28,8 @@ from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
 
 Result = TypeVar("Result")
+LossAndCorrect = tuple[Tensor, Tensor]
+"""The loss and the correctness (accuracy) of each sample or token."""
 
 
 def per_sample_loss(
@@ -83,7 +85,7 @@ def per_sample_loss(
         outputs = outputs.movedim(-1, 1) if spec.task == "language" else outputs
         _check_output_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
         loss_fn = _compile_loss(masked_loss_sum) if compiles else masked_loss_sum
-        return loss_fn(outputs, targets, _valid_target_mask(spec, targets), dtype)
+        return loss_fn(outputs, targets, _valid_mask(spec, targets), dtype)
     if spec.task == "language":
         return (_compile_loss(token_loss) if compiles else token_loss)(outputs, targets, dtype)
     outputs = outputs.to(dtype)
@@ -123,10 +125,9 @@ def has_variable_counts(module: nn.Module, spec: Spec) -> bool:
 
     The result is equal on all ranks.
     """
-    custom = hasattr(module, "per_sample_loss")
-    return (
-        hasattr(module, "counts") if custom else spec.many_labels or spec.ignore_index is not None
-    )
+    if hasattr(module, "per_sample_loss"):
+        return hasattr(module, "counts")
+    return spec.many_labels or spec.ignore_index is not None
 
 
 def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData) -> float:
@@ -145,9 +146,7 @@ def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: Bat
     if custom is not None:
         return float(torch.as_tensor(custom(*user_method_args(inputs, targets))).sum())
     assert isinstance(targets, Tensor)
-    return float(
-        targets.numel() if spec.ignore_index is None else _valid_target_mask(spec, targets).sum()
-    )
+    return float(targets.numel() if spec.ignore_index is None else _valid_mask(spec, targets).sum())
 
 
 def validation_loss(
@@ -157,9 +156,8 @@ def validation_loss(
 
     The arguments are those of `per_sample_loss`.
     """
-    loss_B, correct_B = call_without_grad(
-        lambda: per_sample_loss(module, spec, inputs, targets, compiles=compiles)
-    )
+    compute = partial(per_sample_loss, module, spec, inputs, targets, compiles=compiles)
+    loss_B, correct_B = call_without_grad(compute)
     return loss_B.detach(), correct_B
 
 
@@ -213,7 +211,7 @@ def user_method_args(inputs: BatchData, targets: BatchData) -> list[Any]:
     return parts[:1] if parts[1] is None else parts
 
 
-def _valid_target_mask(spec: Spec, targets: Tensor) -> Tensor:
+def _valid_mask(spec: Spec, targets: Tensor) -> Tensor:
     """Return a boolean mask of the targets that are not `spec.ignore_index`."""
     if spec.ignore_index is None:
         return torch.ones_like(targets, dtype=torch.bool)
@@ -221,16 +219,12 @@ def _valid_target_mask(spec: Spec, targets: Tensor) -> Tensor:
 
 
 @cache
-def _compile_loss(
-    loss: Callable[..., tuple[Tensor, Tensor]],
-) -> Callable[..., tuple[Tensor, Tensor]]:
+def _compile_loss(loss: Callable[..., LossAndCorrect]) -> Callable[..., LossAndCorrect]:
     """Return the loss function compiled with `torch.compile`, once per function."""
     return torch.compile(loss)
 
 
-def token_loss(
-    outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype
-) -> tuple[Tensor, Tensor]:
+def token_loss(outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype) -> LossAndCorrect:
     """Return each sample's mean cross-entropy and accuracy over its tokens. Local."""
     if _use_lean_cross_entropy(outputs_BTV):
         loss_BT, hits_BT = LeanCrossEntropy.apply(outputs_BTV, targets_BT, dtype)
@@ -268,8 +262,9 @@ def _use_lean_cross_entropy(outputs: Tensor) -> bool:
 
     CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
     """
-    plain = not torch_compat.inside_func_transform()  # torch.func does not support it
-    return outputs.is_cuda and plain and not torch.compiler.is_compiling()
+    eager_on_gpu = outputs.is_cuda and not torch.compiler.is_compiling()
+    # torch.func does not support it. That check comes last, because torch 2.4 cannot trace it.
+    return eager_on_gpu and not torch_compat.inside_func_transform()
 
 
 class LeanCrossEntropy(torch.autograd.Function):
@@ -282,19 +277,13 @@ class LeanCrossEntropy(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(
-        ctx: Any, logits: Tensor, targets: Tensor, dtype: torch.dtype
-    ) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, logits: Tensor, targets: Tensor, dtype: torch.dtype) -> LossAndCorrect:
         probability = logits.softmax(-1, dtype=dtype)
         best = logits.argmax(-1)
-        of_best, of_target = (
-            _gather_last_dim(logits, best).to(dtype),
-            _gather_last_dim(logits, targets).to(dtype),
-        )
-        loss, hits = (
-            of_best - _gather_last_dim(probability, best).log() - of_target,
-            best == targets,
-        )
+        of_best = _gather_last_dim(logits, best).to(dtype)
+        of_target = _gather_last_dim(logits, targets).to(dtype)
+        loss = of_best - _gather_last_dim(probability, best).log() - of_target
+        hits = best == targets
         ctx.save_for_backward(probability, targets)
         ctx.logits_dtype = logits.dtype
         ctx.mark_non_differentiable(hits)

@@ -24,7 +24,9 @@ FSDP1_KEY = "fsdp1"
 UNSAVED_KEY = "unsaved"
 """Name of the checkpoint counter that says which `state_dict()` entry was skipped, and why."""
 
-_CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."
+_CHECKPOINT_WRAPPER = f"{torch_compat.CHECKPOINT_WRAPPER_CHILD}."
+_Tensors = Mapping[str, Tensor]
+_SavedTensors = Mapping[str, Placed]
 
 
 class _StateDictIndex:
@@ -51,22 +53,16 @@ class _StateDictIndex:
             if isinstance(value, Tensor):
                 memory = _memory_key(value)
                 named = (f"{kind}.{strip_wrappers(key)}" for kind in ("param", "buffer"))
-                same = (
-                    name for name in named if name in live and _memory_key(live[name]) == memory
-                )
+                same = (n for n in named if n in live and _memory_key(live[n]) == memory)
                 if name := next(same, by_memory.get(memory)):
                     self.aliases[key] = name
-        saved = set(self.aliases.values()) | (
-            _persistent_buffer_names(module) if self.is_fsdp1 else set()
-        )
+        saved = _persistent_buffer_names(module) if self.is_fsdp1 else set(self.aliases.values())
         self.tensors = {n: t for n, t in live.items() if n.startswith("param.") or n in saved}
 
 
 def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
     """Return `state_dict(keep_vars=True)` with the names of the unwrapped module. Local."""
-    return {
-        strip_wrappers(name): value for name, value in module.state_dict(keep_vars=True).items()
-    }
+    return {strip_wrappers(k): value for k, value in module.state_dict(keep_vars=True).items()}
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
@@ -171,13 +167,18 @@ def _memory_key(tensor: Tensor) -> object:
     return local.device, local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
+def _buffer_key(module_path: str, name: str) -> str:
+    """Return the checkpoint name ("buffer.NAME") of a submodule's buffer."""
+    return "buffer." + strip_wrappers(f"{module_path}.{name}".removeprefix("."))
+
+
 def _persistent_buffer_names(module: nn.Module) -> set[str]:
     """Return the checkpoint names ("buffer.NAME") of the module's persistent buffers."""
     return {
-        f"buffer.{strip_wrappers(f'{path}.{name}'.removeprefix('.'))}"
+        _buffer_key(path, name)
         for path, part in module.named_modules()
-        for name in torch_compat.buffer_dict(part).keys()
-        - torch_compat.non_persistent_buffers(part)
+        for name in torch_compat.buffer_dict(part)
+        if name not in torch_compat.non_persistent_buffers(part)
     }
 
 
@@ -193,9 +194,7 @@ def _modules_with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
 def _extra_entries(module: nn.Module, contents: _StateDictIndex) -> dict[str, Any]:
     """Return the module's `state_dict()` entries that are neither parameters nor buffers."""
     if contents.is_fsdp1:
-        return {
-            name: part.get_extra_state() for name, part in _modules_with_extra_state(module).items()
-        }
+        return {key: m.get_extra_state() for key, m in _modules_with_extra_state(module).items()}
     return {strip_wrappers(k): v for k, v in contents.entries.items() if k not in contents.aliases}
 
 
@@ -215,9 +214,7 @@ def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
 
     Release 0.2.0 kept that prefix if DDP was inside `torch.compile`.
     """
-    stored = {
-        n: placed for n, placed in state.tensors.items() if n.startswith(("param.", "buffer."))
-    }
+    stored = {n: t for n, t in state.tensors.items() if n.startswith(("param.", "buffer."))}
     if not hasattr(module, "module") and all(n.split(".")[1] == "module" for n in stored):
         return {name.replace(".module.", ".", 1): placed for name, placed in stored.items()}
     return stored
@@ -227,7 +224,7 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
     """Create the buffers that are None or empty until the first forward pass fills them."""
     for path, part in module.named_modules():
         for name, buffer in torch_compat.buffer_dict(part).items():
-            saved = stored.get(f"buffer.{strip_wrappers(f'{path}.{name}'.removeprefix('.'))}")
+            saved = stored.get(_buffer_key(path, name))
             if saved is None or is_lazy(buffer):
                 continue
             if buffer is None or (not buffer.numel() and buffer.shape != saved.shape):
@@ -235,14 +232,11 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
                 setattr(part, name, saved.tensor.to("cpu" if like is None else like.device))
 
 
-def _check_same_names(
-    module: nn.Module, live: Mapping[str, Tensor], stored: Mapping[str, Placed]
-) -> None:
+def _check_same_names(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:
     """Raise `ConfigError` if the saved tensors' names differ from the module's."""
     # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
-    optional = {
-        f"buffer.{strip_wrappers(n)}" for n, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in n
-    }
+    wrapped = (name for name, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in name)
+    optional = {f"buffer.{strip_wrappers(name)}" for name in wrapped}
     optional |= {name for name, tensor in live.items() if is_lazy(tensor)}
     missing = sorted(live.keys() - stored.keys() - optional)
     surplus = sorted(stored.keys() - live.keys())
@@ -253,7 +247,7 @@ def _check_same_names(
 
 
 @torch.no_grad()
-def _copy_values(live: Mapping[str, Tensor], stored: Mapping[str, Placed]) -> list[str]:
+def _copy_values(live: _Tensors, stored: _SavedTensors) -> list[str]:
     """Copy the stored values one tensor at a time, and return the names whose shape differs."""
     resized = []
     for name, tensor in live.items():
@@ -270,10 +264,7 @@ def _copy_values(live: Mapping[str, Tensor], stored: Mapping[str, Placed]) -> li
 
 
 def _call_load_state_dict(
-    module: nn.Module,
-    entries: dict[str, Any],
-    live: Mapping[str, Tensor],
-    resized: Mapping[str, Placed],
+    module: nn.Module, entries: dict[str, Any], live: _Tensors, resized: _SavedTensors
 ) -> None:
     """Call the module's `load_state_dict`, and turn a shape mismatch into a `ConfigError`."""
     # Not strict: a `state_dict()` that leaves out frozen parameters would fail its own load.
@@ -289,10 +280,8 @@ def _call_load_state_dict(
 
 
 def _shape_mismatch_error(name: str, live: Tensor, stored: Placed) -> ConfigError:
-    return ConfigError(
-        f"{name} has shape {tuple(stored.shape)} in the stored state and {tuple(live.shape)} in "
-        "the model"
-    )
+    saved, actual = tuple(stored.shape), tuple(live.shape)
+    return ConfigError(f"{name} has shape {saved} in the stored state and {actual} in the model")
 
 
 def _as_storable(tensor: Tensor) -> Tensor:

@@ -86,8 +86,6 @@ def _is_causal(model: Any, n_embeddings: int) -> bool:
     return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
 
 
-def _disable_kv_cache(
-    _: nn.Module, args: Any, kwargs: dict[str, Any]
-) -> tuple[Any, dict[str, Any]]:
+def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
     """Switch off the key-value cache, which a recomputed layer would append to twice."""
     return args, {"use_cache": False} | kwargs

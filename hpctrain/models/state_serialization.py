@@ -144,9 +144,7 @@ def _restore_objects(value: Any, current: Any) -> Any:
             value[key] = _restore_objects(entry, known.get(key))
     elif type(value) in (list, tuple):
         items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
-        return type(value)(
-            _restore_objects(entry, items.get(index)) for index, entry in enumerate(value)
-        )
+        return type(value)(_restore_objects(entry, items.get(i)) for i, entry in enumerate(value))
     return value
 
 

@@ -45,16 +45,11 @@ def convert_to_sync_batchnorm(
     """
     changed: list[tuple[nn.Module, type]] = []
     for layer in module.modules():
-        if isinstance(layer, torch_compat.BatchNormBase) and not isinstance(
-            layer, _SyncBatchNormMixin
-        ):
+        if isinstance(layer, torch_compat.BatchNormBase) and not isinstance(layer, _SyncBatchNorm):
             original = type(layer)
             changed.append((layer, original))
-            layer.__class__ = type(
-                original.__name__,
-                (_SyncBatchNormMixin, original),
-                {"comm": comm, "weights": weights},
-            )
+            attributes = {"comm": comm, "weights": weights}
+            layer.__class__ = type(original.__name__, (_SyncBatchNorm, original), attributes)
 
     def undo() -> None:
         for layer, original in changed:
@@ -63,7 +58,7 @@ def convert_to_sync_batchnorm(
     return undo
 
 
-class _SyncBatchNormMixin(torch_compat.BatchNormBase):
+class _SyncBatchNorm(torch_compat.BatchNormBase):
     """Mixin that replaces a batch normalization layer's statistics by those of all ranks."""
 
     comm: ClassVar[Communicator]
@@ -77,18 +72,14 @@ class _SyncBatchNormMixin(torch_compat.BatchNormBase):
         """
         if not self.training:
             return super().forward(input)
-        self._check_input_dim(input)
+        torch_compat.check_batchnorm_input(self, input)
         inputs = input.float() if input.dtype in (torch.float16, torch.bfloat16) else input
         axes = [axis for axis in range(inputs.dim()) if axis != 1]
         count = inputs.numel() / inputs.shape[1] if self.weights.loss_weight else 0.0
         var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
         mean_C, var_C = mean_C.double(), var_C.double()
-        moments = torch.cat(
-            [mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)]
-        )
-        total: Tensor = DifferentiableAllreduce.apply(
-            moments, self.comm, self.weights, _check_multiple_samples
-        )
+        sums = torch.cat([mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)])
+        total: Tensor = DifferentiableAllreduce.apply(sums, self.comm, self.weights, _check_count)
         n = total[0].detach()
         sum_C, squares_C = total[1:].chunk(2)
         mean_C = sum_C / n
@@ -124,7 +115,7 @@ class _SyncBatchNormMixin(torch_compat.BatchNormBase):
         self.running_var.lerp_(unbiased_C.to(self.running_var), factor)
 
 
-def _check_multiple_samples(total: Tensor) -> None:
+def _check_count(total: Tensor) -> None:
     """Raise `UsageError` if the all-reduced sample count of a batch normalization is 1."""
     if total[0] == 1:
         raise UsageError(
@@ -156,8 +147,7 @@ class DifferentiableAllreduce(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        scale = ctx.weights.pending
-        total = DifferentiableAllreduce.apply(
-            gradients[0].contiguous() * scale, ctx.comm, ctx.weights
-        )
+        scale = ctx.weights.grad_scale
+        weighted = gradients[0].contiguous() * scale
+        total = DifferentiableAllreduce.apply(weighted, ctx.comm, ctx.weights)
         return total / (scale or 1.0), None, None, None

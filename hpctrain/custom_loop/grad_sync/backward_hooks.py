@@ -21,12 +21,9 @@ from torch import nn
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import hash_tensors
-from hpctrain.custom_loop.grad_sync.double_backward import (
-    accumulate_graph_grad,
-    make_grads_differentiable,
-)
+from hpctrain.custom_loop.grad_sync import double_backward
 from hpctrain.custom_loop.grad_sync.loss_checks import loss_reduction_warning
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.reducer import Counts, GradientReducer
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.watchdog import NEXT_BATCH_PHASE
 from hpctrain.data.shared_rng import ACTIVE_RNG
@@ -56,10 +53,9 @@ class SyncPoint(enum.IntEnum):
     DOUBLE_BACKWARD = "a derivative of the gradients"
 
 
-_WEIGHTED_SLOT, _SAMPLES_SLOT, _HASH_SLOT, _HASH_SQ_SLOT, _RNG_SLOT = range(
-    len(SyncPoint), len(SyncPoint) + 5
-)
+_WEIGHTED_SLOT, _SAMPLES_SLOT = len(SyncPoint), len(SyncPoint) + 1
 """Positions in the int64 message of a rendezvous, after one slot for each `SyncPoint`."""
+_HASH_SLOT, _HASH_SQ_SLOT, _RNG_SLOT = range(_SAMPLES_SLOT + 1, _SAMPLES_SLOT + 4)
 _FLAGS_SLOT = _RNG_SLOT + 6
 _CHECKED_PASSES = 3
 """Number of initial backward passes that are checked for duplicate batches and a summed loss."""
@@ -117,6 +113,12 @@ class BackwardCoordinator:
         self._grad_hash = 0
         """24-bit hash of the first gradient of this pass; 0 if it is zero or was not hashed."""
         self._identical_passes = 0
+        _ACTIVE_COORDINATORS.append((world, self))
+
+    @staticmethod
+    def find(world: Communicator) -> BackwardCoordinator | None:
+        """Return a communicator's coordinator, or None if no model is attached on it. Local."""
+        return next((active for comm, active in _ACTIVE_COORDINATORS if comm is world), None)
 
     def on_gradient(self, gradient: torch.Tensor) -> float:
         """Handle a parameter's new gradient, and return the factor to scale it by.
@@ -125,21 +127,17 @@ class BackwardCoordinator:
         """
         if not self.in_backward and not self.accumulating:
             self.in_backward = True
-            should_hash = (
-                self.num_reductions < _CHECKED_PASSES
-                and not self.data_is_split
-                and not gradient.is_sparse
-            )
-            if should_hash and gradient.any():
+            is_early = self.num_reductions < _CHECKED_PASSES
+            if is_early and not self.data_is_split and not gradient.is_sparse and gradient.any():
                 self._grad_hash = int.from_bytes(hash_tensors([gradient])[:3], "little")
             self._heartbeat(self.num_reductions, "backward()")
-            check_loss = self.checks_loss and self.num_reductions < _CHECKED_PASSES
+            check_loss = self.checks_loss and is_early
             if check_loss and (warning := loss_reduction_warning(self._thread, self._comm.size)):
                 self.checks_loss = False
                 warn_user(warning)
             queue_post_backward(self._on_backward_end)
         if torch.is_grad_enabled():  # only with create_graph=True
-            accumulate_graph_grad(self._graph_grads, gradient * self.grad_scale)
+            double_backward.accumulate_graph_grad(self._graph_grads, gradient * self.grad_scale)
         return self.grad_scale
 
     @property
@@ -152,7 +150,7 @@ class BackwardCoordinator:
             return self._num_shards if self.loss_weight else 0.0
         return self.loss_weight if self._samples is None else 1.0
 
-    def local_counts(self) -> tuple[int, int]:
+    def local_counts(self) -> Counts:
         """Return this rank's contribution to the gradient mean's (ranks, samples) counts. Local."""
         return int(not self.sums_grads), self._samples or 0
 
@@ -201,10 +199,8 @@ class BackwardCoordinator:
         message = np.concatenate([message, *(reducer.grad_flags() for reducer in self.reducers)])
         self._comm.allreduce(message)
         self._check_sync_points(point, message)
-        checksums = message[_RNG_SLOT:_FLAGS_SLOT].tolist()
-        same_shuffle = self._shared_rng is None or self._shared_rng.verify_checksums(
-            checksums, self._comm.size
-        )
+        checksums, rng = message[_RNG_SLOT:_FLAGS_SLOT].tolist(), self._shared_rng
+        same_shuffle = rng is None or rng.verify_checksums(checksums, self._comm.size)
         if not same_shuffle and not self.data_is_split:
             raise UsageError(
                 "the ranks have shuffled the data differently, and would take some samples twice: "
@@ -217,10 +213,8 @@ class BackwardCoordinator:
             self.last_weight = self.grad_scale if self._samples is None else float(self._samples)
             self._samples = None
         if arrivals[SyncPoint.BACKWARD]:
-            totals = (
-                1 if self.sums_grads else arrivals[SyncPoint.BACKWARD],
-                int(message[_SAMPLES_SLOT]),
-            )
+            ranks = 1 if self.sums_grads else arrivals[SyncPoint.BACKWARD]
+            totals = ranks, int(message[_SAMPLES_SLOT])
             self._reduce_models(totals, local_counts, message[_FLAGS_SLOT:].tolist())
             self.num_reductions += 1
             self._warn_if_same_batches(int(message[_HASH_SLOT]), int(message[_HASH_SQ_SLOT]))
@@ -247,25 +241,21 @@ class BackwardCoordinator:
 
     def close(self, *, collective: bool) -> None:
         """Unregister this coordinator; with `collective`, all ranks take rank 0's RNG state."""
-        ACTIVE_COORDINATORS[:] = [pair for pair in ACTIVE_COORDINATORS if pair[1] is not self]
+        _ACTIVE_COORDINATORS[:] = [pair for pair in _ACTIVE_COORDINATORS if pair[1] is not self]
         self._restore_rng(collective)
 
     def _on_backward_end(self) -> None:
+        """Reduce the gradients when autograd has finished the backward pass. Collective."""
         self.in_backward = False
         self.rendezvous(SyncPoint.BACKWARD)
 
-    def _reduce_models(
-        self, totals: tuple[int, int], local_counts: tuple[int, int], flags: list[int]
-    ) -> None:
+    def _reduce_models(self, totals: Counts, local_counts: Counts, flags: list[int]) -> None:
         """Average the gradients of every model that the pass reached on any rank. Collective.
 
         `flags` holds the sums over ranks of the reducers' `grad_flags`, concatenated.
         """
-        accumulated, reached, rest = (
-            any(reducer.adds_to_grads for reducer in self.reducers),
-            [],
-            iter(flags),
-        )
+        accumulated = any(reducer.adds_to_grads for reducer in self.reducers)
+        reached, rest = [], iter(flags)
         for reducer in self.reducers:
             has_grads, *ranks = islice(rest, 1 + len(reducer.parameters))
             if has_grads:
@@ -274,13 +264,8 @@ class BackwardCoordinator:
         graph, self._graph_grads = self._graph_grads, {}
         if graph:
             divisor = max(1, totals[1] or totals[0])
-            make_grads_differentiable(
-                graph,
-                reached,
-                divisor,
-                self._comm,
-                partial(self._before_double_backward, accumulated),
-            )
+            hook = partial(self._before_double_backward, accumulated)
+            double_backward.make_grads_differentiable(graph, reached, divisor, self._comm, hook)
 
     def _before_double_backward(self, accumulated: bool) -> None:
         """Rendezvous before differentiating averaged gradients; reject accumulated ones.
@@ -297,33 +282,24 @@ class BackwardCoordinator:
     def _warn_if_same_batches(self, hash_sum: int, squares: int) -> None:
         """Warn if the first gradients were equal on all ranks, a sign of unsharded data."""
         size, self._grad_hash = self._comm.size, 0
-        self._identical_passes += (
-            size > 1 and hash_sum > 0 and size * squares == hash_sum**2
-        )  # zero variance
-        if (
-            self._identical_passes == _CHECKED_PASSES == self.num_reductions
-            and self._comm.rank == 0
-        ):
+        # The hashes are all equal if their variance is zero.
+        self._identical_passes += size > 1 and hash_sum > 0 and size * squares == hash_sum**2
+        always_equal = self._identical_passes == _CHECKED_PASSES == self.num_reductions
+        if always_equal and self._comm.rank == 0:
             warn_user(
-                f"all ranks had the same gradients in the first {_CHECKED_PASSES} passes. Do they read the "
-                "same batches? loader = hpctrain.share(loader) gives each rank its part"
+                f"all ranks had the same gradients in the first {_CHECKED_PASSES} passes. Do they "
+                "read the same batches? loader = hpctrain.share(loader) gives each rank its part"
             )
 
     def _check_sync_points(self, point: SyncPoint, message: np.ndarray) -> None:
         """Raise `UsageError` on all ranks if they came from incompatible points of the loop."""
         size, joined = self._comm.size, int(message[SyncPoint.JOIN])
-        unanimous = (
-            SyncPoint.COLLECTIVE,
-            SyncPoint.NEXT_BATCH,
-            SyncPoint.GATHER_BACKWARD,
-            SyncPoint.DOUBLE_BACKWARD,
-        )
+        in_autograd = SyncPoint.GATHER_BACKWARD, SyncPoint.DOUBLE_BACKWARD
+        unanimous = SyncPoint.COLLECTIVE, SyncPoint.NEXT_BATCH, *in_autograd
         mismatch = any(0 < message[place] < size for place in unanimous)
         if mismatch or 0 < message[SyncPoint.PARAM_CHECK] < size - joined:
-            names = [
-                list(SyncPoint)[text[0]].description
-                for text in self._comm.allgather_bytes(bytes([point]))
-            ]
+            points = self._comm.allgather_bytes(bytes([point]))
+            names = [list(SyncPoint)[data[0]].description for data in points]
             where = ", ".join(f"rank {rank} in {place}" for rank, place in enumerate(names))
             if message[SyncPoint.GATHER_BACKWARD] or message[SyncPoint.DOUBLE_BACKWARD]:
                 raise UsageError(
@@ -343,13 +319,8 @@ class BackwardCoordinator:
             )
 
 
-ACTIVE_COORDINATORS: list[tuple[Communicator, BackwardCoordinator]] = []
+_ACTIVE_COORDINATORS: list[tuple[Communicator, BackwardCoordinator]] = []
 """This process's coordinators; all models attached on one communicator share one."""
-
-
-def get_coordinator(comm: Communicator) -> BackwardCoordinator | None:
-    """Return the communicator's backward coordinator, or None if no model is attached. Local."""
-    return next((coordinator for known, coordinator in ACTIVE_COORDINATORS if known is comm), None)
 
 
 def queue_post_backward(callback: Any) -> None:

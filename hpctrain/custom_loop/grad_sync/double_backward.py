@@ -24,6 +24,9 @@ from hpctrain.errors import UsageError
 from hpctrain.models.checksum import checksum_tensors
 from hpctrain.transport.communicator import Communicator
 
+_PerParameter = Sequence[Tensor | None]
+"""One gradient or direction for each parameter; None stands for zero."""
+
 
 def accumulate_graph_grad(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
     """Add a gradient, with its graph, to its parameter's entry in `local_grads`. Local.
@@ -52,19 +55,16 @@ def make_grads_differentiable(
         rendezvous: Called before each derivative, which is collective.
     """
 
-    def averaged_hvp(directions: Sequence[Tensor | None]) -> list[Tensor]:
+    def averaged_hvp(directions: _PerParameter) -> list[Tensor]:
         rendezvous()
         if not equal_on_all_ranks(comm, checksum_tensors(v for v in directions if v is not None)):
             raise UsageError(
                 "the ranks differentiate their gradients in different directions, which gives "
                 "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"
             )
-        products = _hessian_vector_products(
-            [local_grads.get(p) for p in parameters], parameters, directions
-        )
-        total = allreduce_tensor(
-            comm, torch.cat([product.flatten().cpu().double() for product in products])
-        )
+        gradients = [local_grads.get(p) for p in parameters]
+        products = _hessian_vector_products(gradients, parameters, directions)
+        total = allreduce_tensor(comm, torch.cat([t.flatten().cpu().double() for t in products]))
         parts = total.div_(divisor).split([parameter.numel() for parameter in parameters])
         return [part.view_as(p).to(p) for part, p in zip(parts, parameters, strict=True)]
 
@@ -75,9 +75,7 @@ def make_grads_differentiable(
 
 
 def _hessian_vector_products(
-    gradients: Sequence[Tensor | None],
-    parameters: Sequence[nn.Parameter],
-    directions: Sequence[Tensor | None],
+    gradients: _PerParameter, parameters: Sequence[nn.Parameter], directions: _PerParameter
 ) -> list[Tensor]:
     """Differentiate sum(gradient . direction) by each parameter; zeros if it is unused. Local."""
     pairs = [
@@ -85,12 +83,10 @@ def _hessian_vector_products(
         for gradient, v in zip(gradients, directions, strict=True)
         if gradient is not None and gradient.requires_grad and v is not None
     ]
-    hvps: Sequence[Tensor | None] = [None] * len(parameters)
+    hvps: _PerParameter = [None] * len(parameters)
     if pairs:
-        outputs, vectors = zip(*pairs, strict=True)
-        hvps = torch.autograd.grad(
-            outputs, parameters, vectors, retain_graph=True, allow_unused=True
-        )
+        grads, vectors = zip(*pairs, strict=True)
+        hvps = torch.autograd.grad(grads, parameters, vectors, retain_graph=True, allow_unused=True)
     return [torch.zeros_like(p) if g is None else g for g, p in zip(hvps, parameters, strict=True)]
 
 
@@ -98,9 +94,7 @@ class _DifferentiableGrads(torch.autograd.Function):
     """Autograd function that returns the parameters' `.grad`, uncopied, as functions of them."""
 
     @staticmethod
-    def forward(
-        ctx: Any, derive: Callable[[Sequence[Tensor | None]], list[Tensor]], *parameters: Tensor
-    ) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, derive: Callable[..., Any], *parameters: Tensor) -> tuple[Tensor, ...]:
         ctx.derive = derive
         ctx.set_materialize_grads(False)
         return tuple(p.grad.detach() for p in parameters if p.grad is not None)

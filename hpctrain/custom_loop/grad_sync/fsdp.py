@@ -22,18 +22,11 @@ from torch import Tensor, nn
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, queue_post_backward
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.reducer import Counts, GradientReducer
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.dtensor import (
-    dtensor_like,
-    is_dtensor,
-    local_shard,
-    prefix_with_shard,
-    reshard,
-    select_shard_state,
-)
+from hpctrain.models import dtensor
 from hpctrain.models.state_serialization import serialize
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
@@ -58,7 +51,7 @@ def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayo
         UsageError: The model is partly sharded, or its mesh is not 1-D and of equal size
             everywhere.
     """
-    sharded: list[Any] = list(filter(is_dtensor, module.parameters()))
+    sharded: list[Any] = list(filter(dtensor.is_dtensor, module.parameters()))
     if not sharded:
         return ShardingLayout(comm.split_by(range(comm.size)), comm)
     if len(sharded) < len(list(module.parameters())):
@@ -99,19 +92,15 @@ class LocalShards:
     def __init__(self, model: nn.Module) -> None:
         self.sharded_params: dict[nn.Parameter, Any] = {}
         self.module = self._model = model
-        if not any(map(is_dtensor, model.parameters())):
+        if not any(map(dtensor.is_dtensor, model.parameters())):
             return
         self.module = nn.Module()
         for name, sharded in model.named_parameters():
-            mirror = nn.Parameter(local_shard(sharded).clone(), sharded.requires_grad)
-            _get_or_create_parent(self.module, name).register_parameter(
-                name.rpartition(".")[2], mirror
-            )
+            mirror = nn.Parameter(dtensor.local_shard(sharded).clone(), sharded.requires_grad)
+            _parent_module(self.module, name).register_parameter(name.rpartition(".")[2], mirror)
             self.sharded_params[mirror] = sharded
         for name, layer in model.named_modules():  # includes buffers assigned later
-            torch_compat.share_buffers(
-                layer, _get_or_create_parent(self.module, f"{name}.".lstrip("."))
-            )
+            torch_compat.share_buffers(layer, _parent_module(self.module, f"{name}.".lstrip(".")))
 
     @torch.no_grad()
     def copy_from_model(self) -> None:
@@ -123,7 +112,7 @@ class LocalShards:
     def copy_to_model(self) -> None:
         """Copy the mirror's parameters into the model's shards, and reshard the model."""
         if self.sharded_params:
-            reshard(self._model)
+            dtensor.reshard(self._model)
         for mirror, sharded in self.sharded_params.items():
             sharded.to_local().copy_(mirror)
 
@@ -137,7 +126,8 @@ class LocalShards:
     def grads_to_model(self) -> None:
         """Set the model's gradients to the mirror's, wrapped as DTensors."""
         for mirror, sharded in self.sharded_params.items():
-            sharded.grad = None if mirror.grad is None else dtensor_like(sharded, mirror.grad)
+            grad = mirror.grad
+            sharded.grad = None if grad is None else dtensor.dtensor_like(sharded, grad)
 
     def clear_model_grads(self) -> None:
         """Set the sharded parameters' `.grad` to None, even while FSDP has the model unsharded."""
@@ -156,6 +146,7 @@ class FsdpGradientReducer(GradientReducer):
     """
 
     shard_comm: Communicator
+    _coordinator: BackwardCoordinator
 
     def __init__(
         self,
@@ -168,9 +159,8 @@ class FsdpGradientReducer(GradientReducer):
     ) -> None:
         self._shards = LocalShards(module)
         self.shard_comm = layout.shard_comm
-        super().__init__(
-            self._shards.module, optimizer, config, layout.replica_comm, coordinator, scale
-        )
+        mirror = self._shards.module
+        super().__init__(mirror, optimizer, config, layout.replica_comm, coordinator, scale)
         self.user_model = module
         self._hooks.append(module.register_forward_hook(self._hook_outputs))
 
@@ -196,12 +186,12 @@ class FsdpGradientReducer(GradientReducer):
 
     def _residual_state(self) -> State:
         """Return the error-feedback residual, keyed by this rank's shard index. Local."""
-        return prefix_with_shard(super()._residual_state(), self.shard_comm.rank)
+        return dtensor.prefix_with_shard(super()._residual_state(), self.shard_comm.rank)
 
     def _load_residual_state(self, state: State) -> None:
         """Restore this shard's residual; it is dropped if the sharding has changed. Local."""
         self._shards.copy_from_model()
-        super()._load_residual_state(select_shard_state(state, self.shard_comm.rank))
+        super()._load_residual_state(dtensor.select_shard_state(state, self.shard_comm.rank))
 
     def add_parameters(self, parameters: list[nn.Parameter], factor: float) -> None:
         """Raise `UsageError`: parameters cannot be added to a sharded model after `attach`.
@@ -213,14 +203,12 @@ class FsdpGradientReducer(GradientReducer):
             "hpctrain.attach; make them before fully_shard"
         )
 
-    def reduce_gradients(
-        self, totals: tuple[int, int], local_counts: tuple[int, int], rank_counts: list[int]
-    ) -> None:
+    def reduce_gradients(self, totals: Counts, local_counts: Counts, grad_ranks: list[int]) -> None:
         """Average the gradient shards across replicas and hand them back to the model.
 
         Collective.
         """
-        super().reduce_gradients(totals, local_counts, rank_counts)
+        super().reduce_gradients(totals, local_counts, grad_ranks)
         self._shards.grads_to_model()
 
     def _hook_outputs(self, module: nn.Module, inputs: Any, output: Any) -> Any:
@@ -262,16 +250,16 @@ class _ScaleGradient(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, output: Tensor, passes: BackwardCoordinator) -> Tensor:
-        ctx.passes = passes
+    def forward(ctx: Any, output: Tensor, coordinator: BackwardCoordinator) -> Tensor:
+        ctx.coordinator = coordinator
         return output.detach()
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return gradient * ctx.passes.pending, None
+        return gradient * ctx.coordinator.grad_scale, None
 
 
-def _get_or_create_parent(root: nn.Module, name: str) -> nn.Module:
+def _parent_module(root: nn.Module, name: str) -> nn.Module:
     """Return the submodule that owns a dotted parameter name, creating missing modules."""
     for part in name.split(".")[:-1]:
         if part not in torch_compat.child_dict(root):

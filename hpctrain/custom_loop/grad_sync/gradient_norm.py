@@ -21,21 +21,19 @@ class GradientNormTracker:
     """
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
-        self._parameters = list(parameters)
+        self._params = list(parameters)
         self._squared_norm: Tensor | None = None
         """Squared norm after the last backward pass since `reset`, on the gradient's device."""
         self._queued_pass_id: int | None = None
         """Autograd's id of the backward pass for which a measurement is queued."""
-        self._hooks = [
-            p.register_post_accumulate_grad_hook(self._queue_measurement) for p in self._parameters
-        ]
+        self._hooks = [p.register_post_accumulate_grad_hook(self._on_grad) for p in self._params]
 
     def squared_norm(self) -> float:
         """Return the squared gradient norm as measured after the last backward pass.
 
         If no backward pass produced the gradients, their current values are measured.
         """
-        if all(parameter.grad is None for parameter in self._parameters):
+        if all(parameter.grad is None for parameter in self._params):
             return 0.0
         self._measure_norm()
         assert self._squared_norm is not None
@@ -50,7 +48,7 @@ class GradientNormTracker:
         for hook in self._hooks:
             hook.remove()
 
-    def _queue_measurement(self, parameter: Tensor) -> None:
+    def _on_grad(self, parameter: Tensor) -> None:
         """Queue one norm measurement at the end of the running backward pass."""
         self._squared_norm = None
         if (task := torch_compat.backward_pass_id()) != self._queued_pass_id:
@@ -59,7 +57,7 @@ class GradientNormTracker:
 
     @torch.no_grad()
     def _measure_norm(self) -> None:
-        gradients = [local_shard(p.grad) for p in self._parameters if p.grad is not None]
+        gradients = [local_shard(p.grad) for p in self._params if p.grad is not None]
         if self._squared_norm is None and gradients:
             values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
             norms = [vector_ops.norm(g.flatten()) for g in values]

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.ddp_guard import install_ddp_guard
+from hpctrain.custom_loop.grad_sync import step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
-from hpctrain.custom_loop.grad_sync.step_checks import (
-    NonFiniteGuard,
-    check_grads_synced,
-    check_model_and_optimizer,
-)
 from hpctrain.custom_loop.handle import LoopHandle
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.rng import broadcast_new_parameters
@@ -48,22 +45,17 @@ class GradSyncHandle(LoopHandle):
         self._coordinator, self._reducer, self._optimizer = coordinator, reducer, reducer.optimizer
         self._updates = 0
         self._optimizers = unwrap_optimizers(reducer.optimizer)
-        self._known_params = WeakKeyDictionary(
-            {o: _index_by_id(optimizer_params(o)) for o in self._optimizers}
-        )
+        self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in self._optimizers})
         """The parameters that each optimizer had at its last step, by id."""
-        self._synced_params = _index_by_id(reducer.user_model.parameters())
+        self._synced_params = {id(p): p for p in reducer.user_model.parameters()}
         """The model's parameters whose gradients are averaged, by id."""
-        self._non_finite_guard = NonFiniteGuard(reducer)
+        self._finite_guard = step_checks.NonFiniteGuard(reducer)
         self.cleanup = ExitStack()
         """Removes the hooks from the model and its optimizers when closed."""
         for hook in (
             register_optimizer_step_pre_hook(self._register_new_parameters),
-            *(member.register_step_pre_hook(self._step_pre_hook) for member in self._optimizers),
-            *(
-                member.register_step_post_hook(self._non_finite_guard.after_step)
-                for member in self._optimizers
-            ),
+            *(o.register_step_pre_hook(self._step_pre_hook) for o in self._optimizers),
+            *(o.register_step_post_hook(self._finite_guard.after_step) for o in self._optimizers),
             self._optimizers[-1].register_step_post_hook(self._check_params_in_sync),
         ):
             self.cleanup.callback(hook.remove)
@@ -86,12 +78,8 @@ class GradSyncHandle(LoopHandle):
         """
         if self._coordinator.loss_weight == 0.0:
             samples = 0  # this rank's batch from hpctrain.share is only padding
-        reductions, weight, shard_comm = (
-            self._coordinator.num_reductions,
-            samples,
-            self._reducer.shard_comm,
-        )
-        if shard_comm is not None:
+        reductions, weight = self._coordinator.num_reductions, samples
+        if (shard_comm := self._reducer.shard_comm) is not None:
             if loss is None:
                 raise UsageError(
                     "every rank passes through a model of fully_shard at every step; give a rank "
@@ -146,21 +134,14 @@ class GradSyncHandle(LoopHandle):
         """
         self._coordinator.finish_step()
         closure_arg = inspect.signature(self._optimizer.step).parameters.get("closure")
-        if (
-            closure is None
-            and closure_arg is not None
-            and closure_arg.default is inspect.Parameter.empty
-        ):
+        if closure is None and closure_arg and closure_arg.default is inspect.Parameter.empty:
             raise UsageError(
                 f"{type(self._optimizer).__name__} computes the loss itself: give it a function "
                 "that clears the gradients, calls backward and returns the loss, as "
                 "optimizer.step(closure) or sync.step(closure)"
             )
-        if (
-            closure is None
-            and not self._reducer.grads_averaged
-            and self._reducer.has_reduced_grads()
-        ):
+        reducer = self._reducer
+        if closure is None and not reducer.grads_averaged and reducer.has_reduced_grads():
             raise UsageError(
                 "the optimizer has used these gradients already; call either optimizer.step() (or "
                 "scaler.step(optimizer)) or sync.step(), not both"
@@ -168,7 +149,7 @@ class GradSyncHandle(LoopHandle):
         try:
             self._optimizer.step(closure) if closure else self._optimizer.step()
         finally:
-            self._reducer.zero_grad()
+            reducer.zero_grad()
 
     def gather(self, rows: torch.Tensor) -> torch.Tensor:
         """Concatenate a tensor of all ranks along dimension 0, differentiably. Collective.
@@ -202,7 +183,7 @@ class GradSyncHandle(LoopHandle):
         behind = [int(text) for text in self._reducer.comm.allgather_bytes(str(missed).encode())]
         if any(behind):
             self._reducer.broadcast_from(behind.index(min(behind)))
-        self._non_finite_guard.check_previous_step()
+        self._finite_guard.check_previous_step()
 
     def _detach_model(self, *, collective: bool) -> None:
         """Remove the hooks and, with `collective`, make the buffers equal on all ranks.
@@ -226,8 +207,8 @@ class GradSyncHandle(LoopHandle):
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
             return (args[0],), {"closure": lambda: self._run_closure(optimizer, closure)}
-        check_grads_synced(self._reducer, self._coordinator)
-        self._non_finite_guard.before_step(optimizer)
+        step_checks.check_grads_synced(self._reducer, self._coordinator)
+        self._finite_guard.before_step(optimizer)
         self._reducer.mark_grads_applied(optimizer)
         return None
 
@@ -246,14 +227,10 @@ class GradSyncHandle(LoopHandle):
         periodic = self._updates % _MAX_CHECK_INTERVAL == 0
         if not periodic and (self._updates > _MAX_CHECK_INTERVAL or self._updates.bit_count() > 1):
             return
-        if (
-            self._coordinator.rendezvous(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK]
-            < self._reducer.comm.size
-        ):
+        comm = self._reducer.comm
+        if self._coordinator.rendezvous(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK] < comm.size:
             return  # some have left their loop
-        if not equal_on_all_ranks(
-            self._reducer.comm, checksum_tensors(self._reducer.trainable_tensors())
-        ):
+        if not equal_on_all_ranks(comm, checksum_tensors(self._reducer.trainable_tensors())):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
                 f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "
@@ -261,49 +238,35 @@ class GradSyncHandle(LoopHandle):
                 "numbers that are not the same on all ranks"
             )
 
-    def _register_new_parameters(
-        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any
-    ) -> None:
+    def _register_new_parameters(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         """Start averaging parameters that were added to the model and to an optimizer.
 
         Runs before every optimizer's step, and is collective only if there are such parameters.
         Also rejects a step inside `backward()`.
         """
-        params, previous = (
-            _index_by_id(optimizer_params(optimizer)),
-            self._known_params.get(optimizer, {}),
-        )
-        if (
-            torch_compat.backward_pass_id() is not None
-            and params.keys() & self._synced_params.keys()
-        ):
+        params, synced = _params_by_id(optimizer), self._synced_params.keys()
+        if torch_compat.backward_pass_id() is not None and params.keys() & synced:
             raise UsageError(
                 "an optimizer steps inside backward(), where the gradients are still local: "
                 "they are averaged at its end. Call optimizer.step() after it"
             )
-        if optimizer not in self._optimizers and params.keys() & self._synced_params.keys():
-            self._reducer.manual_updates |= (
-                self._reducer.grads_averaged
-            )  # it may replace the attached one
-        if previous.keys() == params.keys():
+        if optimizer not in self._optimizers and params.keys() & synced:
+            # This optimizer may be taking the place of the attached one.
+            self._reducer.manual_updates |= self._reducer.grads_averaged
+        if self._known_params.get(optimizer, {}).keys() == params.keys():
             return
         self._known_params[optimizer] = params
         if optimizer in self._optimizers:
-            check_model_and_optimizer(self._reducer.user_model, optimizer)
-        present = _index_by_id(self._reducer.user_model.parameters())
-        new = [p for key, p in params.items() if key in present.keys() - self._synced_params.keys()]
+            step_checks.check_model_and_optimizer(self._reducer.user_model, optimizer)
+        present = {id(p): p for p in self._reducer.user_model.parameters()}
+        new = [p for key, p in params.items() if key in present and key not in synced]
         if not new:
             return
         broadcast_new_parameters(self._comm, new)
         self._reducer.add_parameters(new, self._coordinator.grad_scale)
-        self._synced_params = {
-            n: p for n, p in present.items() if n in self._synced_params or n in params
-        }
+        self._synced_params = {k: p for k, p in present.items() if k in synced or k in params}
 
 
-def _index_by_id(parameters: Iterable[torch.nn.Parameter]) -> dict[int, torch.nn.Parameter]:
-    """Map `id(parameter)` to each parameter, in order; the references keep the ids unique.
-
-    Local.
-    """
-    return {id(parameter): parameter for parameter in parameters}
+def _params_by_id(optimizer: Optimizer) -> dict[int, torch.nn.Parameter]:
+    """Return an optimizer's parameters by `id`; holding them keeps the ids unique. Local."""
+    return {id(parameter): parameter for parameter in optimizer_params(optimizer)}

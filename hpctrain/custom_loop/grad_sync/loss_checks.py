@@ -17,7 +17,7 @@ from hpctrain.transport.thread_stacks import thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
 """Operations after which a sum is still a sum."""
-_TERM_COMBINING_OPS = frozenset({"StackBackward0", "CatBackward0", "MulBackward0", "DivBackward0"})
+_COMBINING_OPS = frozenset({"StackBackward0", "CatBackward0", "MulBackward0", "DivBackward0"})
 """Operations whose elements may be loss terms, or weighted by numbers that add up to 1."""
 _TRANSPOSE_OPS = frozenset({"TBackward0", "TransposeBackward0", "PermuteBackward0"})
 _TRANSPOSE_OR_SCALE_OPS = _TRANSPOSE_OPS | {"MulBackward0", "DivBackward0", "ToCopyBackward0"}
@@ -36,12 +36,8 @@ def loss_reduction_warning(thread: int, ranks: int) -> str | None:
             f'1/{ranks} of what one process has. hpctrain.attach(..., loss="sum") adds them up; or '
             "divide the loss by the number of samples"
         )
-    if any(
-        map(
-            _is_contrastive_node,
-            _walk_graph(losses, _SUM_PRESERVING_OPS | _TERM_COMBINING_OPS | {"NllLossBackward0"}),
-        )
-    ):
+    through = _SUM_PRESERVING_OPS | _COMBINING_OPS | {"NllLossBackward0"}
+    if any(map(_is_contrastive_node, _walk_graph(losses, through))):
         return (
             "the loss seems to compare the samples of a batch with each other, and each rank sees "
             "only its own samples. x = sync.gather(x) gives it the rows of all ranks"
@@ -70,10 +66,7 @@ def _walk_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
 
 def _is_sum_node(node: Any) -> bool:
     """Return True if the autograd node appears to sum a per-sample value over the batch."""
-    adds = (
-        node.name() == "SumBackward0"
-        and node.next_functions[0][0].name() not in _TERM_COMBINING_OPS
-    )
+    adds = node.name() == "SumBackward0" and node.next_functions[0][0].name() not in _COMBINING_OPS
     return adds or torch_compat.is_sum_reduction(node)
 
 
@@ -85,9 +78,8 @@ def _is_contrastive_node(node: Any) -> bool:
     if product is None or product.name() != "MmBackward0":
         return False
     factors = [_skip_ops(factor, _TRANSPOSE_OPS) for factor, _ in product.next_functions]
-    return all(
-        factor is not None and factor.next_functions for factor in factors
-    )  # both are activations
+    # Both factors must be activations, not parameters or constants.
+    return all(factor is not None and factor.next_functions for factor in factors)
 
 
 def _skip_ops(node: Any, names: frozenset[str]) -> Any:

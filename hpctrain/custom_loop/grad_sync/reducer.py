@@ -7,20 +7,16 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack
 from functools import partial
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.collectives import broadcast_optimizer_state
+from hpctrain.custom_loop.collectives import broadcast_optimizer_state, stored_values
 from hpctrain.custom_loop.grad_sync.residual_transfer import load_residuals, residuals_by_parameter
-from hpctrain.custom_loop.grad_sync.unbucketed_params import (
-    allreduce_dense_grad,
-    allreduce_sparse_grad,
-    stored_values,
-)
+from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
 from hpctrain.custom_loop.multi_optimizer import sync_state_memory_format
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
@@ -30,12 +26,26 @@ from hpctrain.models.checksum import checksum_tensors
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
+from hpctrain.torch_compat import tensor_version
 from hpctrain.transport.communicator import Communicator, Handle, TrafficCounter
 from hpctrain.transport.dense_reducer import make_reducer
 
 if TYPE_CHECKING:
-    from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
+
+
+Counts = tuple[int, int]
+"""The numbers of ranks and of samples over which a mean gradient is taken."""
+
+
+class GradientObserver(Protocol):
+    """The part of `BackwardCoordinator` that a reducer calls during a backward pass."""
+
+    def on_gradient(self, gradient: Tensor) -> float:
+        """Handle a parameter's new gradient, and return the factor to scale it by."""
+
+    def local_counts(self) -> Counts:
+        """Return this rank's contribution to the gradient mean's (ranks, samples) counts."""
 
 
 class GradientReducer:
@@ -77,7 +87,7 @@ class GradientReducer:
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         comm: Communicator,
-        coordinator: BackwardCoordinator,
+        coordinator: GradientObserver,
         scale: Callable[[], float] | None = None,
     ) -> None:
         if scale is not None and config.steps_late:
@@ -101,9 +111,8 @@ class GradientReducer:
         self._aux_comm = comm.duplicate()
         self._coordinator = coordinator
         self._count_comm = comm.duplicate()
-        self._count_comm.ledger = (
-            TrafficCounter()
-        )  # separate: a thread of the exchange polls this one
+        # A separate counter, because a thread of the exchange polls this communicator.
+        self._count_comm.ledger = TrafficCounter()
         self._counts = np.zeros(2, np.int64)
         self._count_request: Handle | None = None
         """The in-flight all-reduce of the current pass's rank and sample counts."""
@@ -116,7 +125,7 @@ class GradientReducer:
         self._divisor = comm.size
         self.adds_to_grads = False
         """True if the current backward pass adds to existing gradients."""
-        self._stashed_grads: dict[nn.Parameter, Tensor] = {}
+        self._stash: dict[nn.Parameter, Tensor] = {}
         """The gradients from before this pass, or their storage if they were zeroed."""
         self._unbucketed_grads: dict[nn.Parameter, Tensor] = {}
         """The averaged gradients that the last reduction assigned to unbucketed parameters."""
@@ -135,7 +144,7 @@ class GradientReducer:
 
     @torch.enable_grad()
     def register_grad_hooks(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Hook the gradient accumulation of these parameters, including frozen ones. Local."""
+        """Register a pre-hook on each parameter's `AccumulateGrad` node, even if frozen. Local."""
         for parameter in parameters:
             if not (parameter.is_floating_point() or parameter.is_complex()):
                 continue
@@ -154,11 +163,8 @@ class GradientReducer:
     @property
     def has_pending_grads(self) -> bool:
         """True if no optimizer step or manual update has applied the averaged gradients. Local."""
-        if (
-            self.grads_averaged
-            and self.manual_updates
-            and checksum_tensors(self.trainable_tensors()) != self._param_checksum
-        ):
+        may_be_applied = self.grads_averaged and self.manual_updates
+        if may_be_applied and checksum_tensors(self.trainable_tensors()) != self._param_checksum:
             self.mark_grads_applied()
         return self.grads_averaged
 
@@ -189,27 +195,23 @@ class GradientReducer:
 
         Local.
         """
-        return [
-            self.is_accumulating,
-            *(self.is_accumulating and p.grad is not None for p in self.parameters),
-        ]
+        active = self.is_accumulating
+        return [active, *(active and p.grad is not None for p in self.parameters)]
 
-    def reduce_gradients(
-        self, totals: tuple[int, int], local_counts: tuple[int, int], rank_counts: list[int]
-    ) -> None:
+    def reduce_gradients(self, totals: Counts, local_counts: Counts, grad_ranks: list[int]) -> None:
         """Replace every `.grad` by its mean over ranks, or None if no rank has one. Collective.
 
         Args:
             totals: The number of ranks that had a loss, and their total samples if losses are
                 weighted by samples. The divisor is the samples if there are any, else the ranks.
             local_counts: This rank's contribution to `totals`.
-            rank_counts: For each parameter, the number of ranks on which it got a gradient.
+            grad_ranks: For each parameter, the number of ranks on which it got a gradient.
         """
         if not self.is_accumulating:
             self._stash_gradients()
         before, samples = self._samples, totals[1]
         self._divisor = divisor = self._compute_divisor(*totals)
-        reached = {p for p, count in zip(self.parameters, rank_counts, strict=True) if count}
+        reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
         unfrozen = self._allreduce_unbucketed(reached, divisor)
         if not self.exchange.starts_early:
@@ -264,9 +266,7 @@ class GradientReducer:
 
         The result is a float32 scalar on the gradients' device.
         """
-        extrema = [
-            torch.stack(torch.aminmax(part)) for part in self._gradient_values() if part.numel()
-        ]
+        extrema = [torch.stack(torch.aminmax(t)) for t in self._gradient_values() if t.numel()]
         return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
 
     def _gradient_values(self) -> list[Tensor]:
@@ -316,7 +316,7 @@ class GradientReducer:
         for parameter in compress(parameters, reached):
             if parameter.grad is not None:
                 parameter.grad = parameter.grad * (1.0 if self._samples else factor)
-            parameter.grad = allreduce_dense_grad(self._aux_comm, parameter, self._divisor)
+            parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
         self._rebuild_exchange(parameters)
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
@@ -375,12 +375,8 @@ class GradientReducer:
         self.flat.agree_on_layout(self._aux_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
-        reducers = partial(
-            make_reducer,
-            comm=self.comm,
-            device=self.flat.params_P.device,
-            stall_check_s=WatchdogConfig().warn_s,
-        )
+        device, warn_s = self.flat.params_P.device, WatchdogConfig().warn_s
+        reducers = partial(make_reducer, comm=self.comm, device=device, stall_check_s=warn_s)
         with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
             if not config.exact:  # only compression has kernels
                 from hpctrain.compress.numba_fallback import report_fallbacks
@@ -404,11 +400,9 @@ class GradientReducer:
         Collective.
         """
         self.exchange.forget()
-        residuals = (
-            residuals_by_parameter(self.exchange, self.flat, self._aux_comm)
-            if self.has_residual
-            else {}
-        )
+        residuals = {}
+        if self.has_residual:
+            residuals = residuals_by_parameter(self.exchange, self.flat, self._aux_comm)
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
         self.exchange.close()
         self._build_exchange([*self.flat.parameters, *new])
@@ -444,16 +438,12 @@ class GradientReducer:
             # zero_grad(set_to_none=False) leaves zero tensors in place of None.
             cleared = modified and not any(bool(stored_values(g).any()) for g in grads.values())
             self.adds_to_grads = bool(grads) and not cleared
-            self._stashed_grads = (
-                {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
-            )
+            self._stash = {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
             for parameter in self.parameters:
                 parameter.grad = None
         if not self.adds_to_grads:
             self._samples = 0
-            if (
-                self.has_pending_grads
-            ):  # the loop discarded the last gradients: roll their residual back
+            if self.has_pending_grads:  # the loop discarded them: roll their residual back
                 self.exchange.undo()
         if self.clipping:
             self.clipping.scale_if_outlier()
@@ -464,7 +454,7 @@ class GradientReducer:
                 self._residual_scale = scale
             self.exchange.remember()
 
-    def _start_count_allreduce(self, local_counts: tuple[int, int]) -> None:
+    def _start_count_allreduce(self, local_counts: Counts) -> None:
         """Start the non-blocking all-reduce of this pass's rank and sample counts. Collective."""
         self._counts[:] = local_counts
         self._count_request = self._count_comm.iallreduce(self._counts)
@@ -487,14 +477,13 @@ class GradientReducer:
 
         A gradient that was zeroed before the pass and got no new value stays zero, not None.
         """
-        for parameter, gradient in self._stashed_grads.items():
+        for parameter, gradient in self._stash.items():
             if parameter.grad is None:
-                self._set_grad(
-                    parameter, gradient.mul_(factor) if self.adds_to_grads else gradient.zero_()
-                )
+                restored = gradient.mul_(factor) if self.adds_to_grads else gradient.zero_()
+                self._set_grad(parameter, restored)
             elif self.adds_to_grads:
                 parameter.grad.add_(gradient, alpha=factor)
-        self.adds_to_grads, self._stashed_grads = False, {}
+        self.adds_to_grads, self._stash = False, {}
 
     def _set_grad(self, parameter: nn.Parameter, gradient: Tensor) -> None:
         """Assign a parameter's gradient, inside the flat vector if it is bucketed. Local."""
@@ -511,16 +500,16 @@ class GradientReducer:
         unfrozen = []
         for parameter in [p for p in self._unbucketed if p in reached]:
             if parameter in self._sparse_params:
-                parameter.grad = allreduce_sparse_grad(self._aux_comm, parameter, divisor)
+                parameter.grad = average_sparse_grad(self._aux_comm, parameter, divisor)
                 continue
-            parameter.grad = allreduce_dense_grad(self._aux_comm, parameter, divisor)
+            parameter.grad = average_dense_grad(self._aux_comm, parameter, divisor)
             if not parameter.is_complex():
                 unfrozen.append(parameter)
         return unfrozen
 
     def _read_grad_version(self) -> int:
         """Return a counter that grows with every in-place write to the reduced gradients. Local."""
-        return self.flat.grads_P._version + sum(g._version for g in self._unbucketed_grads.values())
+        return sum(map(tensor_version, (self.flat.grads_P, *self._unbucketed_grads.values())))
 
     def _is_reduced_grad(self, parameter: nn.Parameter) -> bool:
         """Return True if the parameter's `.grad` is the tensor that the reduction assigned.

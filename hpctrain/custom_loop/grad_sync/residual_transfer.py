@@ -5,7 +5,7 @@ A custom training loop may unfreeze or add a layer, and the exchange is then reb
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
@@ -16,10 +16,11 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import Communicator
 
+Residuals = dict[nn.Parameter, Tensor]
+"""The error-feedback residual of each parameter, in the parameter's shape."""
 
-def residuals_by_parameter(
-    exchange: Exchange, flat: FlatModel, comm: Communicator
-) -> dict[nn.Parameter, Tensor]:
+
+def residuals_by_parameter(exchange: Exchange, flat: FlatModel, comm: Communicator) -> Residuals:
     """Return each parameter's error-feedback residual, summed over all ranks. Collective."""
     total_P = torch.zeros(flat.n_params, device="cpu")
     for placed in exchange.state().tensors.values():
@@ -29,9 +30,7 @@ def residuals_by_parameter(
     return dict(zip(flat.parameters, flat.views(total_P), strict=True))
 
 
-def load_residuals(
-    exchange: Exchange, flat: FlatModel, residuals: Mapping[nn.Parameter, Tensor]
-) -> None:
+def load_residuals(exchange: Exchange, flat: FlatModel, residuals: Residuals) -> None:
     """Load per-parameter residuals into an exchange, split equally among its senders. Local."""
     total_P, state = torch.zeros(flat.n_params, device="cpu"), exchange.state()
     for parameter, view in zip(flat.parameters, flat.views(total_P), strict=True):

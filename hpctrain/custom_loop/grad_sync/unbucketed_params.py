@@ -10,7 +10,7 @@ from hpctrain.custom_loop.collectives import as_real
 from hpctrain.transport.communicator import Communicator
 
 
-def allreduce_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
+def average_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
     """Return a parameter's `.grad` summed over ranks and divided by `divisor`. Collective.
 
     A gradient of None counts as zero.
@@ -22,7 +22,7 @@ def allreduce_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: i
     return total.div_(divisor).to(parameter)
 
 
-def allreduce_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
+def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
     """Return a sparse `.grad` summed over ranks and divided by `divisor`. Collective.
 
     The rows are all-gathered, so the result has the union of all ranks' rows.
@@ -36,21 +36,9 @@ def allreduce_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: 
     all_values = b"".join(comm.allgather_bytes(values.numpy().tobytes()))
     rows = torch.from_numpy(np.frombuffer(all_rows, np.int64).copy())
     values = torch.from_numpy(np.frombuffer(all_values, values.numpy().dtype).copy())
-    mean = torch.sparse_coo_tensor(
-        rows[None],
-        values.view(len(rows), *parameter.shape[1:]) / divisor,
-        parameter.shape,
-        check_invariants=False,
-    )
+    values = values.view(len(rows), *parameter.shape[1:]) / divisor
+    mean = torch.sparse_coo_tensor(rows[None], values, parameter.shape, check_invariants=False)
     return mean.coalesce().to(parameter)
-
-
-def stored_values(gradient: Tensor) -> Tensor:
-    """Return a gradient's stored values as a dense real tensor. Local.
-
-    A sparse gradient gives its nonzero rows, and a complex one gives (..., 2) pairs.
-    """
-    return as_real(gradient.coalesce().values() if gradient.is_sparse else gradient)
 
 
 def _reduction_dtype(parameter: nn.Parameter) -> torch.dtype:

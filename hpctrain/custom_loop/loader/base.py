@@ -62,7 +62,7 @@ class TrackedLoader(ABC):
         """Batches that the loop has fetched but not trained on whenever it requests another."""
         self._is_resuming = False
         """True if the next pass resumes at `batch` instead of starting from the beginning."""
-        self._pass_start_state: Any = None
+        self._pass_start: Any = None
         """The state at the start of the current pass, from which a resume replays its order."""
         self._active_reader: object | None = None
         """Token that identifies the running training iterator; None between passes."""
@@ -108,11 +108,8 @@ class TrackedLoader(ABC):
         It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
         uninterrupted run does.
         """
-        return (
-            self.batch
-            if self._is_resuming and not self.passes_to_skip and torch.is_grad_enabled()
-            else 0
-        )
+        resumes = self._is_resuming and not self.passes_to_skip and torch.is_grad_enabled()
+        return self.batch if resumes else 0
 
     @property
     def length(self) -> int | None:
@@ -153,9 +150,7 @@ class TrackedLoader(ABC):
         if self.passes_to_skip:
             was_peek = bisect(self._peek_ranges, self.num_passes - self.passes_to_skip) % 2
             self.passes_to_skip -= 1
-            if (
-                was_peek
-            ):  # the script needs that batch again; the restore undoes what it does with it
+            if was_peek:  # the script needs that batch again; the restore undoes its effects
                 yield from self._peek_batch()
             return
         self.abandon_pass()
@@ -219,18 +214,16 @@ class TrackedLoader(ABC):
         self.num_passes, self._consumed = self.num_passes + 1, 0
         self.passes_in_iteration += self.counts_in_iteration
         self._endless |= not self.counts_in_iteration
-        self.counts_in_iteration, self._pass_start_state = True, None
+        self.counts_in_iteration, self._pass_start = True, None
         self._fingerprint.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loader's position (pass and batch) for a checkpoint. Local."""
+        untrained = (self.batch_in_use + self.num_prefetched) * self._batches_per_step
         return {
             "passes": self.num_passes,
             "done": self.passes_in_iteration,
-            "taken": max(
-                self._consumed - (self.batch_in_use + self.num_prefetched) * self._batches_per_step,
-                0,
-            ),
+            "taken": max(self._consumed - untrained, 0),
             "looks": self._peek_ranges,
             "batches": self.batches,
             "samples": self.samples,
@@ -241,11 +234,8 @@ class TrackedLoader(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
-        self.num_passes, self.passes_in_iteration, self._peek_ranges = (
-            state["passes"],
-            state["done"],
-            state["looks"],
-        )
+        self.num_passes, self.passes_in_iteration = state["passes"], state["done"]
+        self._peek_ranges = state["looks"]
         self.batches, self.samples = state["batches"], state["samples"]
         self._consumed, self._is_resuming = state["taken"], True
         self._endless = state.get("endless", False)

@@ -59,7 +59,7 @@ def find_update_bn_model() -> nn.Module | None:
     return None if frame is None else frame.f_locals["model"]
 
 
-_BATCHES_PER_BROADCAST = 64
+_BROADCAST_BATCHES = 64
 """Number of training batches whose indices rank 0 draws and broadcasts at a time."""
 _BatchInfo = tuple[int, int, tuple[int, list[Any]]]
 """A batch's local and global sample counts, and its entry for the loader fingerprint."""
@@ -84,10 +84,10 @@ class DistributedLoader(TrackedLoader):
         self,
         loader: DataLoader[Any],
         comm: Communicator,
-        *,
-        per_rank: bool,
         set_weight: Callable[[float], None],
         on_start: Callable[[bool], None],
+        *,
+        per_rank: bool,
     ) -> None:
         super().__init__()
         _check_splittable(loader)
@@ -149,9 +149,7 @@ class DistributedLoader(TrackedLoader):
         before, weights = self._loss_weight, BatchNormWeights()
         undo = convert_to_sync_batchnorm(model, self._comm, weights)
         try:
-            for batch, _ in self._iter_batches(
-                0
-            ):  # which also updates layers that were synced before
+            for batch, _ in self._iter_batches(0):  # also updates layers that were synced before
                 weights.loss_weight = self._loss_weight
                 yield batch
         finally:
@@ -208,12 +206,8 @@ class DistributedLoader(TrackedLoader):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position and the sampler's RNG state, valid for any world size. Local."""
-        rng = self._find_sampler_generator()
-        rng_state = (
-            rng.get_state()
-            if rng is not None and self._pass_start_state is None
-            else self._pass_start_state
-        )
+        rng, saved = self._find_sampler_generator(), self._pass_start
+        rng_state = rng.get_state() if rng is not None and saved is None else saved
         return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -224,7 +218,7 @@ class DistributedLoader(TrackedLoader):
         peeks = state.get("looks", 0)
         peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
         super().load_state_dict(older | state | {"looks": peeks})
-        self._seed, self._pass_start_state = state["seed"], state["sampler"]
+        self._seed, self._pass_start = state["seed"], state["sampler"]
         self._compare_with_checkpoint(state)
 
     def _iter_local_indices(
@@ -240,7 +234,7 @@ class DistributedLoader(TrackedLoader):
         offset = sum(len(batch) for batch in islice(batches, consumed))
         while group := list(islice(batches, self._batches_per_step)):
             batch = [index for indices in group for index in indices]
-            positions = np.arange(offset, offset + len(batch))
+            places = np.arange(offset, offset + len(batch))
             offset += len(batch)
             consumed += len(group)
             start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
@@ -249,9 +243,7 @@ class DistributedLoader(TrackedLoader):
             infos.append((stop - start, len(batch), (consumed, group[-1][:FINGERPRINT_INDICES])))
             # A rank without samples gets one padding sample of weight 0, to join all collectives.
             local = slice(start, stop) if start < stop else slice(0, 1)
-            bits = per_sample_seeds(
-                RngStream.AUGMENT, self._seed, self.num_passes, positions[local]
-            )
+            bits = per_sample_seeds(RngStream.AUGMENT, self._seed, self.num_passes, places[local])
             yield list(zip(batch[local], bits.tolist(), strict=True))
 
     def _broadcast_batches(self, training: bool) -> Iterator[list[Any]]:
@@ -260,28 +252,21 @@ class DistributedLoader(TrackedLoader):
         A validation pass is broadcast all at once: ranks consume different numbers of its batches,
         and one that leaves early would miss a later broadcast.
         """
-        size = self._batches_per_step * (
-            _BATCHES_PER_BROADCAST
-            if training
-            else max(_BATCHES_PER_BROADCAST, (self.length or 0) + 1)
-        )
-        blocks, is_last = (
-            draw_in_seeded_blocks(self._draw_batches(), size, self._seed, self.num_passes),
-            False,
-        )
+        steps = _BROADCAST_BATCHES if training else max(_BROADCAST_BATCHES, (self.length or 0) + 1)
+        size, is_last = steps * self._batches_per_step, False
+        blocks = draw_in_seeded_blocks(self._draw_batches(), size, self._seed, self.num_passes)
         while not is_last:
             block = [] if self._comm.rank else next(blocks)
-            is_last, block = broadcast_object(
-                self._comm, [len(block) < size, block], "a sampler's index"
-            )
+            message = [len(block) < size, block]
+            is_last, block = broadcast_object(self._comm, message, "a sampler's index")
             yield from block
 
     def _draw_batches(self) -> Iterator[list[Any]]:
         """Yield the sampler's index batches on rank 0, from the RNG state of the pass's start."""
         if (generator := self._find_sampler_generator()) is not None:
-            if self._pass_start_state is None:
-                self._pass_start_state = generator.get_state()
-            generator.set_state(self._pass_start_state)
+            if self._pass_start is None:
+                self._pass_start = generator.get_state()
+            generator.set_state(self._pass_start)
         assert self._wrapped.batch_sampler is not None
         yield from map(list, self._wrapped.batch_sampler)
 

@@ -15,11 +15,7 @@ from hpctrain.data.nested_batch import iter_leaves
 
 FINGERPRINT_INDICES = 8
 """Number of leading sample indices of a batch that the fingerprint stores."""
-_SIZE_LABELS = {
-    "batch size": "batch size",
-    "samples": "data set length",
-    "batches": "number of batches",
-}
+_LABELS = {"batch size": "batch size", "samples": "data set length", "batches": "number of batches"}
 
 
 class LoaderFingerprint:
@@ -85,31 +81,24 @@ class LoaderFingerprint:
                 "some samples and leave out others"
             )
         if saved["ranks"] == self._ranks or "samples" in changed:
-            values = [
-                f"the {_SIZE_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed
-            ]
+            values = [f"the {_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed]
             changes = "; ".join(values)
             self._warn("changed", f"has changed since the checkpoint: {changes}. {action}")
         return consumed
 
     def verify_order(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Wrap a sampler's batches so that a resumed pass checks the last consumed batch."""
-        return (
-            batches
-            if self.last_batch is None
-            else self._iter_and_compare(batches, *self.last_batch)
-        )
+        last = self.last_batch
+        return batches if last is None else self._check_order(batches, *last)
 
-    def _iter_and_compare(
-        self, batches: Iterator[Any], at: int, saved: Sequence[Any]
-    ) -> Iterator[Any]:
+    def _check_order(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
         """Yield the batches, and warn if batch number `at` lacks the saved first indices."""
         for number, batch in enumerate(batches, 1):
             if number == at:
                 indices = _leading_indices(batch if isinstance(batch, (list, tuple)) else [batch])
-                if indices != _leading_indices(saved):
+                if indices != (expected := _leading_indices(saved)):
                     self._warn_order_changed(
-                        f"batch {at} of the epoch began with the samples {_leading_indices(saved)} and "
+                        f"batch {at} of the epoch began with the samples {expected} and "
                         f"now begins with {indices}"
                     )
             yield batch

@@ -8,7 +8,7 @@ from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 
-_REMEDY = (
+_FIX = (
     "Give all ranks the same number of batches, with a DistributedSampler or hpctrain.share(loader)"
     "; DDP's join() does not work with track"
 )
@@ -40,9 +40,7 @@ class LoaderLengthCheck:
             )
             self._uneven[loader] = lengths[comm.rank], shortest, text
             if comm.rank == 0:
-                warn_user(
-                    f"warning: {text}. Training ends with an error after {shortest}. {_REMEDY}"
-                )
+                warn_user(f"warning: {text}. Training ends with an error after {shortest}. {_FIX}")
 
     def check_next_batch(self, loader: TrackedLoader) -> None:
         """Check that all ranks have a next batch in this loader. Local.
@@ -53,4 +51,4 @@ class LoaderLengthCheck:
         if loader in self._uneven:
             length, shortest, text = self._uneven[loader]
             if loader.batch >= shortest and loader.length == length:
-                raise UsageError(f"{text}, so the ranks would wait for each other. {_REMEDY}")
+                raise UsageError(f"{text}, so the ranks would wait for each other. {_FIX}")

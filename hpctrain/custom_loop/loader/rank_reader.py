@@ -19,7 +19,7 @@ from hpctrain.data.per_sample_seeding import temporary_seed
 from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
 
 _END = object()
-_STANDARD_LOADER_PACKAGES = frozenset({"torch", "torchdata"})
+_STANDARD_PACKAGES = frozenset({"torch", "torchdata"})
 """Packages whose loaders read batches on demand and yield every one of them."""
 
 
@@ -50,13 +50,8 @@ def iter_loader(loader: DataLoader[Any]) -> Iterator[Any]:
 
 def overrides_iteration(loader: DataLoader[Any]) -> bool:
     """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`. Local."""
-    methods = [
-        getattr(type(loader), name, None) for name in ("__iter__", torch_compat.GET_ITERATOR)
-    ]
-    return any(
-        method and method.__module__.partition(".")[0] not in _STANDARD_LOADER_PACKAGES
-        for method in methods
-    )
+    methods = [getattr(type(loader), n, None) for n in ("__iter__", torch_compat.GET_ITERATOR)]
+    return any(m and m.__module__.partition(".")[0] not in _STANDARD_PACKAGES for m in methods)
 
 
 def make_rank_loader(
@@ -70,7 +65,7 @@ def make_rank_loader(
         "worker_init_fn": IgnoreStopSignals(loader.worker_init_fn),
         "generator": torch.Generator().manual_seed(seed),
         "in_order": True,  # batches are matched to their counts by position
-        "_iterator": None,  # of persistent workers
+        torch_compat.PERSISTENT_ITERATOR: None,
     }
     clone.__dict__.update(overrides)  # DataLoader refuses to be changed by assignment
     return clone

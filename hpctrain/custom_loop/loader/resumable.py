@@ -58,11 +58,10 @@ class ResumableLoader(TrackedLoader):
         self._attributes: Any = SamplerAttributeState(loader)
         self._saved_state: dict[str, Any] | None = None
         """A `StatefulDataLoader` state to load at the next pass, if it includes the data set's."""
+        is_accelerate = type(loader).__name__ == "DataLoaderShard"
         self._yields_all = True
         """True if the loader yields every batch of its sampler; a subclass may drop some."""
-        self._yields_all_known = (
-            not self._overrides_iter or type(loader).__name__ == "DataLoaderShard"
-        )
+        self._yields_all_known = not self._overrides_iter or is_accelerate
         """True if `_yields_all` is certain: for standard classes, or after one full pass."""
         self._must_replay = False
         """True if the consumed batches must be loaded again to reach the saved position."""
@@ -90,10 +89,11 @@ class ResumableLoader(TrackedLoader):
             # Break the cycle, so that the workers exit with the loader's last reference.
             self._loader = self._source = self._attributes = self._original_iter = None
             return
-        self._source._iterator = None  # running persistent workers would bypass the hooks
+        # Persistent workers that are already running would bypass the hooks.
+        setattr(self._source, torch_compat.PERSISTENT_ITERATOR, None)
         if self._stateful:
             self._source._initial_iter_for_state_dict = False
-        get_iterator = getattr(type(self._source), torch_compat.GET_ITERATOR)
+        get_iter = getattr(type(self._source), torch_compat.GET_ITERATOR)
         iter_members: dict[str, Any] = {
             "__iter__": partialmethod(_tracked_iter, self),
             "first_batch": property(lambda _: self.first_batch),
@@ -102,21 +102,17 @@ class ResumableLoader(TrackedLoader):
             iter_members["batch"] = property(lambda _: self.batch)
         fetch_members = {
             torch_compat.INDEX_SAMPLER: property(lambda _: self._sampler_proxy),
-            torch_compat.GET_ITERATOR: lambda loader: self._create_iterator(
-                partial(get_iterator, loader)
-            ),
+            torch_compat.GET_ITERATOR: lambda obj: self._create_iterator(partial(get_iter, obj)),
         }
         if self._loader is self._source:
             self._undo = [_swap_in_subclass(self._loader, iter_members | fetch_members)]
         else:
-            self._undo = [
-                _swap_in_subclass(self._loader, iter_members),
-                _swap_in_subclass(self._source, fetch_members),
-            ]
+            self._undo = [_swap_in_subclass(self._loader, iter_members)]
+            self._undo.append(_swap_in_subclass(self._source, fetch_members))
 
     def _peek_batch(self) -> Iterator[Any]:
         """Yield the loader's first batch, then undo the changes to its samplers."""
-        before = self._attributes.changed()
+        before = self._attributes.changed_attributes()
         yield next(self._original_iter())
         self._attributes.load(before)
 
@@ -126,20 +122,18 @@ class ResumableLoader(TrackedLoader):
         A resumed pass first restores the sampler attributes and the RNG state of its beginning, so
         that the sampler draws the same order. The loop's RNG state is put back after the skip.
         """
-        resuming, loop_rng = self._pass_start_state is not None, self._random.state()
+        resuming, loop_rng = self._pass_start is not None, self._random.state()
         if resuming:
-            self._attributes.load(self._pass_start_state["numbers"])
-            tensors = {
-                name: Placed(tensor) for name, tensor in self._pass_start_state["random"].items()
-            }
+            self._attributes.load(self._pass_start["numbers"])
+            tensors = {name: Placed(tensor) for name, tensor in self._pass_start["random"].items()}
             self._random.restore(State(tensors), self.samples)
         else:
-            self._pass_start_state = self._capture_pass_start()
+            self._pass_start = self._capture_pass_start()
         replayed = start if self._must_replay else 0
         self._recreates_iterator = self._source.persistent_workers and self.num_passes > 0
         sampler_pass = SamplerPass(
-            self._pass_start_state["bits"],
-            self._pass_start_state["order bits"],
+            self._pass_start["bits"],
+            self._pass_start["order bits"],
             start,
             skip_consumed=not replayed and self._saved_state is None,
             has_workers=self._source.num_workers > 0,
@@ -153,9 +147,7 @@ class ResumableLoader(TrackedLoader):
             self._saved_state = None
         restore_rng = partial(self._random.restore, loop_rng, self.samples)
         if resuming and not replayed:
-            sampler_pass.restore_rng.callback(
-                restore_rng
-            )  # runs once the consumed batches are skipped
+            sampler_pass.restore_rng.callback(restore_rng)  # once the consumed batches are skipped
         self._sampler_proxy.active_pass = sampler_pass
         batches = self._original_iter()
         if replayed:
@@ -170,9 +162,7 @@ class ResumableLoader(TrackedLoader):
         prefetched = self._source.num_workers * (self._source.prefetch_factor or 0)
         while (batch := self._fetch_batch(batches, sampler_pass)) is not _END:
             number += 1
-            if (
-                not self._yields_all_known
-            ):  # more requests than prefetching explains: batches were dropped
+            if not self._yields_all_known:  # requests beyond the prefetch mean dropped batches
                 self._yields_all &= sampler_pass.num_requested - number == prefetched
             if self._is_stream and number == 1:
                 self._fingerprint.check_first_batch(batch)
@@ -199,10 +189,8 @@ class ResumableLoader(TrackedLoader):
         return {
             "bits": _peek_random_int(self._source.generator or torch.default_generator),
             "order bits": _peek_random_int(order),
-            "numbers": self._attributes.changed(),
-            "random": {
-                name: placed.tensor for name, placed in self._random.state().tensors.items()
-            },
+            "numbers": self._attributes.changed_attributes(),
+            "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
 
     def _create_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
@@ -222,14 +210,15 @@ class ResumableLoader(TrackedLoader):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's position, sampler state and `StatefulDataLoader` state. Local."""
         loader_state = self._saved_state
-        if self._stateful and loader_state is None and self._source._iterator is not None:
+        iterator = getattr(self._source, torch_compat.PERSISTENT_ITERATOR, None)
+        if self._stateful and loader_state is None and iterator is not None:
             loader_state = self._loader.state_dict()
         return super().state_dict() | {
             "ranks": self._size,
             "length": self.length,
             "each": self._yields_all,
             "known": self._yields_all_known,
-            "began": self._pass_start_state or {"numbers": self._attributes.changed()},
+            "began": self._pass_start or {"numbers": self._attributes.changed_attributes()},
             "left": loader_state,
         }
 
@@ -243,7 +232,7 @@ class ResumableLoader(TrackedLoader):
             return
         self._compare_with_checkpoint(state)
         began = state["began"]
-        self._pass_start_state = began if "bits" in began else None
+        self._pass_start = began if "bits" in began else None
         self._attributes.load(began["numbers"])
         if _has_dataset_state(state["left"]):
             self._saved_state, self._must_replay = state["left"], False
@@ -251,9 +240,7 @@ class ResumableLoader(TrackedLoader):
     def _resume_at_new_world_size(self, state: dict[str, Any]) -> None:
         """Approximate the position from rank 0's saved state after the world size has changed."""
         attributes = state["began"]["numbers"].items()
-        self._attributes.load(
-            {name: value for name, value in attributes if type(value) in _SCALAR_TYPES}
-        )
+        self._attributes.load({k: value for k, value in attributes if type(value) in _SCALAR_TYPES})
         before, now = state["length"], self.length
         if self._stateful:
             self._consumed = 0
@@ -290,11 +277,8 @@ class _SamplerProxy:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        return (
-            iter(self._sampler)
-            if self.active_pass is None
-            else self.active_pass.start(self._sampler)
-        )
+        active = self.active_pass
+        return iter(self._sampler) if active is None else active.start(self._sampler)
 
 
 def _tracked_iter(loader: DataLoader[Any], tracked: ResumableLoader) -> Iterator[Any]:
@@ -311,9 +295,8 @@ def _swap_in_subclass(obj: Any, members: dict[str, Any]) -> Callable[[], None]:
     def reduce_untracked(self: Any, protocol: Any) -> tuple[Any, ...]:
         return _rebuild_untracked, (base, vars(self).copy())
 
-    _SET_CLASS(
-        obj, type(base.__name__, (base,), {**names, "__reduce_ex__": reduce_untracked, **members})
-    )
+    namespace = {**names, "__reduce_ex__": reduce_untracked, **members}
+    _SET_CLASS(obj, type(base.__name__, (base,), namespace))
     return partial(_SET_CLASS, obj, base)
 
 

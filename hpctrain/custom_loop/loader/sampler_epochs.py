@@ -58,9 +58,8 @@ class SamplerEpochTracker:
     def resume_pass(self, *, endless: bool) -> None:
         """Call `set_epoch` with the saved epochs, with which the interrupted pass began."""
         epochs = self._read_epochs()
-        self.current_epochs = epochs | {
-            name: at for name, at in self.current_epochs.items() if name in epochs
-        }
+        restored = {name: epoch for name, epoch in self.current_epochs.items() if name in epochs}
+        self.current_epochs = epochs | restored
         for name, saved in self.current_epochs.items():
             # An equal value may be the restored one, which the script has not touched yet.
             counted = self._initial.get(name, saved) if epochs[name] == saved else epochs[name]

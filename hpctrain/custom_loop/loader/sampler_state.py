@@ -30,6 +30,8 @@ from hpctrain.models.state_serialization import serialize
 
 _DATASET_ATTRS = frozenset({"dataset", "data_source"})
 _NESTED_ATTRS = frozenset({"sampler", "batch_sampler", "base_dataloader"})
+_Snapshot = dict[str, tuple[Any, bytes]]
+"""The value and the hash of each attribute, by its dotted path."""
 
 
 class SamplerAttributeState:
@@ -71,7 +73,7 @@ class SamplerAttributeState:
                 if name in _NESTED_ATTRS or isinstance(value, Sampler):
                     self._collect_samplers(f"{path}.{name}", value)
 
-    def _snapshot(self) -> dict[str, tuple[Any, bytes]]:
+    def _snapshot(self) -> _Snapshot:
         """Return a copy and a hash of every serializable attribute, by dotted path."""
         snapshot = {}
         for path, owner in self._owners.items():
@@ -86,15 +88,10 @@ class SamplerAttributeState:
         return snapshot
 
 
-def _diff_snapshots(
-    values: dict[str, tuple[Any, bytes]], others: dict[str, tuple[Any, bytes]]
-) -> dict[str, Any]:
+def _diff_snapshots(values: _Snapshot, others: _Snapshot) -> dict[str, Any]:
     """Return the values of the first snapshot that the second lacks or has with another hash."""
-    return {
-        key: value
-        for key, (value, digest) in values.items()
-        if key not in others or digest != others[key][1]
-    }
+    digests = {key: digest for key, (_, digest) in others.items()}
+    return {key: value for key, (value, digest) in values.items() if digest != digests.get(key)}
 
 
 def _copy_attribute(value: Any) -> Any:
@@ -178,12 +175,8 @@ class SamplerPass(Iterator[Any]):
         """The number of the batch that was yielded last, and its first sample indices."""
         self.restore_rng = ExitStack()
         """Restores the loop's RNG state when closed; non-empty while that state is swapped out."""
-        self._has_workers, self._seed_in_process, self._thread = (
-            has_workers,
-            seed_in_process,
-            get_ident(),
-        )
-        self._lazy, self._check = lazy, check
+        self._has_workers, self._seed_in_process = has_workers, seed_in_process
+        self._lazy, self._check, self._thread = lazy, check, get_ident()
 
     def start(self, sampler: Any) -> SamplerPass:
         """Start iterating over `sampler` at the resume position, and return this iterator."""
@@ -205,9 +198,8 @@ class SamplerPass(Iterator[Any]):
         samples = index if isinstance(index, (list, tuple)) else [index]
         # An IterableDataset's "indices" are None.
         if self.num_requested > self._consumed and samples and samples[0] is not None:
-            self._in_flight.append(
-                (len(samples), (self.num_requested, samples[:FINGERPRINT_INDICES]))
-            )
+            fingerprint = self.num_requested, samples[:FINGERPRINT_INDICES]
+            self._in_flight.append((len(samples), fingerprint))
         if self._has_workers:
             return SeedingIndex(seed, index)
         # Seeding from another thread would disturb the loop's RNG.
@@ -227,9 +219,7 @@ class SamplerPass(Iterator[Any]):
 
 def _is_eager_sampler(sampler: Any) -> bool:
     """Return True if a sampler and all nested ones draw an epoch's order with its first batch."""
-    nested = [
-        attr for attr in getattr(sampler, "__dict__", {}).values() if isinstance(attr, Sampler)
-    ]
+    nested = [a for a in getattr(sampler, "__dict__", {}).values() if isinstance(a, Sampler)]
     package = type(sampler).__module__.partition(".")[0]
     return package in _EAGER_SAMPLER_PACKAGES and all(map(_is_eager_sampler, nested))
 

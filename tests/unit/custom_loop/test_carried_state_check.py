@@ -100,4 +100,4 @@ def one_step():
 def test_tensors_carried_across_steps_are_reported(loop, names, capfd):
     loop()
     stderr = capfd.readouterr().err
-    assert f"the loop holds {names} over" in stderr if names else not stderr
+    assert f"the loop carries {names} over" in stderr if names else not stderr

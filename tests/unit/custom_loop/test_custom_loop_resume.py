@@ -79,12 +79,11 @@ def script(comm, out, kind, stop_at=None):
     return [torch.view_as_real(p.detach() + 0j).tolist() for p in model.parameters()]
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [torch.optim.Muon, torch.optim.Adafactor, torch.optim.LBFGS, torch.optim.SparseAdam, Signs],
-    ids=lambda kind: kind.__name__,
-)
-def test_a_run_resumes_with_any_optimizer(tmp_path, kind):
+@pytest.mark.parametrize("name", ["Muon", "Adafactor", "LBFGS", "SparseAdam", "Signs"])
+def test_a_run_resumes_with_any_optimizer(tmp_path, name):
+    kind = Signs if name == "Signs" else getattr(torch.optim, name, None)
+    if kind is None:
+        pytest.skip(f"this torch has no {name}")
     expected = run_threads(2, lambda comm: script(comm, tmp_path / "whole", kind))
     with pytest.raises(RankError) as caught:
         run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind, stop_at=2))
@@ -107,7 +106,7 @@ def muon_and_adamw(comm, out, entry, stop_at=None):
         sync = track(model, [muon, adamw], comm=comm, out=out, schedule=schedule)
     for step in sync.steps(6):
         if step == stop_at:
-            sync._script.resume_manager._run_manager.stop._stop_file_seen = True
+            sync._context.resume_manager._run_manager.stop._stop_file_seen = True
         inputs, targets = batch(step, slice(comm.rank, None, comm.size))
         square(model(inputs), targets).backward()
         muon.step()
@@ -118,6 +117,7 @@ def muon_and_adamw(comm, out, entry, stop_at=None):
     return [p.tolist() for p in model.parameters()]
 
 
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 @pytest.mark.parametrize(("entry", "ranks"), [(attach, 2), (track, 1)])
 def test_two_optimizers_of_a_model_resume(tmp_path, capfd, entry, ranks):
     expected = run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "whole", entry))

@@ -150,10 +150,10 @@ class Masked(nn.Module):
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(3, 2)
-        self.seen = []
+        self.masks = []
 
     def forward(self, x):
-        self.seen.append(torch.randperm(N).tolist())
+        self.masks.append(torch.randperm(N).tolist())
         return self.layer(x)
 
 
@@ -164,8 +164,8 @@ def test_activation_checkpointing_reproduces_a_permutation_mask():
         sgd(model, comm)
         x = model[0](torch.ones(2, 3))
         torch.utils.checkpoint.checkpoint(model[1], x, use_reentrant=False).sum().backward()
-        assert model[1].seen[0] == model[1].seen[1]
-        return model[1].seen[0]
+        assert model[1].masks[0] == model[1].masks[1]
+        return model[1].masks[0]
 
     rank0, other = run_threads(2, rank_program)
     assert rank0 != other

@@ -148,7 +148,7 @@ def test_dependent_model_outputs_are_weighted_once():
     sharded = FsdpGradientReducer.__new__(FsdpGradientReducer)
     sharded.is_accumulating, sharded._needs_early_divisor = True, False
     sharded._coordinator = SimpleNamespace(
-        unfinished=True, accumulating=False, pending=0.5, on_gradient=lambda gradient: 0.5
+        in_backward=True, accumulating=False, grad_scale=0.5, on_gradient=lambda gradient: 0.5
     )
 
     class Model(nn.Linear):

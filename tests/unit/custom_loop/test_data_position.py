@@ -74,7 +74,7 @@ def job(out, loop, make=distributed, stop_at=None):
         with hpctrain.track(
             model, optimizer, loader=loader, held=counters, out=out, comm=comm
         ) as track:
-            track.held = counters
+            track.counters = counters
             loop(track, loader, train)
 
     if stop_at is None:
@@ -120,9 +120,9 @@ def restarted_by_step(track, loader, train):
 
 def restarted_with_saved_count(track, loader, train):
     def steps():
-        while track.held["step"] < 16:
-            yield track.held["step"]
-            track.held["step"] += 1
+        while track.counters["step"] < 16:
+            yield track.counters["step"]
+            track.counters["step"] += 1
 
     restarted(track, loader, train, steps())
 
@@ -231,7 +231,7 @@ REMEDY = "Write enumerate(loader, loader.first_batch)"
         (ENUMERATE + "n = 3 * i + len(x)\n track.record(mean=x.sum().item() / (n + 1))", None),
         (ENUMERATE + "if i % 9 == 8:\n  evaluate(i)\n  model.train()\n  if dry: break", None),
         ("for i, x in enumerate(loader):\n if i == 1: break", None),
-        ("for x, _ in zip(loader, cycle(track.held)): train(x)", None),
+        ("for x, _ in zip(loader, cycle(track.counters)): train(x)", None),
         ("for _, x in zip(track.steps(2), loader): train(x)", None),
     ],
 )

@@ -45,6 +45,7 @@ def test_a_sum_over_the_batch_causes_a_warning(loss_of):
     assert "1/2 of what one process has" in warning_for(loss_of)
 
 
+@pytest.mark.skipif(torch.__version__ < "2.5", reason="autograd nodes show their shapes since 2.5")
 def test_a_contrastive_loss_causes_a_warning():
     assert "sync.gather(x)" in warning_for(contrastive)
 

@@ -94,11 +94,11 @@ class Moving(nn.Module):
     def __init__(self):
         super().__init__()
         self.weight = nn.Parameter(torch.ones(3, dtype=torch.float64))
-        self.register_buffer("seen", torch.zeros(3, dtype=torch.float64))
+        self.register_buffer("total", torch.zeros(3, dtype=torch.float64))
 
     def forward(self, x):
         self.weight.data = self.weight.data / self.weight.data.norm()
-        self.seen = 0.5 * self.seen + x.detach().sum(0)
+        self.total = 0.5 * self.total + x.detach().sum(0)
         return x @ self.weight
 
 
@@ -112,9 +112,9 @@ def test_replicas_synchronize_after_parameter_data_is_reassigned():
                 optimizer.zero_grad()
                 model(torch.randn(6, 3, generator=random, dtype=torch.float64)).sum().backward()
                 optimizer.step()
-            synced = torch.cat([model.weight.detach(), model.seen])
+            synced = torch.cat([model.weight.detach(), model.total])
             with sync.average():
-                assert torch.equal(synced, torch.cat([model.weight.detach(), model.seen]))
+                assert torch.equal(synced, torch.cat([model.weight.detach(), model.total]))
             model.weight.data = model.weight.data + comm.rank
         return synced, model.weight.detach() - synced[:3]
 

@@ -67,11 +67,11 @@ class Ramp(nn.Module):
 class Queue(nn.Module):
     def __init__(self, first):
         super().__init__()
-        self.register_buffer("seen", first)
+        self.register_buffer("history", first)
 
     def forward(self, x):
-        self.seen = x.detach() if self.seen is None else torch.cat([self.seen, x.detach()])
-        return x + self.seen.mean()
+        self.history = x.detach() if self.history is None else torch.cat([self.history, x.detach()])
+        return x + self.history.mean()
 
 
 class Observer(nn.Module):

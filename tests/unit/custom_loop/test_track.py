@@ -54,9 +54,9 @@ def test_pending_gradients_are_detected(to_none):
         model(torch.ones(4, 2)).sum().backward()
         if not accumulates:
             optimizer.step()
-            results.append(unused.exist)
+            results.append(unused.has_pending)
             optimizer.zero_grad(set_to_none=to_none)
-        results.append(unused.exist)
+        results.append(unused.has_pending)
     assert results == [True, True, False, False, True]
 
 
@@ -67,7 +67,7 @@ def test_gradients_of_other_parameters_are_not_pending():
     other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
-    assert not unused.exist
+    assert not unused.has_pending
 
 
 def test_an_optimizer_of_replaced_parameters_is_rejected():

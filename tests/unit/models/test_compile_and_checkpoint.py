@@ -93,6 +93,7 @@ def test_recomputed_layers_leave_the_same_statistics(momentum):
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
 @pytest.mark.parametrize("make", [Block, lambda: nn.Sequential(Block(), nn.ReLU())])
+@pytest.mark.skipif(not hasattr(torch.compiler, "set_stance"), reason="needs torch 2.6 or later")
 def test_layers_are_compiled_for_fixed_shapes(make, monkeypatch):
     """Equal layers share their code, torch's containers too; an eager pass compiles nothing."""
     variable, compile_it = [], torch.compile

@@ -31,10 +31,10 @@ class Constant(nn.Module):
         super().__init__()
         self.zero = nn.Parameter(torch.zeros(1, dtype=dtype))
         self.outputs = outputs
-        self.seen = None
+        self.last_inputs = None
 
     def forward(self, inputs):
-        self.seen = inputs
+        self.last_inputs = inputs
         return self.outputs + self.zero.to(self.outputs.dtype)
 
 
@@ -85,7 +85,7 @@ def test_dtype_is_the_parameters_even_when_outputs_are_half(dtype):
     module = Constant(torch.randn(4, 3, dtype=torch.bfloat16), dtype)
     losses = per_sample_loss(module, spec, torch.ones(4, 2), torch.zeros(4, dtype=torch.long))
     assert [part.dtype for part in losses] == [dtype, dtype]
-    assert module.seen.dtype == dtype
+    assert module.last_inputs.dtype == dtype
     losses[0].sum().backward()
     assert module.zero.grad is not None
     assert not losses[1].requires_grad

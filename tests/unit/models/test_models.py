@@ -98,7 +98,9 @@ def test_gpt_is_causal():
     torch.testing.assert_close(before[:, :9], after[:, :9], rtol=1e-12, atol=1e-12)
     assert (before[:, 9:] - after[:, 9:]).abs().amax(-1).min() > 1e-6
     torch.testing.assert_close(module(x[:, :5]), before[:, :5], rtol=1e-9, atol=1e-12)
-    with pytest.raises(ConfigError, match=r"16 places, .* a batch has 17; let data\.collate pad"):
+    with pytest.raises(
+        ConfigError, match=r"16 positions, .* a batch has 17; let data\.collate pad"
+    ):
         module(x[:, [*range(16), 0]])
 
 
