@@ -81,7 +81,11 @@ def test_a_sum_over_the_batch_is_noticed(loss, warns, capfd):
     [
         ("sum", lambda sync, comm: sync.backward(torch.ones(()), samples=2), "call loss.backward"),
         ("sum", lambda sync, comm: attach(nn.Linear(1, 1), comm=comm), "all means or all sums"),
-        ("mean", lambda sync, comm: attach(nn.Linear(1, 1), comm=comm, loss="total"), "or a .sum"),
+        (
+            "mean",
+            lambda sync, comm: attach(nn.Linear(1, 1), comm=comm, loss="total"),
+            ".mean. or .sum",
+        ),
     ],
 )
 def test_means_and_sums_are_not_mixed(first, then, message):
