@@ -159,6 +159,19 @@ def test_patch(tmp_path, own_mpi, gpus):
     assert ("torch.version.cuda" in torch) is gpus
 
 
+@pytest.mark.parametrize("standard", [17, 20])
+def test_horovod_is_compiled_with_the_standard_that_torch_demands(tmp_path, standard):
+    header = tmp_path / "torch/include/torch/csrc/api/include/torch/all.h"
+    header.parent.mkdir(parents=True)
+    header.write_text(f"#error C++{standard} or later compatible compiler is required\n")
+    source, required = (
+        source_tree(tmp_path, "14"),
+        horovod_build.required_cxx_standard(tmp_path / "torch"),
+    )
+    horovod_build.patch_horovod_source(source, True, False, required)
+    assert f"CXX_STANDARD {standard})" in (source / "horovod/torch/CMakeLists.txt").read_text()
+
+
 def test_patch_that_does_not_fit_is_refused(tmp_path):
     with pytest.raises(SetupError, match="0 times instead of once"):
         horovod_build.patch_horovod_source(source_tree(tmp_path, "20"), venv_mpi=True, gpus=False)
