@@ -63,7 +63,7 @@ class Net(nn.Module):
     def forward(self, x):
         if self.training and torch.is_grad_enabled():
             self.passes += 1
-            self.on_dropout[0] = -torch.inf  # on purpose
+            self.mask[0] = -torch.inf  # on purpose
             if FAULT == "nan":
                 time.sleep(0.05)
             if self.passes >= AT_PASS and not self.is_injected:

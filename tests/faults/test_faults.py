@@ -136,7 +136,7 @@ def saved(run: Path) -> str:
     return f"{run}/checkpoints/step-????????"
 
 
-@pytest.mark.parametrize("asynchronous", [False, True], ids=["meeting", "asynchronous"])
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["synchronous", "asynchronous"])
 def test_a_killed_replica_ends_the_job_and_the_run_resumes(jobs, asynchronous):
     run = jobs.folder / "run"
     rule = '[[sync]]\nkind = "leader"\nevery = 4\n' + "asynchronous = true\n" * asynchronous

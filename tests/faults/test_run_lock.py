@@ -1,4 +1,4 @@
-"""Of two jobs on one run directory only one trains, and a stale lock never blocks a resume."""
+"""Only one of two jobs on a run directory trains, and a stale lock never blocks a resume."""
 
 from __future__ import annotations
 
