@@ -211,7 +211,7 @@ class KindConfig(Table):
 
     @property
     def label(self) -> str:
-        """The `kind` without its module, used in metric names and checkpoint component names."""
+        """The implementation's name (`kind` without a module), for metrics and checkpoints."""
         return self.kind.rpartition(":")[2]
 
 
