@@ -226,7 +226,7 @@ def _check_attachable(
     if coordinator is None:
         return
     if get_script_context(comm).resume_manager:
-        raise UsageError("attach all models before sync.track, which checkpoints only those")
+        raise UsageError("sync.track saves the models that exist: attach all of them before it")
     if coordinator.sums_grads != (loss == "sum"):
         raise UsageError(
             "one backward pass may reach several attached models, so their losses are all means or "
