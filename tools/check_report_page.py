@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 
 WIDTHS = (375, 1440)
 HEIGHT = 6000
@@ -60,7 +61,7 @@ frame.addEventListener('load', () => {
 """
 
 
-def measure_page(page: str, width: int, dark: bool, picture: Path) -> dict[str, object]:
+def measure_page(page: str, width: int, dark: bool, picture: Path) -> dict[str, Any]:
     """Open a page at this width, take a screenshot, and return its overflow and contrast."""
     frame = html.escape(page)
     scheme = "dark" if dark else "light"
@@ -86,7 +87,7 @@ def measure_page(page: str, width: int, dark: bool, picture: Path) -> dict[str, 
             capture_output=True,
             timeout=120,
         )
-    return json.loads(html.unescape(title[1]))
+    return dict(json.loads(html.unescape(title[1])))
 
 
 def main() -> None:

@@ -53,8 +53,8 @@ class PendingGradients:
             return False
         if not any(p.grad is not None for p in self._sampled):
             self._sampled = sample_parameters(self._optimizer)
-        with_grad = (p for p in self._sampled if p.grad is not None)
-        self._marked = next((p for p in with_grad if _is_pending_gradient(p.grad)), None)
+        pending = (p for p in self._sampled if p.grad is not None and _is_pending_gradient(p.grad))
+        self._marked = next(pending, None)
         if self._marked is not None:
             self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
         return self._marked is not None or self._ran_forward

@@ -117,7 +117,7 @@ def test_an_unsupported_script_does_not_pass(tmp_path):
     )
     result = run_verify(script, tmp_path)
     assert result["exit_code"] == 69
-    assert "computes the loss several times" in result["findings"][-1]["text"]
+    assert "evaluates the loss several times" in result["findings"][-1]["text"]
 
 
 def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
