@@ -337,7 +337,7 @@ def tracked(kind, mesh, comm, out, stop_at=None):
             (model(inputs) - targets).square().mean().backward()
             optimizer.step()
             if step == stop_at:
-                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
+                sync._context.resume_manager._run_manager.stop._stop_file_seen = True
     return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
 
 

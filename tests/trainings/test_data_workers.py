@@ -132,10 +132,10 @@ def test_no_worker_outlives_its_rank(end, tmp_path):
     """Also one that is in the middle of an item."""
     program = (
         "import shaken, threading\n"
-        "from hpctrain.data import workers\n"
-        "workers._PATIENCE_S = 0.1\n"
-        "some = workers.Workers(1, shaken.endless, (), 0, 'mine')\n"
-        "threading.Thread(target=some.read, args=(0, [0], 0), daemon=True).start()\n"
+        "from hpctrain.data import worker_processes as workers\n"
+        "workers._JOIN_TIMEOUT_S = 0.1\n"
+        "some = workers.WorkerPool(1, shaken.endless, (), 0, 'mine')\n"
+        "threading.Thread(target=some.read_batch, args=(0, [0], 0), daemon=True).start()\n"
         "input()\n"
     )
     paths = os.pathsep.join([str(tmp_path), *sys.path])

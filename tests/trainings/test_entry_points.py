@@ -71,7 +71,7 @@ def script(comm, entry_point, out, stop_at=None):
                 sync.record(largest=float(x.max()))
             losses.append(loss.item())
             if len(losses) == stop_at:
-                sync._script.resume_manager._run_manager.stop._stop_file_seen = True
+                sync._context.resume_manager._run_manager.stop._stop_file_seen = True
         sync.record(accuracy=0.5)
         schedule.step()
     sync.join()

@@ -155,7 +155,10 @@ def test_out_of_memory_suggests_how_to_use_less(tmp_path):
         train_threads(tree, 2, tmp_path / "run")
     output = str(caught.value)
     assert "Tried to allocate 2 GiB. What to do: optimiser.sharded = true; " in output
-    assert "batch.micro_batch = 12 (the same update in more passes); train.recompute" in output
+    assert (
+        "batch.micro_batch = 12 (the same update by gradient accumulation); train.recompute"
+        in output
+    )
 
 
 def greedy(spec: Spec) -> nn.Module:
@@ -335,7 +338,7 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
     silenced, logged, trainers = [], [], []
-    monkeypatch.setattr(Watchdog, "stop_locally", lambda self: silenced.append(1))
+    monkeypatch.setattr(Watchdog, "stop_locally", lambda self: silenced.append(self))
 
     def rank_main(comm):
         world = ProcessGroupInfo(comm, before_abort=logged.append)
@@ -345,13 +348,13 @@ def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monke
                 suppress(NonFinite),
                 open_trainer(load_config_from_dict(MLP), world, options) as trainer,
             ):
-                trainers.append(ref(trainer))
+                trainers.append(ref(trainer.ctx))
                 if name == "failed":
                     raise NonFinite
 
     run_threads(1, rank_main)
     gc.collect()
-    assert (len(silenced), len(logged), trainers[0]()) == (2, 2, None)
+    assert (len(set(silenced)), len(logged), trainers[0]()) == (2, 2, None)
 
 
 @pytest.mark.parametrize(

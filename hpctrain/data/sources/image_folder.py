@@ -282,7 +282,8 @@ def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.n
     try:
         with Image.open(file) as opened:
             image = _to_8_bit(opened, file).convert("RGB")
-            box = _random_crop_box(*image.size, rng=rng) if rng else _center_crop_box(*image.size)
+            width, height = image.size
+            box = _random_crop_box(width, height, rng) if rng else _center_crop_box(width, height)
             small = image.resize((side, side), Image.Resampling.BILINEAR, box=box)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         if isinstance(error, OSError) and error.errno is not None:  # an I/O error, not corruption
