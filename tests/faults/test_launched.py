@@ -102,14 +102,14 @@ def test_a_missing_rank_ends_the_doctor_run(run_ranks):
     code = (
         "import sys, time\n"
         "from hpctrain.cli.main import run_command_line\n"
-        "from hpctrain.doctor import clocks, collect\n"
+        "from hpctrain.doctor import clock_skew, collect_facts\n"
         "from hpctrain.doctor.facts import ImportProbeResult\n"
         "from hpctrain.transport import mpi\n"
         "from hpctrain.transport.launcher_env import launch_from_environment\n"
         "mpi.start()  # before the limit begins, however long it takes\n"
-        "collect.probe = lambda stages: ImportProbeResult()\n"
+        "collect_facts.probe_imports = lambda stages: ImportProbeResult()\n"
         "if launch_from_environment().rank == 1:\n"
-        "    clocks.measure = lambda comm: time.sleep(60)\n"
+        "    clock_skew.measure_clock_offsets = lambda comm: time.sleep(60)\n"
         "sys.exit(run_command_line(['doctor', '--limit', '4']))\n"
     )
     done = run_ranks(2, "-c", code)
