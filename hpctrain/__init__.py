@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from hpctrain.custom_loop.dist_info import device, local_rank, node_mesh, rank, size
     from hpctrain.custom_loop.reconcile import reconcile
     from hpctrain.custom_loop.track import track
-    from hpctrain.launch.python_api import submit
+    from hpctrain.launch.submit_api import submit
     from hpctrain.trainer.entrypoint import train
 
 _LAZY_EXPORTS = {
@@ -53,7 +53,7 @@ _LAZY_EXPORTS = {
     "reconcile": "hpctrain.custom_loop.reconcile",
     "share": "hpctrain.custom_loop.attach",
     "size": "hpctrain.custom_loop.dist_info",
-    "submit": "hpctrain.launch.python_api",
+    "submit": "hpctrain.launch.submit_api",
     "track": "hpctrain.custom_loop.track",
     "train": "hpctrain.trainer.entrypoint",
 }
@@ -62,12 +62,14 @@ _LAZY_EXPORTS = {
 _MOVED = {
     "hpctrain.batch.table": "hpctrain.batch.config",
     "hpctrain.census": "hpctrain.noise.full_dataset_diversity",
+    "hpctrain.doctor.facts": "hpctrain.doctor.system_info",
     "hpctrain.exchange.parts": "hpctrain.exchange.compressed_base",
     "hpctrain.exchange.ready": "hpctrain.exchange.bucket_hooks",
     "hpctrain.exchange.table": "hpctrain.exchange.config",
     "hpctrain.exchange.topk.shards": "hpctrain.exchange.topk.compression_groups",
     "hpctrain.exchange.topk.sparse": "hpctrain.exchange.topk.sparse_allgather",
     "hpctrain.forms": "hpctrain.noise.estimator_choice",
+    "hpctrain.noise.diversity": "hpctrain.noise.gradient_diversity",
     "hpctrain.noise.whole_set": "hpctrain.noise.full_dataset_diversity",
     "hpctrain.regularise.noise": "hpctrain.regularise.gradient_noise",
     "hpctrain.regularise.table": "hpctrain.regularise.config",
@@ -75,8 +77,9 @@ _MOVED = {
     "hpctrain.runs.signals": "hpctrain.trainer.stop_request",
     "hpctrain.stats": "hpctrain.noise",
     "hpctrain.stats.average": "hpctrain.noise.running_average",
+    "hpctrain.stats.diversity": "hpctrain.noise.gradient_diversity",
     "hpctrain.stats.epoch": "hpctrain.noise.epoch_diversity",
-    "hpctrain.stats.noise": "hpctrain.noise.estimate",
+    "hpctrain.stats.noise": "hpctrain.noise.noise_scale_estimate",
     "hpctrain.stats.per_sample": "hpctrain.noise.per_sample_gradients",
     "hpctrain.stats.skew": "hpctrain.noise.data_skew",
     "hpctrain.sync.elastic": "hpctrain.sync.elastic_averaging",

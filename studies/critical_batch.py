@@ -38,7 +38,7 @@ from benchmarks.machine import describe_machine
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.sampler import GlobalBatchSampler
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

@@ -36,8 +36,8 @@ import torch
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from studies.sharpness import examine

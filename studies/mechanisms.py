@@ -40,7 +40,7 @@ from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import diversity_from_matrix
 from hpctrain.regularise import Noise
 from hpctrain.transport.threads import run_threads
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.noise.confidence_interval import N_BLOCKS, windowed_ratio_intervals
-from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.running_average import NoiseAverage
 
 DIMENSIONS = (8, 30, 300, 3000)

@@ -34,7 +34,7 @@ import torch
 
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.running_average import NoiseAverage
 from studies.noise_coverage import simulate
 from studies.noise_problems import (

@@ -31,8 +31,8 @@ from typing import Any
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import NonFinite
 from hpctrain.runs.metrics.jsonl import read_jsonl
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 Tree = dict[str, Any]

@@ -43,7 +43,7 @@ from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.diversity import effective_rank, from_sums
+from hpctrain.noise.gradient_diversity import effective_rank, from_sums
 from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.optimiser.base import Optimiser

@@ -32,8 +32,8 @@ from benchmarks.figures import create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import LoadedConfig, load_config_from_dict
 from hpctrain.runs.metrics.jsonl import read_jsonl
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

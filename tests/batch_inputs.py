@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from hpctrain.batch import Seen, StepTimes
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 N = 10_000
 

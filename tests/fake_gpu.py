@@ -26,7 +26,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import dlpack
 
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.models.dtensor import is_dtensor
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)

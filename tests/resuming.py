@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.custom_loop.handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_script_context
 from hpctrain.errors import EXIT_STOPPED
 
 

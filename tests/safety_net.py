@@ -35,8 +35,8 @@ import hpctrain
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Leader, Nesterov
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadCommunicator, run_threads

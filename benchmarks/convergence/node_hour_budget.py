@@ -20,14 +20,14 @@ from unittest import mock
 import numpy as np
 
 from benchmarks.machine import describe_machine
-from hpctrain.batch.controller import NextBatch
+from hpctrain.batch.batch_size_controller import NextBatch
 from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 HOUR_S = 3600.0

@@ -13,8 +13,8 @@ from typing import Any
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 

@@ -43,7 +43,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import RankError, run_threads
 
 MODULE = "benchmarks.correctness.random_configurations"

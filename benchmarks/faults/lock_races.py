@@ -37,7 +37,7 @@ from benchmarks.faults.harness.results_file import load_results, save_results
 from hpctrain import errors
 from hpctrain.errors import EXIT_CANNOT_WRITE, EXIT_COMPLETE, EXIT_STOPPED, EXIT_USAGE
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.lock import open_run, owner
+from hpctrain.runs.lock import lock_owner, open_run
 from hpctrain.runs.lock.lease import LeaseTiming
 from hpctrain.runs.metrics.async_writer import BackgroundWriter
 from hpctrain.runs.metrics.jsonl import JsonlWriter, read_jsonl
@@ -167,8 +167,8 @@ def fork_training(
         os.dup2(output, 2)
         os.environ.update(variables)
         open_run.DEFAULT_TIMING = pace
-        owner.socket.gethostname = lambda: f"node{node}"
-        owner._get_machine_id = lambda: f"boot {node}"
+        lock_owner.socket.gethostname = lambda: f"node{node}"
+        lock_owner._get_machine_id = lambda: f"boot {node}"
         code = train(folder / "run", step_log, name)
     except (errors.HpctrainError, OSError) as error:
         print(f"{name}: {error}", file=sys.stderr, flush=True)

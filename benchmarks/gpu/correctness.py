@@ -16,8 +16,8 @@ from pathlib import Path
 
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import mpi
 
 BASE: Tree = {

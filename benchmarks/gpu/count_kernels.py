@@ -28,8 +28,8 @@ from torch.utils._pytree import tree_leaves
 
 from benchmarks.gpu.models import VOCABULARY
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import mpi
 
 SHORT, LONG = 4, 8

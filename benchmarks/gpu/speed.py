@@ -27,8 +27,8 @@ from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
 from hpctrain.compress.topk_select_gpu import select_topk_on_device
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import mpi
 
 COPY, PRODUCT = "copy, read and written, GB/s", "bfloat16 matrix product, TFLOP/s"

@@ -53,7 +53,7 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
     from pydantic import TypeAdapter
 
     from hpctrain.exchange import ExchangeConfig
-    from hpctrain.exchange.context import ExchangeContext
+    from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.models.flat import FlatModel
     from hpctrain.optimiser.base import NoOpOptimiser
     from hpctrain.transport.dense_reducer import make_reducer

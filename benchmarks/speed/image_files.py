@@ -24,8 +24,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from benchmarks.speed.harness import make_parser, write_results
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import mpi
 
 FILES, STORED, SIDE, BATCH = 512, 288, 224, 64

@@ -27,8 +27,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ImageFolder
 from hpctrain.runs.checkpoint import restore, snapshot
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 CpuTimes = dict[str, float]

@@ -38,9 +38,9 @@ train = {{steps = 1000, threads = 1, device = "cpu"}}
 def plan_and_train(config: Path, nodes: int) -> None:
     """Plan and then time every method; rank 0 prints the predicted and measured step times."""
     from hpctrain.analysis.plan.communication_trace import CallTrace
-    from hpctrain.analysis.plan.cost_model import fit_network
-    from hpctrain.analysis.plan.planner import METHODS as SETTINGS
-    from hpctrain.analysis.plan.planner import (
+    from hpctrain.analysis.plan.network_cost_model import fit_network
+    from hpctrain.analysis.plan.scaling_planner import METHODS as SETTINGS
+    from hpctrain.analysis.plan.scaling_planner import (
         PlanRequest,
         iter_forecasts,
         make_trial_config,
@@ -48,8 +48,8 @@ def plan_and_train(config: Path, nodes: int) -> None:
     )
     from hpctrain.config.loader import load_config
     from hpctrain.doctor.network_bandwidth import measure_bandwidth
-    from hpctrain.trainer.builder import ProcessGroupInfo
     from hpctrain.trainer.entrypoint import call_on_all_ranks
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 
     def body(world: ProcessGroupInfo) -> None:
         comm = world.comm

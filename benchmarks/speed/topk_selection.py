@@ -103,8 +103,8 @@ def time_selectors(n: int, density: float, repeats: int) -> dict[str, float]:
 def count_exact_selections(steps: int) -> dict[str, int]:
     """Count a training's top-k selections, and those with exactly min(k, non-zeros) elements."""
     from hpctrain.config.loader import load_config
-    from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
     from hpctrain.trainer.entrypoint import run_training
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
     from hpctrain.transport.threads import run_threads
 
     counts = {"steps": steps, "picks": 0, "exact": 0}

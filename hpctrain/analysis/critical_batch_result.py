@@ -11,8 +11,8 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.errors import UsageError
-from hpctrain.noise.estimate import NoiseEstimate
-from hpctrain.noise.formatting import format_noise_estimate
+from hpctrain.noise.noise_formatting import format_noise_estimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS
 from hpctrain.runs.run_folder import make_write_error

@@ -34,13 +34,13 @@ from hpctrain.analysis import critical_batch_result as calibration
 from hpctrain.batch.lr_schedule import adascale_gain
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_formats
 from hpctrain.runs.lock.open_run import resolve_checkpoint
 from hpctrain.runs.status import is_running, read_status
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 
 

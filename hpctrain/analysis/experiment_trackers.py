@@ -20,13 +20,13 @@ from typing import Any, Literal
 
 from hpctrain.config.loader import load_config
 from hpctrain.errors import BackendError, ConfigError, DataError, HpctrainError, UsageError
-from hpctrain.runs.bounded_read import read_bounded
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS, check_file_format
 from hpctrain.runs.metrics.jsonl import Line, parse_line, read_jsonl
 from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 from hpctrain.runs.run_folder import make_write_error
+from hpctrain.runs.size_limited_read import read_bounded
 from hpctrain.runs.status import read_status
 
 TrackerName = Literal["mlflow", "wandb"]

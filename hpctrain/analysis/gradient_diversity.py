@@ -16,14 +16,14 @@ from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity
-from hpctrain.noise.diversity import GradientDiversity, GradientMoments
 from hpctrain.noise.full_dataset_diversity import measure_diversity, measure_effective_rank
+from hpctrain.noise.gradient_diversity import GradientDiversity, GradientMoments
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.lock.open_run import resolve_checkpoint
-from hpctrain.trainer.builder import ProcessGroupInfo, build_model, load_data
 from hpctrain.trainer.device_setup import choose_device, set_thread_count
 from hpctrain.trainer.rng_state import RngState
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load_data
 
 
 @dataclass(frozen=True)

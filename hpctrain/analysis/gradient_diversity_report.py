@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from hpctrain.analysis.gradient_diversity import DiversityReport
-from hpctrain.noise.diversity import GradientDiversity
+from hpctrain.noise.gradient_diversity import GradientDiversity
 
 
 def print_diversity_report(report: DiversityReport, console: Console, *, layers: bool) -> None:

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.trainer import memory_report
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
-from hpctrain.trainer.step import accumulate_gradients
+from hpctrain.trainer.train_step import accumulate_gradients
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 

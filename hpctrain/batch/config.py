@@ -220,7 +220,7 @@ class Fixed(BatchTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that keeps the batch size constant. Local."""
-        from hpctrain.batch.fixed_size import FixedBatchPolicy
+        from hpctrain.batch.fixed_batch_size import FixedBatchPolicy
 
         return FixedBatchPolicy(self.batch_global)
 
@@ -307,7 +307,7 @@ class NormTest(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the norm test batch size policy. Local."""
-        from hpctrain.batch.normtest import NormTestPolicy
+        from hpctrain.batch.norm_test_policy import NormTestPolicy
 
         return NormTestPolicy(self)
 
@@ -331,7 +331,7 @@ class Cosine(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the gradient cosine batch size policy. Local."""
-        from hpctrain.batch.gradient_cosine import CosinePolicy
+        from hpctrain.batch.gradient_cosine_policy import CosinePolicy
 
         return CosinePolicy(self)
 

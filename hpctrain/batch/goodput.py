@@ -41,11 +41,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.batch import scaling_efficiency as scaling
-from hpctrain.batch.growth_guard import BatchGrowthGuard
+from hpctrain.batch.batch_growth_guard import BatchGrowthGuard
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, Seen, StepTimes
 from hpctrain.batch.step_time_model import MIN_TIMED_STEPS
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.state import State
 
 if TYPE_CHECKING:

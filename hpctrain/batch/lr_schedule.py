@@ -15,7 +15,7 @@
     onecycle:  half a cosine from 1/25 to 1 during warm-up (30 % of the run by default), then
                like cosine
     wsd:       1, then linearly down to f in the last decay_fraction of the run; with train.budget,
-               in that fraction of the budget over all jobs (budget_schedule.py)
+               in that fraction of the budget over all jobs (budget_lr_schedule.py)
     step:      gamma^(number of milestones passed)
     custom:    function(epoch, epochs), of the fractional epochs completed and in the whole run
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from hpctrain.noise.estimate import GroupSums, NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Stateful
 
 DecisionFacts = dict[str, float | bool | str | None]

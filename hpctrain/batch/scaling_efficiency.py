@@ -6,7 +6,7 @@
                                                    where B_half = a / b
     goodput(c B*) / goodput(B*) >= 4 c / (1 + c)²  missing B* by a factor of 2 costs at most 11 %
 
-B_S = 1 + s2/mu2 is the gradient diversity bound of `hpctrain.noise.estimate`. efficiency(B) is
+B_S = 1 + s2/mu2 is the gradient diversity bound of `hpctrain.noise.noise_scale_estimate`. efficiency(B) is
 AdaScale's gain divided by its scale, and Pollux's statistical efficiency, both relative to batch
 size 1.
 
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import DecisionFacts, StepTimes
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable

@@ -15,10 +15,10 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.callbacks.base import FrameworkTracker
+from hpctrain.callbacks.framework_base import FrameworkTracker
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import COMPONENT_NAME, TrainerState
-from hpctrain.custom_loop.handle import resolve_communicator
+from hpctrain.custom_loop.base_loop_handle import resolve_communicator
 from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunLock
 from hpctrain.errors import BackendError, ConfigError, UsageError

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from torch.nn.utils import prune
 
 from hpctrain import torch_compat
-from hpctrain.callbacks.base import import_framework
+from hpctrain.callbacks.framework_base import import_framework
 from hpctrain.state import strip_wrappers
 
 lightning: Any = import_framework("lightning", "lightning.pytorch", "pytorch_lightning")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
-from hpctrain.callbacks.base import unpack_state_dict
+from hpctrain.callbacks.framework_base import unpack_state_dict
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.untracked_attributes import AttributeTracker
 from hpctrain.models.state_serialization import serialize

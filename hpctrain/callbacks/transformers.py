@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 
-from hpctrain.callbacks.base import FrameworkTracker, import_framework
+from hpctrain.callbacks.framework_base import FrameworkTracker, import_framework
 from hpctrain.callbacks.untracked_attributes import AttributeTracker
-from hpctrain.custom_loop.handle import resolve_communicator
+from hpctrain.custom_loop.base_loop_handle import resolve_communicator
 from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.custom_loop.resume.run_lock import RunLock
 from hpctrain.errors import BackendError, UsageError

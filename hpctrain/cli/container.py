@@ -11,8 +11,8 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli.console_output import print_notice, print_safe
 from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
-from hpctrain.cli.output import print_notice, print_safe
 from hpctrain.errors import BackendError, UsageError
 
 app = typer.Typer(cls=SectionedGroup, no_args_is_help=True)

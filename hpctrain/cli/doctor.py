@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import Json
-from hpctrain.cli.output import make_console, print_safe, unmute_stderr
+from hpctrain.cli.console_output import make_console, print_safe, unmute_stderr
 
 
 def doctor(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from hpctrain.cli.arguments import Checkpoint, Json, SetOption
-from hpctrain.cli.output import load_run_config, print_safe, unmute_stderr
+from hpctrain.cli.console_output import load_run_config, print_safe, unmute_stderr
 
 _EVALUATION_OVERRIDES = (
     "record.progress=none",
@@ -28,7 +28,7 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
     import json
     from dataclasses import asdict
 
-    from hpctrain.analysis.evaluation import evaluate_checkpoint
+    from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
     from hpctrain.errors import EXIT_COMPLETE, UsageError
     from hpctrain.runs.lock.open_run import find_parent_run
     from hpctrain.runs.metrics.metrics_file import format_metric

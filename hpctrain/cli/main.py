@@ -24,26 +24,26 @@ import typer
 from hpctrain import __version__
 from hpctrain.cli import startup_timeout
 from hpctrain.cli.arguments import Checkpoint, ConfigArgument, RunArgument, SetOption, Walltime
-from hpctrain.cli.calibrate import calibrate
-from hpctrain.cli.check import check
-from hpctrain.cli.config import config, schema
+from hpctrain.cli.calibrate_batch_size import calibrate
+from hpctrain.cli.check_config import check
+from hpctrain.cli.console_output import print_notice, print_safe
 from hpctrain.cli.container import app as container
-from hpctrain.cli.data import data
-from hpctrain.cli.diversity import diversity
 from hpctrain.cli.doctor import doctor, topology
+from hpctrain.cli.download_data import data
 from hpctrain.cli.evaluate import evaluate
+from hpctrain.cli.gradient_diversity import diversity
 from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
-from hpctrain.cli.horovod import horovod
-from hpctrain.cli.output import print_notice, print_safe
-from hpctrain.cli.plan import plan
-from hpctrain.cli.publish import publish
+from hpctrain.cli.install_horovod import horovod
+from hpctrain.cli.plan_scaling import plan
+from hpctrain.cli.print_config import config, schema
+from hpctrain.cli.publish_metrics import publish
 from hpctrain.cli.report import report
-from hpctrain.cli.run import run
-from hpctrain.cli.site import app as site
+from hpctrain.cli.run_script import run
+from hpctrain.cli.site_profiles import app as site
 from hpctrain.cli.submit import submit
 from hpctrain.cli.sweep import sweep
-from hpctrain.cli.verify import verify
-from hpctrain.cli.watch import watch
+from hpctrain.cli.verify_script import verify
+from hpctrain.cli.watch_run import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
@@ -294,7 +294,7 @@ def run_command_line(arguments: list[str]) -> int:
             return EXIT_USAGE
         if not hasattr(error, "format_message"):
             raise
-        from hpctrain.cli.suggestions import explain_usage_error
+        from hpctrain.cli.typo_suggestions import explain_usage_error
 
         _report_startup_error(rank, explain_usage_error(error, arguments))
         return EXIT_USAGE

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.output import print_notice, print_safe
+from hpctrain.cli.console_output import print_notice, print_safe
 from hpctrain.units import format_size
 
 
@@ -48,7 +48,7 @@ def report(
     from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
     from hpctrain.analysis.report.run_history import load_histories
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.runs.discovery import resolve_runs
+    from hpctrain.runs.find_runs import resolve_runs
     from hpctrain.runs.text_escaping import escape_line
 
     kind = out.suffix.lower() if out else ".html"
@@ -82,7 +82,7 @@ def report(
 
 def _read_config_text(run: Path) -> str:
     """Return the text of a run's config.toml, or "" if it has none."""
-    from hpctrain.runs.bounded_read import read_bounded
+    from hpctrain.runs.size_limited_read import read_bounded
 
     file = run / "config.toml"
     return read_bounded(file).decode("utf-8", "replace") if file.is_file() else ""

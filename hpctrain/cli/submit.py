@@ -8,8 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument
-from hpctrain.cli.options import add_submit_options
-from hpctrain.cli.output import print_notice, print_safe
+from hpctrain.cli.console_output import print_notice, print_safe
+from hpctrain.cli.shared_options import add_submit_options
 from hpctrain.launch.submit_options import make_submit_request
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import SetOption
-from hpctrain.cli.output import print_safe
+from hpctrain.cli.console_output import print_safe
 
 _grid = partial(typer.Option, rich_help_panel="Search space")
 

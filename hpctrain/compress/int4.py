@@ -25,8 +25,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress import int4_levels as levels
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress import int4_quantization_levels as levels
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.numba_fallback import INT4, choose_kernel
 
 _BLOCK_ELEMENTS = 64 * CHUNK

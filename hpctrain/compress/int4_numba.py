@@ -10,8 +10,8 @@ from __future__ import annotations
 import numpy as np
 from numba import boolean, float32, int16, njit, uint8, void
 
-from hpctrain.compress import int4_levels as levels
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, A, B
+from hpctrain.compress import int4_quantization_levels as levels
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, A, B
 
 _THRESHOLDS = np.array(levels.THRESHOLDS, np.float32)
 _MIN_RATIO = np.float32(levels.MIN_SCALE_RATIO)

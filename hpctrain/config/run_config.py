@@ -18,7 +18,7 @@ from hpctrain.regularise import RegulariserConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
-from hpctrain.transport.hierarchy import check_groups_config
+from hpctrain.transport.network_hierarchy import check_groups_config
 
 IS_SAVED_CONFIG = "of a run"
 """Validation context key; True for a started run's settings, which skip the newer checks."""

@@ -12,7 +12,7 @@ from typing import Any
 from hpctrain.config import size_limits
 from hpctrain.config.size_limits import TOO_DEEP, check_key_depth, truncate_for_message
 from hpctrain.errors import ConfigError
-from hpctrain.runs.bounded_read import RejectedFileError, read_bounded
+from hpctrain.runs.size_limited_read import RejectedFileError, read_bounded
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -12,8 +12,8 @@ from functools import partial
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
-from hpctrain.sync.replicas import resolve_rule_groups
-from hpctrain.transport.hierarchy import Hierarchy
+from hpctrain.sync.replica_layout import resolve_rule_groups
+from hpctrain.transport.network_hierarchy import Hierarchy
 from hpctrain.transport.topology import Topology
 
 

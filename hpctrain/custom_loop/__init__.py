@@ -1,7 +1,7 @@
 """Distributed training and checkpointing for scripts that have a custom training loop.
 
 There are three entry points. Each has a module of its name, is exported as `hpctrain.NAME`, and
-returns a `LoopHandle` (`handle.py`) for collectives, metrics and the end of the training.
+returns a `LoopHandle` (`base_loop_handle.py`) for collectives, metrics and the end of the training.
 
 - `attach(model, optimizer)` takes the place of DistributedDataParallel: it averages the gradients
   over all ranks in every `backward()`, optionally compressed. `share(loader)`, in the same module,

@@ -15,12 +15,16 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from hpctrain.custom_loop.base_loop_handle import (
+    get_script_context,
+    prepare_training,
+    resolve_communicator,
+)
 from hpctrain.custom_loop.dist_info import warn_about_cores
+from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
-from hpctrain.custom_loop.grad_sync.handle import GradSyncHandle
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
-from hpctrain.custom_loop.grad_sync.step_checks import check_model_and_optimizer
-from hpctrain.custom_loop.handle import get_script_context, prepare_training, resolve_communicator
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
 from hpctrain.custom_loop.rng import SharedOptimizerRng
 from hpctrain.errors import UsageError

@@ -23,16 +23,16 @@ from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.compress.numba_fallback import report_fallbacks
 from hpctrain.custom_loop import multi_optimizer
+from hpctrain.custom_loop.base_loop_handle import LoopHandle, prepare_training
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
-from hpctrain.custom_loop.ddp_guard import install_ddp_guard
 from hpctrain.custom_loop.dist_info import warn_about_cores
-from hpctrain.custom_loop.grad_sync import step_checks
+from hpctrain.custom_loop.grad_sync import optimizer_step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.fsdp import LocalShards, build_sharding_layout
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.handle import LoopHandle, prepare_training
+from hpctrain.custom_loop.model_registration import TrackedModel
+from hpctrain.custom_loop.reject_ddp_wrapper import install_ddp_guard
 from hpctrain.custom_loop.rng import seed_per_rank
-from hpctrain.custom_loop.tracked_model import TrackedModel
 from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import prefix_with_shard, reshard, select_shard_state
@@ -40,14 +40,14 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import NoOpOptimiser
 from hpctrain.state import State
 from hpctrain.sync import Leader, SyncConfig
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replicas import ReplicaLayout
+from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.sync_schedule import ElapsedProgress
-from hpctrain.trainer.build_distributed import build_sync_rules
+from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.hierarchy import Hierarchy
+from hpctrain.transport.network_hierarchy import Hierarchy
 from hpctrain.units import parse_duration_arg
 
 
@@ -91,7 +91,7 @@ def reconcile(
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
     reshard(model)
-    step_checks.check_model_and_optimizer(model, optimizer)
+    optimizer_step_checks.check_model_and_optimizer(model, optimizer)
     for rule in rules:
         _check_rule_supported(rule)
     for rule in rules[:-1]:
@@ -276,7 +276,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
 
     def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Validate the step and run the rules' pre-update phase, before the first optimizer."""
-        if step_checks.called_from_grad_scaler():
+        if optimizer_step_checks.called_from_grad_scaler():
             raise UsageError(
                 "a GradScaler skips different steps on each rank, so the others would hang in a "
                 "synchronization round; train in bfloat16, which needs no scaler"

@@ -18,10 +18,10 @@ from torch.optim import Optimizer
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop import multi_optimizer
+from hpctrain.custom_loop.base_loop_handle import LoopHandle, get_script_context, prepare_training
 from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_cores
 from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.custom_loop.handle import LoopHandle, get_script_context, prepare_training
-from hpctrain.custom_loop.tracked_model import TrackedModel, find_ddp_wrapper, unwrap_model
+from hpctrain.custom_loop.model_registration import TrackedModel, find_ddp_wrapper, unwrap_model
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import reshard
 from hpctrain.transport.communicator import Communicator

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 Partition = Literal["iid", "shard", "dirichlet"]
-"""Strategy for dividing the training samples among ranks; see `partition.py`."""
+"""Strategy for dividing the training samples among ranks; see `non_iid_partition.py`."""
 
 
 class Source(Table):
@@ -247,7 +247,7 @@ class Idx(Images):
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the IDX image and label files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.idx import load
+        from hpctrain.data.sources.mnist_idx import load
 
         return load(self, node, seed)
 

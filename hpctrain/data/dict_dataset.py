@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from hpctrain.data.label_detection import unwrap_subset
+from hpctrain.data.label_type_detection import unwrap_subset
 from hpctrain.errors import ConfigError, DataError
 
 FieldNames = str | list[str]

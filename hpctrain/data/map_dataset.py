@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from hpctrain.data.label_detection import get_targets, to_class_indices, unwrap_subset
+from hpctrain.data.label_type_detection import get_targets, to_class_indices, unwrap_subset
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
-from hpctrain.data.sources.array_rows import ArrayPairDataset
+from hpctrain.data.sources.array_row_reader import ArrayPairDataset
 from hpctrain.data.spec import Spec
 from hpctrain.data.worker_processes import WorkerPool
 from hpctrain.errors import DataError

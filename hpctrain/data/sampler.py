@@ -78,7 +78,7 @@ class GlobalBatchSampler:
         n_samples: The size of the training set.
         seed: The run's seed.
         rank, size: This rank and the world size.
-        shards: Each rank's sample indices (see `partition.py`), with every sample in exactly one
+        shards: Each rank's sample indices (see `non_iid_partition.py`), with every sample in exactly one
             shard; None = iid.
         replica: The ranks whose gradients are all-reduced with this rank's; None = all.
 

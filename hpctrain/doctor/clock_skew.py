@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.doctor.finding import Finding
+from hpctrain.doctor.check_result import Finding
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_duration
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.software_checks import detect_mpi_family
+from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import Topology, format_ranks
 
 _LABEL_MPI = "org.hpctrain.mpi"

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from hpctrain.doctor.facts import FilesystemInfo
+from hpctrain.doctor.system_info import FilesystemInfo
 
 SHARED_FILESYSTEMS = frozenset(
     ("lustre", "gpfs", "beegfs", "ceph", "panfs", "pvfs2", "orangefs", "wekafs", "afs", "cvmfs")

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from statistics import median
 
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator

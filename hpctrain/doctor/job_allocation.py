@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpctrain.doctor.facts import Facts, JobAllocation
-from hpctrain.doctor.finding import Finding
+from hpctrain.doctor.check_result import Finding
+from hpctrain.doctor.system_info import Facts, JobAllocation
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import format_duration

@@ -14,8 +14,8 @@ from statistics import median
 
 import numpy as np
 
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, Severity, join_truncated
+from hpctrain.doctor.check_result import Finding, Severity, join_truncated
+from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_duration, format_memory
 

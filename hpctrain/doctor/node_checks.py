@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpctrain.doctor.facts import Facts, FilesystemInfo
+from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
-from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.doctor.system_info import Facts, FilesystemInfo
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.topology import Topology, format_ranges, format_ranks
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH

@@ -12,8 +12,8 @@ from rich.text import Text
 
 import hpctrain
 from hpctrain.doctor import tested_platforms
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import SEVERITIES, Finding, max_severity
+from hpctrain.doctor.check_result import SEVERITIES, Finding, max_severity
+from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
 from hpctrain.transport.topology import Topology, format_count
 

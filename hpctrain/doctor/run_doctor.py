@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
-from hpctrain.doctor.collect_facts import add_mpi_facts, collect_facts
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding
+from hpctrain.doctor.check_registry import run_checks
+from hpctrain.doctor.check_result import Finding
+from hpctrain.doctor.collect_system_info import add_mpi_facts, collect_facts
+from hpctrain.doctor.doctor_timeout import DoctorTimeout
 from hpctrain.doctor.report import DoctorReport
-from hpctrain.doctor.run_checks import run_checks
 from hpctrain.doctor.software_checks import detect_mpi_family
-from hpctrain.doctor.timeout import DoctorTimeout
+from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
 from hpctrain.transport.abort import AbortGuard
 from hpctrain.transport.communicator import Communicator

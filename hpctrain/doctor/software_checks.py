@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from hpctrain.compress.numba_fallback import INT4, REMEDY
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import format_ranks
 
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")

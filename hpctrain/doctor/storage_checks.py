@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from hpctrain.doctor.facts import FilesystemInfo
+from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, get_filesystem_info
-from hpctrain.doctor.finding import Finding, join_truncated
+from hpctrain.doctor.system_info import FilesystemInfo
 from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_duration, format_memory

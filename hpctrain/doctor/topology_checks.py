@@ -6,9 +6,14 @@ from collections.abc import Iterator, Sequence
 
 from rich.tree import Tree
 
-from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, join_truncated
-from hpctrain.transport.hierarchy import Hierarchy, SlurmTopologyAddress, SwitchPaths, find_switches
+from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.system_info import Facts
+from hpctrain.transport.network_hierarchy import (
+    Hierarchy,
+    SlurmTopologyAddress,
+    SwitchPaths,
+    find_switches,
+)
 from hpctrain.transport.topology import Topology, format_count, format_ranges, format_ranks
 
 _MAX_DRAWN_NODES = 32

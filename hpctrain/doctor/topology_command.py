@@ -11,8 +11,8 @@ from typing import Any
 
 from hpctrain.doctor.run_doctor import init_mpi, print_on_rank0
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.hierarchy import Hierarchy, SlurmTopologyAddress, find_switches
 from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.network_hierarchy import Hierarchy, SlurmTopologyAddress, find_switches
 from hpctrain.transport.numa import current_numa_domain
 from hpctrain.transport.topology import Topology
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.constraints import check_float32
+from hpctrain.exchange.config_constraints import check_float32
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import PieceLayout, Placed, State, StridedRange
 from hpctrain.transport.communicator import Communicator

@@ -16,7 +16,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import PydanticKnownError
 
 from hpctrain.config_base import KindConfig, KindUnion, Table, Train
-from hpctrain.exchange.constraints import WARMUP_STAGE_RATIO, check_float32
+from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO, check_float32
 from hpctrain.optimiser import AdamW, Sgd
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
     from hpctrain.compress.sparse_codec import SparseEncoding
     from hpctrain.exchange.base import Exchange
-    from hpctrain.exchange.context import ExchangeContext
+    from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.exchange.topk.dense_fallback import DenseFallback
-    from hpctrain.exchange.topk.density_cost import CostModel, TimeCost
+    from hpctrain.exchange.topk.density_cost_model import CostModel, TimeCost
     from hpctrain.optimiser import OptimiserConfig
     from hpctrain.transport.communicator import Communicator
 
@@ -182,7 +182,7 @@ class Dense(ExchangeTable):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the dense all-reduce exchange. Collective."""
-        from hpctrain.exchange.dense import build_dense_exchange
+        from hpctrain.exchange.dense_allreduce import build_dense_exchange
 
         return build_dense_exchange(self, context)
 
@@ -211,7 +211,7 @@ class Tuned(Table):
 
     def build_cost_model(self, seconds: TimeCost) -> CostModel:
         """Return the cost model that the key `cost` selects; `seconds` is the timed one. Local."""
-        from hpctrain.exchange.topk.density_cost import BitCost, PacketCost
+        from hpctrain.exchange.topk.density_cost_model import BitCost, PacketCost
 
         header_bits = 8.0 * self.header_bytes
         if self.cost == "bits":
@@ -377,7 +377,7 @@ class Topk(TopkSettings):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the top-k exchange. Collective."""
-        from hpctrain.exchange.topk.exchange import TopkExchange
+        from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
         return TopkExchange(self, context)
 
@@ -417,7 +417,7 @@ class Auto(TopkSettings):
         """Create the top-k exchange, or the dense one with a tuned wire format. Collective."""
         if context.optimiser and self._uses_dense_exchange(context.optimiser):
             return self._to_dense_config(context.optimiser.kind).build(context)
-        from hpctrain.exchange.topk.exchange import TopkExchange
+        from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
         return TopkExchange(self, context)
 
@@ -524,7 +524,7 @@ class Delayed(ExchangeTable):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the delayed all-reduce exchange. Collective."""
-        from hpctrain.exchange.delayed import DelayedExchange
+        from hpctrain.exchange.delayed_allreduce import DelayedExchange
 
         return DelayedExchange(context.flat, context.comm.duplicate(), self.delay)
 

@@ -35,8 +35,8 @@ from hpctrain.compress.error_feedback import ResidualBuffers
 from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
 from hpctrain.compress.quantised_allreduce import HandleGroup, split_by_owner
 from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_state_into
-from hpctrain.exchange.context import ExchangeContext
 from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.topk.compression_groups import CompressionGroups
 from hpctrain.exchange.wire_autotune import WireDtypeTuner

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.int4 import dequantize_chunks, quantize_chunks
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
-from hpctrain.exchange.context import ExchangeContext
 from hpctrain.exchange.int4_allreduce import QuantizationResidual
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import GpuReducer, Handle

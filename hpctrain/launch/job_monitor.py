@@ -10,7 +10,7 @@ from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
 from hpctrain.runs.metrics.jsonl import parse_line
 from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 from hpctrain.runs.schedulers.base import Scheduler
 from hpctrain.runs.schedulers.commands import try_query
 from hpctrain.runs.schedulers.registry import SCHEDULERS, detect_scheduler

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from hpctrain import errors
-from hpctrain.launch.container_script import render_container_launch
+from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import Job, path_argument, shell_quote
 from hpctrain.launch.launcher_args import (
     rank_environment,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.size_limited_read import read_bounded
 
 MAX_REQUIREMENTS_BYTES = 16 * 2**20
 

@@ -18,8 +18,8 @@ from hpctrain.errors import BackendError, escape_controls
 from hpctrain.launch.hybrid_container_mpi import detect_mpi_family
 from hpctrain.launch.job_request import resolve_job
 from hpctrain.launch.job_spec import find_hpctrain_executable
-from hpctrain.launch.python_api import SubmittedJob
 from hpctrain.launch.submit import write_job_files
+from hpctrain.launch.submit_api import SubmittedJob
 from hpctrain.launch.submit_options import SubmitRequest
 from hpctrain.runs.schedulers.base import MpiFamily
 from hpctrain.runs.schedulers.commands import run_command

@@ -8,7 +8,7 @@ The design follows from behaviour measured on SLURM 22.05 and 24.11:
   SIGUSR1 kills Apptainer's processes between srun and a rank (--sharens), and the rank with them.
 - The same holds for MPICH-family mpirun: Intel MPI's is a shell script, which would die alone.
 - Preemption sends SIGTERM to all processes of the job's steps, and after the grace time to those
-  of the batch shell too, so the ranks always receive it. container_script.py and
+  of the batch shell too, so the ranks always receive it. container_job_script.py and
   mpirun_session_dir.py keep the processes around them alive while they write a checkpoint. Those
   of MPICH survive by themselves.
 - `scontrol requeue` ends the running job at once, so it is the last thing a script does.

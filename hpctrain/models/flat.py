@@ -29,8 +29,8 @@ from torch.utils import dlpack
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
-from hpctrain.models.consistency_check import check_same_tensors
 from hpctrain.models.memory_format import is_channels_last, view_as_weight
+from hpctrain.models.rank_consistency_check import check_same_tensors
 from hpctrain.state import CHANNELS_LAST, Counter, State, strip_wrappers
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator

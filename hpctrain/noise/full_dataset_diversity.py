@@ -19,7 +19,7 @@ from hpctrain.data.spec import Samples, Spec
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise.diversity import GradientDiversity, effective_rank, from_sums
+from hpctrain.noise.gradient_diversity import GradientDiversity, effective_rank, from_sums
 from hpctrain.noise.per_sample_gradients import PerSample, SampleGradients, SampleLoss
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator

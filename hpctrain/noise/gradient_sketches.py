@@ -21,7 +21,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.transport.communicator import Communicator, Handle
 
 SKETCH_SIZE = 1024

@@ -6,7 +6,7 @@ An ordinary backward pass gives only their sum. `vmap(grad(functional_call))` gi
 holds all B x P numbers at once, so `chunk` limits the number of samples processed together.
 
 This costs 4 to 60 times as much as the ordinary gradient, depending on the model and the batch
-size. Group means (estimate.py) give nearly the same information at almost no cost. Per-sample
+size. Group means (noise_scale_estimate.py) give nearly the same information at almost no cost. Per-sample
 gradients serve full-dataset measurements, per-layer reports, and as the reference for testing
 estimators.
 

@@ -26,7 +26,7 @@ The steps of an epoch sample without replacement, and we do not correct for that
 do not depend on a fixed set of n samples, that set's B_S would be n B_S / (n - 1 + B_S). Trained
 parameters do depend on it, and for them the uncorrected value is closer.
 
-Source: for the moments, see `estimate.py`. The choice of the window follows Goldenshluger and
+Source: for the moments, see `noise_scale_estimate.py`. The choice of the window follows Goldenshluger and
 Nemirovski, "On spatially adaptive estimation of nonparametric regression", Math. Methods Stat. 6,
 1997, who intersect the intervals of growing windows. Difference: the longer window's point estimate
 must lie within the shorter ones' intervals, which detects drift earlier than disjoint intervals.
@@ -44,7 +44,7 @@ import torch
 
 from hpctrain.noise import confidence_interval
 from hpctrain.noise.confidence_interval import FloatArray, IndexArray, RatioIntervals
-from hpctrain.noise.estimate import GroupSums, NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Placed, State
 
 MAX_WINDOW = 4096

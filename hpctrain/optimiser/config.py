@@ -133,7 +133,7 @@ class ClassGroup(Group):
         Raises:
             ConfigError: the class cannot be imported or used.
         """
-        from hpctrain.optimiser.torch_wrapper import build_torch_optimiser
+        from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimiser
 
         group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
         return build_torch_optimiser("optimiser.group.kind", self.kind, self.args, [group], flat)

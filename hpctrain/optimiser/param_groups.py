@@ -11,7 +11,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
 from hpctrain.optimiser.param_shard import ParameterShard
-from hpctrain.optimiser.torch_wrapper import build_torch_optimiser
+from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimiser
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 

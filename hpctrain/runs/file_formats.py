@@ -13,8 +13,8 @@ from pathlib import Path
 
 from hpctrain import __version__
 from hpctrain.errors import check_format
-from hpctrain.runs.bounded_read import read_bounded
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.size_limited_read import read_bounded
 
 FORMATS = {
     "config.toml": 1,

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.size_limited_read import read_bounded
 
 
 def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:

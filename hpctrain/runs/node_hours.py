@@ -21,9 +21,9 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
 from hpctrain.errors import check_format
-from hpctrain.runs.bounded_read import read_bounded
 from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
+from hpctrain.runs.size_limited_read import read_bounded
 from hpctrain.runs.status import get_job_id
 
 log = logging.getLogger(__name__)

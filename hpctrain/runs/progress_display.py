@@ -12,11 +12,11 @@ from rich.progress import BarColumn, TextColumn
 from rich.progress import Progress as Bar
 from rich.table import Table as Grid
 
-from hpctrain.noise.estimate import NoiseEstimate
-from hpctrain.noise.formatting import format_noise_estimate, format_sample_efficiency
-from hpctrain.runs.console import DisplayMode
+from hpctrain.noise.noise_formatting import format_noise_estimate, format_sample_efficiency
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line
 from hpctrain.runs.metrics.metrics_file import format_metric
+from hpctrain.runs.terminal_output import DisplayMode
 from hpctrain.runs.text_escaping import escape_line
 from hpctrain.units import format_hms, format_size
 

@@ -11,8 +11,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.runs.bounded_read import read_bounded
 from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+from hpctrain.runs.size_limited_read import read_bounded
 
 log = logging.getLogger(__name__)
 

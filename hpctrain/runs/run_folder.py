@@ -3,7 +3,7 @@
     config.toml  env.json           resolved configuration; versions, hosts, topology, git
     status.json                     state, step, attempt, process; replaced atomically
     metrics.jsonl                   the metrics log (metrics/metrics_file.py)
-    batch_plan.jsonl                the batch policy's decisions (metrics/batch_plan.py)
+    batch_plan.jsonl                the batch policy's decisions (metrics/batch_size_log.py)
     logs/rank-00000.log             one log per rank (log_files.py)
     claims/00000001/                the lease that locks the folder for one job (lock/lease.py)
     checkpoints/step-00000100/      (checkpoint/manifest.py)
@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
-from hpctrain.runs.bounded_read import read_bounded
 from hpctrain.runs.checkpoint import atomic_io
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, describe_error, write_atomic
 from hpctrain.runs.metrics.async_writer import Submit, run_inline
+from hpctrain.runs.size_limited_read import read_bounded
 from hpctrain.runs.status import RunStatus, get_process_fields, read_status
 
 log = logging.getLogger(__name__)

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hpctrain.errors import HpctrainError
-from hpctrain.runs.discovery import find_run_folders
+from hpctrain.runs.find_runs import find_run_folders
 from hpctrain.runs.lock.lease import LEASES_DIR, find_lock_owner
 from hpctrain.runs.metrics.jsonl import parse_line
 from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 from hpctrain.runs.schedulers.base import QueuedJob
 from hpctrain.runs.schedulers.registry import detect_scheduler
 from hpctrain.runs.status import RunStatus, is_running, read_status

@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from hpctrain.errors import check_format
-from hpctrain.runs.bounded_read import read_bounded
+from hpctrain.runs.size_limited_read import read_bounded
 
 FORMAT = 1
 

@@ -16,19 +16,19 @@ from shlex import quote
 
 from hpctrain import errors
 from hpctrain.errors import DataError, UsageError
-from hpctrain.runs import bounded_read
-from hpctrain.runs.bounded_read import RejectedFileError, open_regular_file, read_lines
+from hpctrain.runs import size_limited_read
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
-from hpctrain.runs.discovery import suggest_runs
 from hpctrain.runs.file_formats import check_file_format
+from hpctrain.runs.find_runs import suggest_runs
 from hpctrain.runs.lock.lease import find_lock_owner
-from hpctrain.runs.lock.owner import LockOwner
+from hpctrain.runs.lock.lock_owner import LockOwner
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, parse_line
 from hpctrain.runs.metrics.metrics_file import format_metric, sanitize_line
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.runs.run_folder import RunFolder, log_path, make_write_error
+from hpctrain.runs.size_limited_read import RejectedFileError, open_regular_file, read_lines
 from hpctrain.runs.status import RunStatus, describe_invalid_fields, is_running, read_status
 from hpctrain.runs.text_escaping import escape_line
 from hpctrain.units import format_duration, format_size
@@ -192,7 +192,7 @@ def _load_status(path: Path) -> RunStatus:
 
 def _diagnose_status_file(file: Path) -> str:
     try:
-        content = json.loads(bounded_read.read_bounded(file))
+        content = json.loads(size_limited_read.read_bounded(file))
     except RejectedFileError as error:
         return str(error).removeprefix(f"{file}: ")
     except OSError as error:

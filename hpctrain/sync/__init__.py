@@ -7,7 +7,7 @@ The methods, one file per `kind`:
 
     average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
     leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
-                           leader_score.py computes the loss that the election compares
+                           leader_election_score.py computes the loss that the election compares
     elastic_averaging.py   elastic averaging (EASGD)
     downpour.py            DOWNPOUR; shares parameter_server.py with asynchronous EASGD
     gossip.py              decentralized SGD; gossip_mixing.py builds the mixing matrices
@@ -20,10 +20,10 @@ Shared by all methods:
     rule.py            the `Rule` interface and its base classes; start here to add a method
     rule_chain.py      runs all configured rules at each training step
     sync_schedule.py   decides when a synchronization round is due
-    replicas.py        assigns ranks to replicas, and replicas to groups
+    replica_layout.py        assigns ranks to replicas, and replicas to groups
     replica_group.py   collectives between the replicas of a group
-    payload.py         the flat vector of parameters, buffers and momentum that is communicated
-    eval_weights.py    swaps in the averaged weights for evaluation
+    parameter_payload.py         the flat vector of parameters, buffers and momentum that is communicated
+    replica_average_for_eval.py    swaps in the averaged weights for evaluation
 """
 
 from __future__ import annotations

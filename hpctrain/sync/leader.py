@@ -5,7 +5,7 @@
     with `drip`, also after every step until the next round:
                           x_i <- x_i + drip / every * (x_leader - x_i)   (the leader as elected)
 
-The election is `LeaderRule._elect_leader`; `leader_score.py` computes the scores.
+The election is `LeaderRule._elect_leader`; `leader_election_score.py` computes the scores.
 
 One rule with scope "world" is LSGD. A rule with scope "node" followed by one with scope "world" is
 multi-leader LSGD, with frequent local and rare global elections. Only the leader's vector is sent,
@@ -36,7 +36,7 @@ from torch import Tensor
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Leader
-from hpctrain.sync.leader_score import ElectionScore, ProbeLossScore, TrainLossScore
+from hpctrain.sync.leader_election_score import ElectionScore, ProbeLossScore, TrainLossScore
 from hpctrain.sync.rule import AsyncRule, PeriodicRule, RuleContext, StepInfo
 
 _WINDOW = 20

@@ -12,7 +12,7 @@ from torch import Tensor
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import State
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.sync_schedule import ElapsedProgress, SyncTrigger
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.rule import PeriodicRule, Phase, Rule, StepInfo
 
 

@@ -19,10 +19,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from hpctrain.state import Placed, State
-from hpctrain.sync.replicas import ReplicaLayout
+from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.trainer.stop_request import describe_stop_reason
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import ControlMessage, MaxStats, SumStats
+from hpctrain.transport.control_allreduce import ControlMessage, MaxStats, SumStats
 
 REDUCE_EVERY_STEPS = 16
 """The number of steps between two all-reduces of the sums over several replicas."""

@@ -15,7 +15,7 @@ from hpctrain.config_base import load_function
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import call_without_grad, cast_floats, parameter_dtype, user_method_args
-from hpctrain.trainer.context import TrainingContext
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 
 

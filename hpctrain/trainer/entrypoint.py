@@ -21,14 +21,14 @@ from hpctrain.runs.hf_model_files import (
     save_pretrained_files,
 )
 from hpctrain.runs.model_export import MODEL_FILE, export_model, write_model
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
-from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
 from hpctrain.trainer.sanity_check import sanity_check
 from hpctrain.trainer.startup_banner import find_changed_data_files
-from hpctrain.trainer.step import accumulate_gradients
+from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.units import parse_duration_option
 
 Result = TypeVar("Result")

@@ -16,9 +16,9 @@ from hpctrain.data.sampler import eval_batch_indices
 from hpctrain.models.loss import count_targets, regression_rmse, validation_loss
 from hpctrain.models.module_state import unwrapped_state_dict
 from hpctrain.state import Counter
-from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import torch
 
 from hpctrain.errors import BackendError
-from hpctrain.trainer.context import TrainingContext
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_size
 

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from hpctrain.batch import Replay
-from hpctrain.batch.budget_schedule import BudgetSchedule, LrSegment
-from hpctrain.batch.controller import NextBatch
+from hpctrain.batch.batch_size_controller import NextBatch
+from hpctrain.batch.budget_lr_schedule import BudgetSchedule, LrSegment
 from hpctrain.batch.replay_policy import PlanEntry, load_configured_plan
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.config.run_config import Run

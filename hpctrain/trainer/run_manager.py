@@ -19,11 +19,11 @@ from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
-from hpctrain.runs.checkpoint.replica_consistency import ConsistencyCheck, ConsistencySpec
+from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencyCheck, ConsistencySpec
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.lock.open_run import LockedRun
 from hpctrain.runs.metrics.async_writer import BackgroundWriter
-from hpctrain.runs.metrics.batch_plan import BatchPlanWriter
+from hpctrain.runs.metrics.batch_size_log import BatchPlanWriter
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter

@@ -8,12 +8,12 @@ import torch
 
 from hpctrain.config_base import load_function
 from hpctrain.errors import ConfigError
-from hpctrain.models.compile_and_checkpoint import force_eager
+from hpctrain.models.compile_and_recompute import force_eager
 from hpctrain.models.loss import validation_loss
-from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.evaluator import build_eval_metrics, validation_batches
+from hpctrain.trainer.training_context import TrainingContext
 
 
 @torch.no_grad()

@@ -20,15 +20,15 @@ from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.map_dataset import DatasetSamples
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
-from hpctrain.runs import environment
-from hpctrain.runs.console import choose_display, find_terminal, make_console
+from hpctrain.runs import environment_info
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.context import TrainingContext
+from hpctrain.runs.terminal_output import choose_display, find_terminal, make_console
 from hpctrain.trainer.cpu_affinity import CpuAffinity
 from hpctrain.trainer.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.launcher_env import launch_from_environment
 from hpctrain.units import format_node_hours, format_size
 
@@ -203,7 +203,7 @@ def log_run_start(
         changed_files = find_changed_data_files(resolved, claimed_run.folder.environment)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
         all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_files())}
-        description = environment.collect_info(ctx.comm.topology, all_facts)
+        description = environment_info.collect_info(ctx.comm.topology, all_facts)
         claimed_run.folder.start_attempt(None if checkpoint else config, description)
         if checkpoint:
             logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
@@ -217,4 +217,6 @@ def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
         files = run.data.find_files()
     except DataError:  # the files were removed after they were read, which does no harm
         return []
-    return describe_changed_files(environment.read_data_entry(env_file), stat_data_files(files))
+    return describe_changed_files(
+        environment_info.read_data_entry(env_file), stat_data_files(files)
+    )

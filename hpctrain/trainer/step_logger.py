@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from hpctrain.clock import TrainingProgress
 from hpctrain.data.loader import Batch
-from hpctrain.trainer.context import TrainingContext
-from hpctrain.transport.control_message import SumStats
+from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.control_allreduce import SumStats
 
 _UNUSED_PARAMS_STEP = 10
 """The step at which parameters without a gradient are reported; they often reveal a mistake."""

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import torch
 
-from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.control_allreduce import SumStats
 
 
 @dataclass(frozen=True)

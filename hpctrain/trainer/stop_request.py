@@ -2,7 +2,7 @@
 
 A signal handler only sets a flag. `StopRequest.poll` reads it after each step, the control
 all-reduce (`control_plane.py`) passes it to all ranks, and the training loop (`trainer.py`, or
-`custom_loop/resume/manager.py`) writes a checkpoint and exits with code 75. The handler must not do
+`custom_loop/resume/resume_manager.py`) writes a checkpoint and exits with code 75. The handler must not do
 more: it runs between any two instructions, so even printing a line can crash (a buffered writer is
 entered twice). SIGUSR2 is never used, because it kills MPICH's launcher.
 

@@ -1,4 +1,4 @@
-"""The training loop of a configured run. `step.py` has the collectives of a single step."""
+"""The training loop of a configured run. `train_step.py` has the collectives of a single step."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import time
 
 from hpctrain.batch.policy import Decision
 from hpctrain.data.loader import Batch
-from hpctrain.runs.checkpoint.replica_consistency import ConsistencySpec
+from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencySpec
 from hpctrain.state import State
-from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.sanity_check import sanity_check
-from hpctrain.trainer.step import make_step_runner
+from hpctrain.trainer.train_step import make_step_runner
+from hpctrain.trainer.training_context import TrainingContext
 
 
 class Trainer:

@@ -27,7 +27,7 @@ from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
 from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_bucket
-from hpctrain.transport.io_activity import ignore_new_threads
+from hpctrain.transport.io_progress_detection import ignore_new_threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 

@@ -17,13 +17,13 @@ import torch
 
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.gpu_host_staging import HostStager, StagedBucket
 from hpctrain.transport.half_allreduce import (
     BucketAllreduce,
     BucketOrderChecker,
     WireDtype,
     describe_algorithm,
 )
-from hpctrain.transport.host_staging import HostStager, StagedBucket
 
 _N_WORKERS = 2
 

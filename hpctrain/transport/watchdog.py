@@ -10,7 +10,7 @@ ranks with exit code 71, which job scripts retry. The heartbeat needs the GIL, s
 holds the GIL for as long has the same effect.
 
 Before its first step a rank reads, compiles and connects. That may take hours without a call of
-`mark_progress`, so there any reading or computing counts as progress (`io_activity.py`).
+`mark_progress`, so there any reading or computing counts as progress (`io_progress_detection.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import numpy as np
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.communicator import Communicator, Mailbox, TrafficCounter
-from hpctrain.transport.io_activity import ActivityMonitor
+from hpctrain.transport.io_progress_detection import ActivityMonitor
 from hpctrain.transport.stall_diagnosis import (
     MAX_MISSED_BEATS,
     LastHeartbeat,

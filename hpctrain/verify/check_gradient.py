@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.doctor.finding import Finding
-from hpctrain.verify.diagnoses import report_fault
-from hpctrain.verify.fingerprint import l2_norm, unequal_indices
-from hpctrain.verify.trace import StepRecord, Trace
+from hpctrain.doctor.check_result import Finding
+from hpctrain.verify.mismatch_diagnoses import report_fault
+from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_indices
+from hpctrain.verify.training_trace import StepRecord, Trace
 
 _TOLERANCE_FACTOR = 10.0
 """A difference counts as a fault if it exceeds the rounding error by this factor."""

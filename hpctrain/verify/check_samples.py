@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hpctrain.doctor.finding import Finding
-from hpctrain.verify.diagnoses import report_fault
-from hpctrain.verify.trace import EpochRecord, StepRecord, Trace
+from hpctrain.doctor.check_result import Finding
+from hpctrain.verify.mismatch_diagnoses import report_fault
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, Trace
 
 Epochs = Sequence[EpochRecord]
 

@@ -7,11 +7,16 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from hpctrain.doctor.finding import Finding, join_truncated
-from hpctrain.verify import lost_state
-from hpctrain.verify.lost_state import LostValue, diff_snapshots, format_lost_values, suggest_fixes
-from hpctrain.verify.resume_job import JobTrace, UpdateRecord
+from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.verify import unsaved_state_report
+from hpctrain.verify.resume_test_job import JobTrace, UpdateRecord
 from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
+from hpctrain.verify.unsaved_state_report import (
+    LostValue,
+    diff_snapshots,
+    format_lost_values,
+    suggest_fixes,
+)
 
 Mismatch = tuple[str, str]
 """The cause of a difference, and a sentence that describes it."""
@@ -77,7 +82,7 @@ def compare_resumed_run(
         text = f"resumed after update {done}, {problem}"
         return [first.report_fault("", text, n_made + 1, values)]
     all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")
-    lost = lost_state.keep_one_per_owner(all_lost)
+    lost = unsaved_state_report.keep_one_per_owner(all_lost)
     findings = [_report_agreement(ranks)]
     if lost:
         text = "lost at the stop, without an effect on the compared updates: "
@@ -258,7 +263,7 @@ class _RankComparison:
 
     def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
         """Return the fault for a difference, naming the lost state that can explain it."""
-        lost = lost_state.keep_one_per_owner(self.lost)
+        lost = unsaved_state_report.keep_one_per_owner(self.lost)
         if cause:
             rank = f" on rank {self.rank}" * bool(self.rank)
             place = f"{values['line']}, update {update}{rank}"

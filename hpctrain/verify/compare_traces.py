@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from hpctrain.doctor.finding import Finding
+from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.check_gradient import TraceSet, check_gradient
 from hpctrain.verify.check_samples import check_samples
-from hpctrain.verify.diagnoses import LR_CHECK, report_fault
-from hpctrain.verify.fingerprint import l2_norm, unequal_indices
-from hpctrain.verify.trace import StepRecord, Trace
+from hpctrain.verify.mismatch_diagnoses import LR_CHECK, report_fault
+from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_indices
+from hpctrain.verify.training_trace import StepRecord, Trace
 
 Steps = Sequence[StepRecord]
 

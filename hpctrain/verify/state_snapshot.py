@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpctrain import torch_compat
-from hpctrain.verify.trace import is_user_file
+from hpctrain.verify.training_trace import is_user_file
 
 OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "data"]
 """The kind of holder of a value: an object's `state_dict()`, an RNG, the state of a DDP hook, an

@@ -19,8 +19,8 @@ from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.exchange import ExchangeTable
 from hpctrain.regularise import RegulariserTable
 from hpctrain.sync import RuleTable
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.trained import trained

@@ -8,7 +8,7 @@ import random
 from collections.abc import Iterator
 
 from hpctrain.batch import BatchTable, Decision, Seen
-from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.noise_scale_estimate import GroupSums
 from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
 
 N_DECISIONS = 200

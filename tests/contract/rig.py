@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.exchange.context import ExchangeContext
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import OptimiserConfig, Sgd
 from hpctrain.state import State, StridedRange

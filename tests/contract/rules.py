@@ -17,7 +17,7 @@ from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, 
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.fedaware import min_norm_weights
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.rule_chain import NamedRule, RuleChain

@@ -19,8 +19,8 @@ import pytest
 
 from hpctrain.config.loader import load_config
 from hpctrain.runs import status_text
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
 from tests.needs import why_no_horovod

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.load_library import MPI
 
 
 def start_and(then: str) -> str:
@@ -103,7 +103,7 @@ def test_a_missing_rank_ends_the_doctor_run(run_ranks):
         "import sys, time\n"
         "from hpctrain.cli.main import run_command_line\n"
         "from hpctrain.doctor import clock_skew, collect_facts\n"
-        "from hpctrain.doctor.facts import ImportProbeResult\n"
+        "from hpctrain.doctor.system_info import ImportProbeResult\n"
         "from hpctrain.transport import mpi\n"
         "from hpctrain.transport.launcher_env import launch_from_environment\n"
         "mpi.start()  # before the limit begins, however long it takes\n"

@@ -50,7 +50,7 @@ import torch
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Dense
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.builder import StartOptions, ProcessGroupInfo
+from hpctrain.trainer.trainer_builder import StartOptions, ProcessGroupInfo
 from hpctrain.transport.threads import run_threads
 from pathlib import Path
 

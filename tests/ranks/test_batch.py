@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from tests.golden_run import MLP, step_losses
 from tests.needs import HOROVOD
 

@@ -6,8 +6,8 @@ from hpctrain.analysis.critical_batch_result import RESULT_FILE, CalibrationRequ
 from hpctrain.analysis.critical_batch_search import find_critical_batch
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.runs.checkpoint.manifest import step_folder_name
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from tests.golden_run import MLP, step_losses
 
 

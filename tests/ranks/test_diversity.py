@@ -6,7 +6,7 @@ import pytest
 
 from hpctrain.analysis.gradient_diversity import measure_run_diversity
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

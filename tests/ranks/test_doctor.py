@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
-from hpctrain.doctor.collect_facts import collect_facts
+from hpctrain.doctor.collect_system_info import collect_facts
 from hpctrain.doctor.report import DoctorReport
 from hpctrain.doctor.run_doctor import diagnose_all_ranks, print_on_rank0
 from hpctrain.transport import mpi

@@ -13,8 +13,8 @@ from contract.rig import ExchangeCase
 from torch import nn
 
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.topk import exchange as running
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk import topk_exchange as running
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.transport.communicator import Communicator

@@ -7,7 +7,7 @@ import torch
 from contract.rig import ShapedParameters
 
 from hpctrain.exchange.buckets import make_buckets
-from hpctrain.exchange.context import ExchangeContext
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.nccl_reducer import NcclReducer

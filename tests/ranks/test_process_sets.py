@@ -13,8 +13,8 @@ from contract.reducers import reduce_step
 from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology

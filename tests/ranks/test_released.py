@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from hpctrain.config.loader import load_config
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from tests.recorded import losses
 
 RELEASED = Path(__file__).parents[1] / "released"

@@ -8,8 +8,8 @@ import pytest
 from contract import rules
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.communicator import Communicator
 from tests.golden_run import MLP
 

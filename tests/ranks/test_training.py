@@ -14,8 +14,8 @@ from torch import nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from tests.golden_run import GOLDEN, MLP, step_losses
 from tests.needs import HOROVOD
 

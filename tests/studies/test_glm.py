@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.noise import glm
-from hpctrain.noise.diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import diversity_from_matrix
 
 
 def signs(n: int, d: int, seed: int = 0) -> np.ndarray:

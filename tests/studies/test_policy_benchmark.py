@@ -15,7 +15,7 @@ from benchmarks.convergence.batch.train import train
 from hpctrain.batch import Seen, StepTimes
 from hpctrain.batch.config import Goodput
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.noise_scale_estimate import GroupSums
 
 CURVE = [[0, 0, 9.0], [10, 100, 3.0], [20, 200, 1.0], [30, 300, 2.0], [40, 400, 1.0]]
 

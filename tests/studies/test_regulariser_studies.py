@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import diversity_from_matrix
 from studies import mechanisms, plasticity, width_depth
 from studies.width_depth import BATCHES, Race, Shape
 

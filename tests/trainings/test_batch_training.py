@@ -15,9 +15,9 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer import context
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer import training_context
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP
@@ -197,7 +197,7 @@ def test_divebatch_resizes_by_the_epoch(estimator, tmp_path):
 @pytest.mark.parametrize("estimator", ["epoch", "oracle"])
 def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, monkeypatch):
     n_measured, requested, phases = [], [], set()
-    add, census = EpochDiversity.add, context.measure_diversity
+    add, census = EpochDiversity.add, training_context.measure_diversity
 
     def counted_add(self, sum_sq, samples, mean_grad_P):
         n_measured.append(samples)
@@ -209,7 +209,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
 
     monkeypatch.setattr(Watchdog, "mark_progress", lambda self, step, phase: phases.add(phase))
     monkeypatch.setattr(EpochDiversity, "add", counted_add)
-    monkeypatch.setattr(context, "measure_diversity", counted_census)
+    monkeypatch.setattr(training_context, "measure_diversity", counted_census)
     batch = {"kind": "divebatch", "batch_global": 64, "batch_max": 96, "resize_every": 2}
     tree = TREE | {"batch": batch | {"estimator": estimator, "delta": 2.0}}
     tree["train"], tree["lr"] = {"epochs": 5}, {"base": 0.01}  # after 2 the batch is the largest

@@ -24,14 +24,14 @@ from hpctrain.analysis.critical_batch_search import find_critical_batch, lr_scal
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.noise import measurement
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise import noise_monitor
 from hpctrain.noise.grad_norms import GradNormMeter
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.manifest import hash_file, step_folder_name
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.step import BlockingStep
 from hpctrain.trainer.stop_request import StopRequest
+from hpctrain.trainer.train_step import BlockingStep
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 from studies import critical_batch as study
 from tests.golden_run import MLP, step_losses
@@ -136,7 +136,7 @@ def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch
 
 def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
-    monkeypatch.setattr(measurement, "COST_LIMIT", 0.0)  # whatever it costs is too much
+    monkeypatch.setattr(noise_monitor, "COST_LIMIT", 0.0)  # whatever it costs is too much
     measured: list[int] = []
     begin = GradNormMeter.begin_step
 

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from hpctrain.callbacks.base import import_framework
-from hpctrain.custom_loop.handle import get_script_context
+from hpctrain.callbacks.framework_base import import_framework
+from hpctrain.custom_loop.base_loop_handle import get_script_context
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads

@@ -15,8 +15,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Elastic
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads

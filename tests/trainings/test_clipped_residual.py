@@ -1,9 +1,9 @@
 """A configured run with `clip_norm` scales the residual of an outlier, also across a resume."""
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.exchange.dense import DenseExchange
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.exchange.dense_allreduce import DenseExchange
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.trained import trained
 from tests.trainings.test_gpu import TREE

@@ -12,8 +12,8 @@ from data_files import write_cifar
 from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.loader import load_config
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -20,8 +20,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
 from hpctrain.data.worker_processes import WorkerPool
 from hpctrain.errors import DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 MODULE = """

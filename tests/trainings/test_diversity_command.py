@@ -26,9 +26,9 @@ from hpctrain.models import Logistic
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity as census
 from hpctrain.noise import glm
-from hpctrain.noise.diversity import diversity_from_matrix
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.noise.gradient_diversity import diversity_from_matrix
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines

@@ -24,13 +24,13 @@ from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.sgd import SgdOptimiser
 from hpctrain.sync import Average
-from hpctrain.trainer import builder
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
-from hpctrain.transport.threads.scheduler import RankError
+from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.fake_gpu import FakeGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 
@@ -268,7 +268,7 @@ def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
     def compile_layers(module, *, fixed_shapes):
         requested.append((fixed_shapes, torch.backends.cudnn.benchmark))
 
-    monkeypatch.setattr(builder, "compile_layers", compile_layers)
+    monkeypatch.setattr(trainer_builder, "compile_layers", compile_layers)
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     monkeypatch.setattr(torch, "compile", lambda function, **_: function)
     with one_gpu(monkeypatch):
@@ -288,7 +288,7 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
 
         return call
 
-    monkeypatch.setattr(builder, "compile_layers", lambda *_, **__: None)
+    monkeypatch.setattr(trainer_builder, "compile_layers", lambda *_, **__: None)
     monkeypatch.setattr("hpctrain.models.loss._compile_loss", compiled)
     arguments = {"count": 16, "context": 4, "vocabulary": 16}
     tree = TREE | {

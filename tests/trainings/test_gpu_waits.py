@@ -21,9 +21,9 @@ from hpctrain.errors import NonFinite
 from hpctrain.exchange import Dense, Topk
 from hpctrain.trainer import step_timer
 from hpctrain.trainer.step_timer import StepTimer
-from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.control_allreduce import SumStats
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.threads.scheduler import RankError
+from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.fake_gpu import FakeStream, OnGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 from tests.trainings.test_gpu import SPARSE, TREE, train

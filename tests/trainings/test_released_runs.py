@@ -18,8 +18,8 @@ from hpctrain.analysis.critical_batch_search import find_critical_batch
 from hpctrain.analysis.gradient_diversity import measure_run_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines, losses
 from tests.released.arithmetic import rounds_alike

@@ -9,8 +9,8 @@ import pytest
 from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 

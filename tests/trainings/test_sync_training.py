@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP

@@ -14,8 +14,8 @@ from safetensors.torch import load_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint.restore import parse_piece_layout
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 from tests.trained import trained

@@ -19,8 +19,8 @@ from torch import nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import NonFinite
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import GOLDEN, MLP, step_losses

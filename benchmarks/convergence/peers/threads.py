@@ -14,8 +14,8 @@ from pathlib import Path
 
 from hpctrain.config.loader import load_config
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, NonFinite
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 

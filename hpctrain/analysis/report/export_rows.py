@@ -17,7 +17,7 @@ from hpctrain.analysis.report.config_diff import differing_keys
 from hpctrain.analysis.report.run_history import Columns, RunHistory, load_histories
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import resolve_runs
+from hpctrain.runs.find_runs import resolve_runs
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
 from hpctrain.runs.text_escaping import escape_csv_cell
 

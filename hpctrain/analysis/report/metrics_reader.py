@@ -14,9 +14,9 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.runs.bounded_read import read_lines
 from hpctrain.runs.metrics.jsonl import Line, parse_line
 from hpctrain.runs.metrics.metrics_file import sanitize_line
+from hpctrain.runs.size_limited_read import read_lines
 
 STEP_FIELDS = (
     "step", "samples", "epoch", "attempt", "time_s", "loss", "accuracy", "lr", "batch_global",

@@ -19,8 +19,8 @@ from hpctrain.analysis.report import metrics_reader
 from hpctrain.analysis.report.config_diff import Settings, read_attempt_settings
 from hpctrain.analysis.report.metrics_reader import STEP_FIELDS, Series, float_or_nan
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import suggest_runs, unique_run_names
 from hpctrain.runs.file_formats import check_file_format
+from hpctrain.runs.find_runs import suggest_runs, unique_run_names
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, read_jsonl
 from hpctrain.runs.metrics.run_totals import SUMMED_FIELDS
 

@@ -21,9 +21,9 @@ from torch import nn
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import hash_tensors
-from hpctrain.custom_loop.grad_sync import double_backward
-from hpctrain.custom_loop.grad_sync.loss_checks import loss_reduction_warning
-from hpctrain.custom_loop.grad_sync.reducer import Counts, GradientReducer
+from hpctrain.custom_loop.grad_sync import second_order_gradients
+from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
+from hpctrain.custom_loop.grad_sync.loss_reduction_checks import loss_reduction_warning
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.watchdog import NEXT_BATCH_PHASE
 from hpctrain.data.shared_rng import ACTIVE_RNG
@@ -137,7 +137,9 @@ class BackwardCoordinator:
                 warn_user(warning)
             queue_post_backward(self._on_backward_end)
         if torch.is_grad_enabled():  # only with create_graph=True
-            double_backward.accumulate_graph_grad(self._graph_grads, gradient * self.grad_scale)
+            second_order_gradients.accumulate_graph_grad(
+                self._graph_grads, gradient * self.grad_scale
+            )
         return self.grad_scale
 
     @property
@@ -265,7 +267,9 @@ class BackwardCoordinator:
         if graph:
             divisor = max(1, totals[1] or totals[0])
             hook = partial(self._before_double_backward, accumulated)
-            double_backward.make_grads_differentiable(graph, reached, divisor, self._comm, hook)
+            second_order_gradients.make_grads_differentiable(
+                graph, reached, divisor, self._comm, hook
+            )
 
     def _before_double_backward(self, accumulated: bool) -> None:
         """Rendezvous before differentiating averaged gradients; reject accumulated ones.

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, queue_post_backward
-from hpctrain.custom_loop.grad_sync.reducer import Counts, GradientReducer
+from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig

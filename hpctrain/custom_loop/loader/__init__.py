@@ -3,7 +3,7 @@
 `base.py` counts epochs and batches for both kinds of loader:
 
 - `distributed.py` is the result of `hpctrain.share(loader)`. It splits every batch across the
-  ranks, and `rank_reader.py` loads this rank's part.
+  ranks, and `per_rank_loader.py` loads this rank's part.
 - `resumable.py` instruments a loader that the script passes to `track` and shards itself.
   `sampler_state.py` replays its sampler.
 """

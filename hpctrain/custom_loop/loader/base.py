@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from hpctrain.custom_loop.loader.fingerprint import LoaderFingerprint
-from hpctrain.custom_loop.loader.sampler_epochs import SamplerEpochTracker
-from hpctrain.custom_loop.resume.loop_source_analysis import LoaderLoopChecker
+from hpctrain.custom_loop.loader.set_epoch_tracking import SamplerEpochTracker
+from hpctrain.custom_loop.resume.non_resumable_loop_check import LoaderLoopChecker
 
 
 class TrackedLoader(ABC):

@@ -29,7 +29,7 @@ from torch.optim.swa_utils import update_bn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
 
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
-from hpctrain.custom_loop.loader import rank_reader
+from hpctrain.custom_loop.loader import per_rank_loader
 from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.custom_loop.loader.sampler_state import draw_in_seeded_blocks
@@ -98,14 +98,14 @@ class DistributedLoader(TrackedLoader):
         self._on_start, self._loss_weight = on_start, 1.0
         self._batches_per_step = comm.size if per_rank else 1
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
-        self._rank_sampler = rank_reader.RankBatchSampler()
-        self._overrides_iter = rank_reader.overrides_iteration(loader)
+        self._rank_sampler = per_rank_loader.RankBatchSampler()
+        self._overrides_iter = per_rank_loader.overrides_iteration(loader)
         if self._overrides_iter and self.length is None:
             raise UsageError(
                 f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = rank_reader.make_rank_loader(loader, self._rank_sampler, self._seed)
+        self._loader = per_rank_loader.make_rank_loader(loader, self._rank_sampler, self._seed)
         self._init_resume_checks(loader, comm.size)
 
     def __len__(self) -> int:
@@ -173,7 +173,7 @@ class DistributedLoader(TrackedLoader):
             requests = list(requests)  # broadcast now: the loader may fetch in another thread
         self._rank_sampler.batches = requests
         self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
-        for batch in rank_reader.iter_loader(self._loader):
+        for batch in per_rank_loader.iter_loader(self._loader):
             self._check_subclass_batches(bool(infos))
             num_local, num_global, last = infos.popleft()
             if is_tracked:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.rank_reader import overrides_iteration
+from hpctrain.custom_loop.loader.per_rank_loader import overrides_iteration
 from hpctrain.custom_loop.loader.sampler_state import SamplerAttributeState, SamplerPass
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.data.shared_rng import ACTIVE_RNG

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
-from hpctrain.custom_loop.tracked_model import TrackedModel, sample_parameters
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.model_registration import TrackedModel, sample_parameters
 from hpctrain.models.checksum import checksum_each
 from hpctrain.models.dtensor import local_shard
 from hpctrain.trainer import stop_request

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_start_folder
 from hpctrain.errors import UsageError
 from hpctrain.runs.lock.open_run import open_locked_run
-from hpctrain.runs.lock.select_folder import RUNS_DIR, find_resumable_run, has_checkpoint
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.transport.communicator import Communicator

@@ -13,21 +13,21 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.grad_sync.reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
+from hpctrain.custom_loop.model_registration import TrackedModel, unwrap_model
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.resume import ddp_state, state_adapters
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
 from hpctrain.custom_loop.resume.state_adapters import ModuleAdapter, StateDictAdapter
 from hpctrain.custom_loop.rng import LoopRngState
-from hpctrain.custom_loop.tracked_model import TrackedModel, unwrap_model
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.models import stateful_objects
 from hpctrain.models.dtensor import is_dtensor, reshard, shard_coordinates
 from hpctrain.models.memory_format import match_state_strides
 from hpctrain.models.module_state import UNSAVED_KEY, get_module_state
-from hpctrain.runs.checkpoint.replica_consistency import ConsistencySpec
+from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencySpec
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import State, strip_wrappers
 from hpctrain.transport.communicator import Communicator

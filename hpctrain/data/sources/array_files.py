@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.data.file_io import DataRoot, check_regular_file
-from hpctrain.data.sources.array_rows import ArrayPairDataset
+from hpctrain.data.sources.array_row_reader import ArrayPairDataset
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")

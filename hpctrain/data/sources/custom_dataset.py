@@ -11,12 +11,12 @@ from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
 from hpctrain.config_base import load_function
-from hpctrain.data import label_detection
+from hpctrain.data import label_type_detection
 from hpctrain.data.dict_dataset import DictPairDataset, FieldNames, infer_input_and_label
-from hpctrain.data.label_detection import get_targets, unwrap_subset
+from hpctrain.data.label_type_detection import get_targets, unwrap_subset
 from hpctrain.data.map_dataset import DatasetSamples, ItemReader, describe_item_structure
 from hpctrain.data.nested_batch import BatchData, NestedBatch
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
 from hpctrain.data.worker_processes import BatchReader, WorkerPool
@@ -132,7 +132,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         )
     question = ""
     if is_float and all_targets is not None and not config.collate:
-        question = label_detection.regression_target_hint(all_targets)
+        question = label_type_detection.regression_target_hint(all_targets)
     if n_outputs is None and task == "regression":
         n_outputs = targets[0].numel()
     if n_outputs is None and hasattr(dataset, "classes"):
@@ -141,7 +141,9 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         n_outputs = dataset.num_classes
     if n_outputs is None and task == "classification":
         labels = [all_targets] if all_targets is not None else _read_labels(dataset, reader)
-        if spans := [label_detection.label_range(part, config.ignore_index) for part in labels]:
+        if spans := [
+            label_type_detection.label_range(part, config.ignore_index) for part in labels
+        ]:
             lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
             question = f"the smallest label is {lowest}" if lowest > 0 else ""
     if n_outputs is None and task == "language":
@@ -167,7 +169,7 @@ def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
 
 
 def _to_class_tensor(config: ItemSource, targets: Tensor) -> Tensor | None:
-    classes = label_detection.to_class_indices(targets.double().numpy(), config.ignore_index)
+    classes = label_type_detection.to_class_indices(targets.double().numpy(), config.ignore_index)
     return None if classes is None else torch.from_numpy(classes)
 
 

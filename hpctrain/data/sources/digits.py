@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import LoadPlan, load_shared
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError

@@ -16,7 +16,7 @@ import torch
 
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.file_io import walk_following_links
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import run_on_first_rank
 from hpctrain.data.sources.base import apply_limit, check_image_config
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec

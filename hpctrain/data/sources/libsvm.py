@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import LoadPlan, available_memory_bytes, load_shared
 from hpctrain.data.sources.libsvm_parser import LibsvmFile, SparseRows, read_examples
 from hpctrain.data.spec import DataSets, Samples, Spec, Task

@@ -12,8 +12,8 @@ import numpy as np
 
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.file_io import FileStream
-from hpctrain.data.label_detection import regression_target_hint
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.label_type_detection import regression_target_hint
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import LoadPlan, load_shared
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_nfc

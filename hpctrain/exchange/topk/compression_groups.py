@@ -19,9 +19,9 @@ from hpctrain.compress.adam_second_moment import AdamScaling, AdamSecondMoment
 from hpctrain.compress.error_feedback import ErrorFeedback
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
 from hpctrain.exchange.buckets import Bucket
-from hpctrain.exchange.context import ExchangeContext
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
-from hpctrain.exchange.topk.exclusive_partition import ExclusivePartitionCollective
+from hpctrain.exchange.topk.disjoint_partition_topk import ExclusivePartitionCollective
 from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseAllgather, SparseCollective
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW

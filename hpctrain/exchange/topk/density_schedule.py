@@ -19,8 +19,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from hpctrain.exchange.constraints import WARMUP_STAGE_RATIO
-from hpctrain.exchange.topk.density_cost import Compressor, CostModel, find_best_k
+from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO
+from hpctrain.exchange.topk.density_cost_model import Compressor, CostModel, find_best_k
 
 
 @dataclass(frozen=True)

@@ -28,10 +28,10 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import DataError, UsageError, check_format
-from hpctrain.runs.bounded_read import read_bounded
 from hpctrain.runs.checkpoint.atomic_io import describe_error, fsync_folder, write_atomic
-from hpctrain.runs.discovery import suggest_runs
+from hpctrain.runs.find_runs import suggest_runs
 from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.runs.size_limited_read import read_bounded
 
 log = logging.getLogger(__name__)
 

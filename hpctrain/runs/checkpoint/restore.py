@@ -105,7 +105,7 @@ def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now:
 def _apply_local_state(state: State) -> State:
     """Replace rank 0's tensors and counters with this rank's differing ones, where it saved any.
 
-    `replica_consistency.py` describes how they are stored.
+    `rank_consistency_check.py` describes how they are stored.
     """
     local, counters = state.below(LOCAL).tensors, state.counters
     tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{LOCAL}.")}

@@ -27,7 +27,7 @@ from pathlib import Path
 from hpctrain.errors import UsageError, WriteError
 from hpctrain.runs.checkpoint.atomic_io import describe_error
 from hpctrain.runs.io_timeout import WARN_AFTER_S
-from hpctrain.runs.lock.owner import FILE_GONE_ERRNOS, UNKNOWN_OWNER, LockOwner
+from hpctrain.runs.lock.lock_owner import FILE_GONE_ERRNOS, UNKNOWN_OWNER, LockOwner
 from hpctrain.runs.run_folder import RunFolder
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from hpctrain.runs.file_formats import check_run_formats
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.lock import lease as leases
 from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, Lease, RunLockedError
-from hpctrain.runs.lock.select_folder import RUNS_DIR, FolderChoice, select_run_folder
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR, FolderChoice, select_run_folder
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error

@@ -17,12 +17,12 @@ from typing import Any, TypeVar
 from pydantic_core import from_json
 
 from hpctrain.errors import WriteError
-from hpctrain.runs.bounded_read import open_regular_file, read_lines
 from hpctrain.runs.checkpoint.atomic_io import describe_error, reopen_if_replaced, truncate_atomic
 from hpctrain.runs.lock.lease import LeaseLostError
 from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_inline
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 from hpctrain.runs.run_folder import make_write_error
+from hpctrain.runs.size_limited_read import open_regular_file, read_lines
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from hpctrain.runs.checkpoint.atomic_io import describe_error, get_errno
 from hpctrain.runs.checkpoint.checkpointer import SaveOutcome
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.metrics.async_writer import BackgroundWriter
-from hpctrain.runs.metrics.batch_plan import BatchPlanWriter
+from hpctrain.runs.metrics.batch_size_log import BatchPlanWriter
 from hpctrain.runs.metrics.metrics_file import LineKind, MetricsWriter
 from hpctrain.runs.metrics.run_totals import BYTE_FIELDS, TIME_FIELDS, read_totals
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
@@ -31,7 +31,7 @@ from hpctrain.runs.model_export import BEST_MODEL_FILE, write_model
 from hpctrain.runs.progress_display import ProgressDisplay, RunSummary
 from hpctrain.runs.run_folder import FinalState, RunFolder, relative_to_cwd
 from hpctrain.transport.communicator import BytesSource
-from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.control_allreduce import SumStats
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.runs.metrics.jsonl import Line, parse_line
 from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 
 if TYPE_CHECKING:
     from hpctrain.clock import TrainingProgress

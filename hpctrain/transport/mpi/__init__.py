@@ -23,7 +23,7 @@ from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_cache_dirs
 from hpctrain.transport.launcher_env import check_launch, launch_from_environment
 from hpctrain.transport.mpi.communicator import MpiCommunicator
-from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused
 from hpctrain.transport.node_heartbeat import NODE_TIMEOUT_S, NodeHeartbeat
 from hpctrain.transport.topology import Topology

@@ -22,13 +22,13 @@ from hpctrain.transport.communicator_base import (
     check_send_recv_buffers,
     time_communication,
 )
-from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_resource
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
-    from hpctrain.transport.mpi.mailbox import MpiMailbox
+    from hpctrain.transport.mpi.async_mailbox import MpiMailbox
     from hpctrain.transport.mpi.shared_window import MpiWindow
 
 _RELAY_TAG, _FIRST_USER_TAG = 0, 1
@@ -227,7 +227,7 @@ class MpiCommunicator(CommunicatorBase):
         return MpiWindow(self, self._comm, nbytes)
 
     def mailbox(self) -> MpiMailbox:
-        from hpctrain.transport.mpi.mailbox import MpiMailbox
+        from hpctrain.transport.mpi.async_mailbox import MpiMailbox
 
         return MpiMailbox(self, self._comm.Dup())
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain, count
 
-from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.load_library import MPI
 
 Key = tuple[int, int]
 """The world rank of a resource's first member, and a serial number of that rank."""

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator_base import CommunicatorBase, time_communication
-from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_resource
 from hpctrain.units import format_memory
 

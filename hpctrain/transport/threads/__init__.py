@@ -1,6 +1,6 @@
 """Simulate ranks as threads of one process, for tests, demos and dry runs without MPI.
 
-Only one rank runs at a time (see `scheduler.py`), so a run is deterministic and needs no locks. The
+Only one rank runs at a time (see `rank_thread_scheduler.py`), so a run is deterministic and needs no locks. The
 semantics are MPI's at their strictest: a send completes only once its receive is posted, all ranks
 of a communicator must call the same collectives in the same order (a mismatch raises an error that
 names the calls), and reductions add in rank order. Byte counts equal those of the MPI communicator.
@@ -22,7 +22,7 @@ from hpctrain.transport.half_allreduce import (
     describe_algorithm,
 )
 from hpctrain.transport.threads.communicator import ThreadCommunicator, ThreadGroup
-from hpctrain.transport.threads.scheduler import DeadlockError, RankError, RankScheduler
+from hpctrain.transport.threads.rank_thread_scheduler import DeadlockError, RankError, RankScheduler
 from hpctrain.transport.topology import Topology
 
 __all__ = ["DeadlockError", "RankError", "ThreadCommunicator", "ThreadReducer", "run_threads"]

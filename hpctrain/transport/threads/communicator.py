@@ -19,7 +19,7 @@ from hpctrain.transport.communicator_base import (
     check_send_recv_buffers,
     time_communication,
 )
-from hpctrain.transport.threads.scheduler import RankScheduler
+from hpctrain.transport.threads.rank_thread_scheduler import RankScheduler
 from hpctrain.transport.topology import Topology
 
 _RELAY_TAG = -1

@@ -17,7 +17,7 @@ from hpctrain.analysis.report.run_comparison import build_comparison_table, form
 from hpctrain.analysis.report.run_history import load_histories
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import UsageError
-from hpctrain.runs.discovery import unique_run_names
+from hpctrain.runs.find_runs import unique_run_names
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 
 RELEASED = Path(__file__).parents[2] / "released"

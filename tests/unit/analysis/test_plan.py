@@ -8,22 +8,27 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from hpctrain.analysis.plan import planner
+from hpctrain.analysis.plan import scaling_planner
 from hpctrain.analysis.plan.communication_trace import CallTrace, CommCall, RankGroups, TraceEvent
-from hpctrain.analysis.plan.cost_model import Link, NetworkModel, parse_link, read_doctor_report
 from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
-from hpctrain.analysis.plan.planner import (
+from hpctrain.analysis.plan.network_cost_model import (
+    Link,
+    NetworkModel,
+    parse_link,
+    read_doctor_report,
+)
+from hpctrain.analysis.plan.scaling_planner import (
     METHODS,
     Forecast,
     fastest_per_node_count,
     max_efficient_nodes,
 )
-from hpctrain.analysis.plan.simulate import TracedStep, simulate_steps
+from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_steps
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
 from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
-from hpctrain.trainer.step import BlockingStep
+from hpctrain.trainer.train_step import BlockingStep
 from hpctrain.transport.threads import run_threads
 
 OTHERS = {
@@ -56,18 +61,18 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
 
     run_step = BlockingStep.run
     monkeypatch.setattr(BlockingStep, "run", noting)
-    loaded = planner.make_trial_config(load_config(None, (METHODS | OTHERS)[name]), 64)
+    loaded = scaling_planner.make_trial_config(load_config(None, (METHODS | OTHERS)[name]), 64)
     run_threads(
-        4, lambda comm: planner.run_trial_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
+        4, lambda comm: scaling_planner.run_trial_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
         only_waits=True,
     )  # fmt: skip
     # From the first step that counts to the last one.
-    steps = len(counted[0]) - 1 - planner.WARMUP_STEPS
-    real = sum(sent[-1] - sent[planner.WARMUP_STEPS] for sent in counted.values()) / 2
+    steps = len(counted[0]) - 1 - scaling_planner.WARMUP_STEPS
+    real = sum(sent[-1] - sent[scaling_planner.WARMUP_STEPS] for sent in counted.values()) / 2
 
     trace = CallTrace()
     fake = FakeCommunicator.for_cluster(2, 2, trace)
-    traced, held_bytes, _ = planner.run_trial_steps(loaded, fake, trace)
+    traced, held_bytes, _ = scaling_planner.run_trial_steps(loaded, fake, trace)
     assert simulate_steps(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
         real, rel=0.02
     )
@@ -151,10 +156,10 @@ def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
 
     Noise requires (B_S + B) / (B_S + first) times the samples, however the length is given.
     """
-    monkeypatch.setattr(planner, "METHODS", {})
-    request = planner.PlanRequest([1], 1, [64, 256], noise)
+    monkeypatch.setattr(scaling_planner, "METHODS", {})
+    request = scaling_planner.PlanRequest([1], 1, [64, 256], noise)
     settings = ["model.kind=mlp", "model.widths=[8]", length]
-    result = planner.iter_forecasts(None, settings, request, NETWORK, print)
+    result = scaling_planner.iter_forecasts(None, settings, request, NETWORK, print)
     assert [forecast.run_s / forecast.step_s for forecast in result] == pytest.approx(steps)
 
 
@@ -168,12 +173,12 @@ def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_pa
 
     run_step = BlockingStep.run
     monkeypatch.setattr(BlockingStep, "run", noting)
-    monkeypatch.setattr(planner, "METHODS", {})
+    monkeypatch.setattr(scaling_planner, "METHODS", {})
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
     extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
     settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{extra}}}']
-    request = planner.PlanRequest([1], 1, [512])
-    assert len(list(planner.iter_forecasts(None, settings, request, NETWORK, print))) == 1
+    request = scaling_planner.PlanRequest([1], 1, [512])
+    assert len(list(scaling_planner.iter_forecasts(None, settings, request, NETWORK, print))) == 1
     assert set(sizes) == {512, 1438 % 512}
 
 

@@ -19,13 +19,13 @@ from hpctrain.batch import (
     NormTest,
     Seen,
 )
-from hpctrain.batch.controller import BatchController
+from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import State
-from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.control_allreduce import SumStats
 from hpctrain.transport.threads import run_threads
 from tests.batch_inputs import make_noise
 

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from hpctrain.batch import AdaBatch, BatchConfig, Cosine, DiveBatch, Fixed, Goodput, NormTest
 from hpctrain.errors import ConfigError
-from hpctrain.noise.estimate import GroupSums, NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from tests.batch_inputs import (
     N,
     make_inputs,

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hpctrain.batch.budget_schedule import BudgetSchedule
+from hpctrain.batch.budget_lr_schedule import BudgetSchedule
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.runs.node_hours import (
@@ -20,9 +20,9 @@ from hpctrain.runs.node_hours import (
     sum_node_seconds,
 )
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 

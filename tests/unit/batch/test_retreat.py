@@ -14,7 +14,7 @@ from hpctrain.batch.retreat import (
     RECOVERY_STEPS,
     GrowthRollback,
 )
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from tests.batch_inputs import make_inputs, make_noise, make_times
 
 

@@ -15,8 +15,8 @@ from hpctrain.batch.replay_policy import MAX_PLAN_BYTES, read_plan
 from hpctrain.cli import main
 from hpctrain.data import ArrayFiles, Libsvm, NamedColumns, Text
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.runs import bounded_read
-from hpctrain.runs.metrics import jsonl, reverse_reader
+from hpctrain.runs import size_limited_read
+from hpctrain.runs.metrics import jsonl, reverse_line_reader
 
 RELEASED = Path(__file__).resolve().parents[2] / "released" / "topk"
 
@@ -50,9 +50,9 @@ def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, mon
     assert message in refusal(monkeypatch, command, run)
 
 
-@pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_reader.read_reversed])
+@pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_line_reader.read_reversed])
 def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_read, "MAX_JSON_BYTES", 1024)
+    monkeypatch.setattr(size_limited_read, "MAX_JSON_BYTES", 1024)
     replace(tmp_path / "metrics.jsonl", 1 << 20)
     with pytest.raises(DataError, match="a line is longer than 1 KiB"):
         list(read(tmp_path / "metrics.jsonl"))

@@ -11,8 +11,8 @@ from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
 from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange import Topk
-from hpctrain.exchange.context import ExchangeContext
-from hpctrain.exchange.topk.exchange import UpdateTarget
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk.topk_exchange import UpdateTarget
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.transport.threads import run_threads

@@ -6,7 +6,7 @@ import torch
 
 from hpctrain.compress import int4, int4_numba
 from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES
 
 
 def read_back(x):

@@ -18,8 +18,8 @@ from hpctrain.compress.int4 import Int4Codec
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 if sys.version_info >= (3, 11):

@@ -31,7 +31,7 @@ from trained import trained
 
 import hpctrain
 from hpctrain.analysis.experiment_trackers import ExperimentTracker, publish_run
-from hpctrain.analysis.plan.cost_model import parse_link, read_doctor_report
+from hpctrain.analysis.plan.network_cost_model import parse_link, read_doctor_report
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.batch.replay_policy import read_plan
@@ -44,13 +44,13 @@ from hpctrain.launch import container_image, job_monitor, job_spec
 from hpctrain.launch.site_profile import load_site
 from hpctrain.launch.sweep_grid import expand_grid
 from hpctrain.models.warm_start import load_initial_weights
-from hpctrain.runs import environment, legacy_config, status_text
+from hpctrain.runs import environment_info, legacy_config, status_text
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_formats
-from hpctrain.runs.lock.owner import LockOwner
+from hpctrain.runs.lock.lock_owner import LockOwner
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.transport import hierarchy, numa
+from hpctrain.transport import network_hierarchy, numa
 from hpctrain.units import parse_duration_option, parse_seconds
 
 MORE = int(os.environ.get("HPCTRAIN_MISTAKES", "1"))
@@ -316,7 +316,7 @@ def read_run_folder(run: Path) -> None:
         lambda run: publish_run(run, "mlflow", NullListener()),
         lambda run: load_config(run / "config.toml"),
         lambda run: read_plan(run / "batch_plan.jsonl"),
-        lambda run: environment.read_data_entry(run / "env.json"),
+        lambda run: environment_info.read_data_entry(run / "env.json"),
         lambda run: legacy_config.drop_old_defaults(run / "config.toml", "", {"exchange": {}}),
         lambda run: LockOwner.from_file(run / "claims/00000001/owner.json"),
     ):
@@ -411,8 +411,10 @@ OPTIONS: dict[str, tuple[str, Callable[[str], object]]] = {
     "--link": ("25gbit,2us", parse_link),
     "groups": ("nodes:2", lambda text: SOME.group_ranks(text)),
 }
-SOME = hierarchy.Hierarchy(
-    hierarchy.Topology.from_labels("aabb"), hierarchy.SwitchPaths(None, "none"), (0, 0, None, 1)
+SOME = network_hierarchy.Hierarchy(
+    network_hierarchy.Topology.from_labels("aabb"),
+    network_hierarchy.SwitchPaths(None, "none"),
+    (0, 0, None, 1),
 )
 
 
@@ -484,9 +486,9 @@ def test_scheduler_output(tmp_path, monkeypatch):
 
     def switches(text: str) -> None:
         result = {**address, "SLURM_TOPOLOGY_ADDR": text, "SLURMD_NODENAME": "a"}
-        hierarchy.find_switches(
-            [hierarchy.SlurmTopologyAddress.from_env("a", result)],
-            hierarchy.Topology.from_labels("a"),
+        network_hierarchy.find_switches(
+            [network_hierarchy.SlurmTopologyAddress.from_env("a", result)],
+            network_hierarchy.Topology.from_labels("a"),
         )
 
     as_text: list[tuple[str, Callable[[str], object]]] = [

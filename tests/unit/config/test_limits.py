@@ -14,7 +14,7 @@ import pytest
 from data_files import load as load_data
 
 from hpctrain.batch.replay_policy import MAX_PLAN_BYTES
-from hpctrain.cli import options as cli_options
+from hpctrain.cli import shared_options as cli_options
 from hpctrain.config import size_limits
 from hpctrain.config.loader import load_config, load_config_from_dict, parse_overrides
 from hpctrain.config.toml_read import parse_toml
@@ -32,8 +32,8 @@ from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.launch import job_spec, submit_options, sweep_grid
 from hpctrain.launch.pip_requirements import MAX_REQUIREMENTS_BYTES
 from hpctrain.launch.site_profile import load_site
-from hpctrain.runs import bounded_read
-from hpctrain.runs.metrics import name_checks
+from hpctrain.runs import size_limited_read
+from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.units import format_memory, parse_seconds
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "limits.md"
@@ -65,10 +65,10 @@ LIMITS = {
     "ranks that `plan`": cli_options.MAX_PLANNED_RANKS,
     "seconds of `--every`": cli_options.MAX_INTERVAL_S,
     "size of the file of `--req": format_memory(MAX_REQUIREMENTS_BYTES),
-    "metric names": name_checks.MAX_NAMES,
-    "characters of a metric": name_checks.MAX_NAME_LENGTH,
-    "size of a JSON file": format_memory(bounded_read.MAX_JSON_BYTES),
-    "length of a line in `metrics": format_memory(bounded_read.MAX_JSON_BYTES),
+    "metric names": metric_name_checks.MAX_NAMES,
+    "characters of a metric": metric_name_checks.MAX_NAME_LENGTH,
+    "size of a JSON file": format_memory(size_limited_read.MAX_JSON_BYTES),
+    "length of a line in `metrics": format_memory(size_limited_read.MAX_JSON_BYTES),
 }
 """The beginning of each row of the page, and its limit."""
 GOOD = 'data.kind = "synthetic"\nmodel.kind = "mlp"\nlr.base = 0.1\ntrain.steps = 2\n'
@@ -108,8 +108,8 @@ def test_a_pipe_is_read_up_to_the_limit():
             return read(Path(f"/dev/fd/{reader}"))
 
     assert read_pipe(load_config).run.train.steps == 2
-    with pytest.raises(bounded_read.RejectedFileError, match="larger than 10 B"):
-        read_pipe(lambda path: bounded_read.read_bounded(path, 10, pipe=True))
+    with pytest.raises(size_limited_read.RejectedFileError, match="larger than 10 B"):
+        read_pipe(lambda path: size_limited_read.read_bounded(path, 10, pipe=True))
 
 
 def test_a_chain_of_base_files(tmp_path):

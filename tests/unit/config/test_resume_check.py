@@ -17,8 +17,8 @@ from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress=none"]

@@ -11,8 +11,8 @@ import pytest
 from hpctrain.config.loader import load_config, validate_config
 from hpctrain.config.topology_warnings import layout_warnings
 from hpctrain.errors import ConfigError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.custom_loop.resume.carried_state_check import warn_on_carried_tensors
+from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_carried_tensors
 from hpctrain.errors import warn_user
 
 

@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from hpctrain.custom_loop.grad_sync.loss_checks import loss_reduction_warning
+from hpctrain.custom_loop.grad_sync.loss_reduction_checks import loss_reduction_warning
 
 N = 6
 

@@ -25,8 +25,8 @@ from hpctrain.runs.checkpoint.snapshot import SnapshotMemory
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.fake_gpu import GPU, one_gpu
 from tests.resuming import Script, assert_exact, mlp, run

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.custom_loop import env_vars
-from hpctrain.custom_loop.handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_script_context
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.model_export import export_model

@@ -14,9 +14,9 @@ from recorded import losses
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.startup_banner import describe_task
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 N = 30

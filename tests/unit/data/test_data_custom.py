@@ -184,7 +184,7 @@ def test_what_random_split_returns_is_a_pair():
 
 
 def test_label_maps_are_scanned_in_chunks(monkeypatch):
-    monkeypatch.setattr("hpctrain.data.label_detection._CHUNK_ELEMENTS", 8)
+    monkeypatch.setattr("hpctrain.data.label_type_detection._CHUNK_ELEMENTS", 8)
     assert load(config("film", ignore_index=3)).spec.n_outputs == 3
 
 

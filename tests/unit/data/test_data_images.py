@@ -14,15 +14,15 @@ from PIL import Image
 from recorded import losses
 from safetensors.torch import load_file
 
-from hpctrain.analysis.evaluation import evaluate_checkpoint
+from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ImageFolder
 from hpctrain.data.sources import image_folder
 from hpctrain.errors import DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.startup_banner import describe_task
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 

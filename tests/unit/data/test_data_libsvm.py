@@ -17,9 +17,9 @@ from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
 from hpctrain.runs.metrics.jsonl import read_jsonl
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"

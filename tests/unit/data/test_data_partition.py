@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import Digits, Synthetic
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.partition import (
+from hpctrain.data.non_iid_partition import (
     partition_by_label,
     partition_dataset,
     partition_dirichlet,
     train_test_split,
 )
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 

@@ -18,8 +18,8 @@ from hpctrain.config.resume_check import with_original_classes
 from hpctrain.config.toml_write import tree_to_toml
 from hpctrain.data import NamedColumns
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]

@@ -18,14 +18,14 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, TensorDataset
 
-from hpctrain.analysis.evaluation import evaluate_checkpoint
+from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.data.partition import train_test_split
+from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.runs import status_text
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 N, WORDS = 24, 11

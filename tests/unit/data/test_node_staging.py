@@ -15,8 +15,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
 from hpctrain.data.node_staging import stage_data
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from hpctrain.data.partition import partition_dirichlet
+from hpctrain.data.non_iid_partition import partition_dirichlet
 from hpctrain.data.sampler import (
     GlobalBatchSampler,
     RankIndices,

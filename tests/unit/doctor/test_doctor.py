@@ -13,7 +13,15 @@ from rich.console import Console
 
 from hpctrain import __version__
 from hpctrain.doctor import clock_skew, gpu_speed, job_allocation, network_bandwidth, storage_checks
-from hpctrain.doctor.facts import (
+from hpctrain.doctor.check_registry import run_checks
+from hpctrain.doctor.check_result import Finding, max_severity
+from hpctrain.doctor.filesystem_type import find_filesystem_type
+from hpctrain.doctor.gpu_speed import GpuSpeed
+from hpctrain.doctor.import_check import parse_probe_output
+from hpctrain.doctor.network_bandwidth import BandwidthSample
+from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.software_checks import detect_mpi_family
+from hpctrain.doctor.system_info import (
     ContainerInfo,
     Facts,
     FilesystemInfo,
@@ -22,14 +30,6 @@ from hpctrain.doctor.facts import (
     JobAllocation,
     MpiInfo,
 )
-from hpctrain.doctor.filesystem_type import find_filesystem_type
-from hpctrain.doctor.finding import Finding, max_severity
-from hpctrain.doctor.gpu_speed import GpuSpeed
-from hpctrain.doctor.import_probe import parse_probe_output
-from hpctrain.doctor.network_bandwidth import BandwidthSample
-from hpctrain.doctor.report import DoctorReport
-from hpctrain.doctor.run_checks import run_checks
-from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.transport.topology import Topology, format_ranges, format_ranks
 
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI someone"

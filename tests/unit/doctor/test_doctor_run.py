@@ -12,7 +12,7 @@ import pytest
 from conftest import outside_any_launch
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.doctor import clock_skew, collect_facts, network_bandwidth, storage_checks
+from hpctrain.doctor import clock_skew, collect_system_info, network_bandwidth, storage_checks
 from hpctrain.doctor.report import DoctorReport
 from hpctrain.doctor.run_doctor import diagnose_all_ranks, diagnose_single_process, print_on_rank0
 from hpctrain.doctor.topology_command import gather_topology
@@ -76,9 +76,9 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError("no such device")
 
-    monkeypatch.setattr(collect_facts, "_list_fabric_devices", fail)
+    monkeypatch.setattr(collect_system_info, "_list_fabric_devices", fail)
     launch = launch_from_environment({})
-    result = collect_facts.collect_facts(
+    result = collect_system_info.collect_facts(
         launch, {"OMP_NUM_THREADS": "4,2"}, without_mpi=False, first_on_node=False
     )
     assert result.unknown == {"fabric": "OSError: no such device"}

@@ -12,7 +12,12 @@ from rich.console import Console
 from hpctrain.doctor.topology_checks import build_topology_tree, topology_notes
 from hpctrain.doctor.topology_command import TopologyReport
 from hpctrain.errors import UsageError
-from hpctrain.transport.hierarchy import Hierarchy, SlurmTopologyAddress, SwitchPaths, find_switches
+from hpctrain.transport.network_hierarchy import (
+    Hierarchy,
+    SlurmTopologyAddress,
+    SwitchPaths,
+    find_switches,
+)
 from hpctrain.transport.topology import Topology
 
 TREE = "switch.switch.node"

@@ -11,7 +11,7 @@ from torch import nn
 from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Delayed
-from hpctrain.exchange.delayed import DelayedExchange
+from hpctrain.exchange.delayed_allreduce import DelayedExchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 from tests.fake_gpu import one_gpu

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from hpctrain.exchange import Dense
-from hpctrain.exchange.dense import DenseExchange, make_dense_buckets
+from hpctrain.exchange.dense_allreduce import DenseExchange, make_dense_buckets
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.threads import ThreadReducer, run_threads
 

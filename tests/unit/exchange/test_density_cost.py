@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from hpctrain.exchange import Topk
 from hpctrain.exchange.config import Tuned
-from hpctrain.exchange.topk.density_cost import (
+from hpctrain.exchange.topk.density_cost_model import (
     BitCost,
     PacketCost,
     TimeCost,

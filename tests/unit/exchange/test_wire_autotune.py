@@ -12,8 +12,8 @@ from hpctrain.errors import ConfigError
 from hpctrain.exchange import Auto
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.optimiser import AdamW
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP
 

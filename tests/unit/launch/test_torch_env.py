@@ -14,8 +14,8 @@ import pytest
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError, WriteError
-from hpctrain.launch import torch_env
-from hpctrain.launch.torch_env import RankInfo, assign_rank_env
+from hpctrain.launch import torch_distributed_env
+from hpctrain.launch.torch_distributed_env import RankInfo, assign_rank_env
 from hpctrain.transport.launcher_env import RUN_ID, LaunchInfo, detect_torch_launcher
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -26,14 +26,17 @@ NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     """Starts some of the ranks, each as a thread; what it gets."""
-    monkeypatch.setattr(torch_env, "detect_gpu_flag", lambda: None)
+    monkeypatch.setattr(torch_distributed_env, "detect_gpu_flag", lambda: None)
 
     with ThreadPoolExecutor(4) as pool:
 
         def rank(number: int, size: int = 3, job: str = "job.1") -> Future[dict[str, str]]:
             launch = LaunchInfo("openmpi", number, size, None, False, launch_id=job)
             return pool.submit(
-                torch_env.rendezvous_torchrun_env, launch, tmp_path / "runs", host=NODES[number]
+                torch_distributed_env.rendezvous_torchrun_env,
+                launch,
+                tmp_path / "runs",
+                host=NODES[number],
             )
 
         yield rank
@@ -72,7 +75,7 @@ def test_two_starts_at_a_time_do_not_mix(start):
 
 def test_stale_rendezvous_file_does_not_block(start, tmp_path):
     (tmp_path / "runs").mkdir()
-    left = tmp_path / "runs" / torch_env._rendezvous_file_name("job.1")
+    left = tmp_path / "runs" / torch_distributed_env._rendezvous_file_name("job.1")
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         place = {
@@ -89,8 +92,8 @@ def test_stale_rendezvous_file_does_not_block(start, tmp_path):
 
 
 def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
-    monkeypatch.setattr(torch_env, "WARN_AFTER_S", 0.0)
-    monkeypatch.setattr(torch_env, "_STARTUP_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(torch_distributed_env, "WARN_AFTER_S", 0.0)
+    monkeypatch.setattr(torch_distributed_env, "_STARTUP_TIMEOUT_S", 1.5)
     first, last = start(0), start(2)
     with pytest.raises(BackendError, match="1 of 3 ranks to start, among them rank 1"):
         first.result(timeout=30)
@@ -105,13 +108,15 @@ def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, ca
         ("_STARTUP_TIMEOUT_S", 0.1),
         ("_UNREACHABLE_TIMEOUT_S", 0.1),
     ):
-        monkeypatch.setattr(torch_env, name, limit_s)
+        monkeypatch.setattr(torch_distributed_env, name, limit_s)
     with pytest.raises(BackendError, match="it has not started"):
         start(1).result(timeout=30)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         place = {"host": NODES[0], "hosts": [NODES[0]], "port": deaf.getsockname()[1], "token": ""}
-        (tmp_path / "runs" / torch_env._rendezvous_file_name("job.1")).write_text(json.dumps(place))
+        (tmp_path / "runs" / torch_distributed_env._rendezvous_file_name("job.1")).write_text(
+            json.dumps(place)
+        )
         with pytest.raises(BackendError, match=r"127.0.0.2:\d+ does not answer .*refused"):
             start(2).result(timeout=30)
     assert "[rank 2 127.0.0.3] still looking for rank 0" in caplog.text
@@ -124,7 +129,7 @@ def test_unresolvable_node_is_reached_by_its_address():
             "hosts": ["127.0.0.4", "127.0.0.1"],
             "port": server.getsockname()[1],
         }
-        result = torch_env._connect_to_rank_0(place, RankInfo(1, "node"))
+        result = torch_distributed_env._connect_to_rank_0(place, RankInfo(1, "node"))
         assert isinstance(result, socket.socket)
         result.close()
 
@@ -137,7 +142,7 @@ def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
 
 def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
     with pytest.raises(BackendError, match="does not say how many ranks"):
-        torch_env.rendezvous_torchrun_env(
+        torch_distributed_env.rendezvous_torchrun_env(
             LaunchInfo("pmix", 0, None, None, False, "a PMIx launcher"), Path()
         )
 

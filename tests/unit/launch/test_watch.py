@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from hpctrain.analysis.experiment_trackers import iter_new_metrics
 from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_history
-from hpctrain.cli import main, output
+from hpctrain.cli import console_output, main
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import DataError, HpctrainError, UsageError
 from hpctrain.launch import job_monitor
@@ -316,7 +316,7 @@ def test_run_files_cannot_inject_terminal_escape_sequences(run, capsys, monkeypa
 
 
 def test_commands_print_by_the_one_function_that_shows_control_characters():
-    files = Path(output.__file__).parent.glob("*.py")
+    files = Path(console_output.__file__).parent.glob("*.py")
     result = {path.name: re.findall(r"^\s*print\((.*)", path.read_text(), re.M) for path in files}
-    allowed = {"output.py": 1, "watch.py": 1}  # the latter clears the screen
+    allowed = {"console_output.py": 1, "watch_run.py": 1}  # the latter clears the screen
     assert {name: len(lines) for name, lines in result.items() if lines} == allowed

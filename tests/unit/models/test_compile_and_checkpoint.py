@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
-from hpctrain.models.compile_and_checkpoint import (
+from hpctrain.models.compile_and_recompute import (
     checkpoint_activations,
     compile_layers,
     force_eager,

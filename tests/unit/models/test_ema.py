@@ -11,8 +11,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models.ema import EmaWeights
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 

@@ -15,7 +15,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Gpt, Resnet20
 from hpctrain.models import flat as flat_model
-from hpctrain.models.compile_and_checkpoint import compile_layers
+from hpctrain.models.compile_and_recompute import compile_layers
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.transport.threads import RankError, run_threads

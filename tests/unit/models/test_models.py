@@ -10,7 +10,7 @@ from torch import nn
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import ModelConfig
-from hpctrain.models.compile_and_checkpoint import checkpoint_activations, iter_layers
+from hpctrain.models.compile_and_recompute import checkpoint_activations, iter_layers
 from tests.fake_gpu import one_gpu
 
 MODELS = TypeAdapter(ModelConfig)

@@ -22,8 +22,8 @@ from hpctrain.data.sources import tokenizer
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models import CustomModel
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 transformers = pytest.importorskip("transformers")

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.noise.diversity import (
+from hpctrain.noise.gradient_diversity import (
     GradientDiversity,
     GradientMoments,
     diversity_from_matrix,

@@ -7,8 +7,8 @@ import math
 import pytest
 import torch
 
-from hpctrain.noise.diversity import diversity_from_matrix
 from hpctrain.noise.epoch_diversity import EpochDiversity
+from hpctrain.noise.gradient_diversity import diversity_from_matrix
 
 
 class NoisyLogistic:

@@ -13,17 +13,17 @@ from torch import nn
 from hpctrain.data.loader import Batch, MicroBatches
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.estimate import GroupSums
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientSketch
-from hpctrain.noise.measurement import (
+from hpctrain.noise.noise_monitor import (
     SKEW_INTERVAL,
     SPLIT_INTERVAL,
     MeasurementThrottle,
     NoiseMonitor,
 )
+from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import SumStats
+from hpctrain.transport.control_allreduce import SumStats
 from hpctrain.transport.threads import run_threads
 
 INPUTS_ND = torch.randn(30, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))

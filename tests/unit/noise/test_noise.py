@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from hpctrain.noise.confidence_interval import N_BLOCKS, split_into_blocks, windowed_ratio_intervals
 from hpctrain.noise.data_skew import estimate_data_skew, within_rank_variance
-from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.formatting import (
+from hpctrain.noise.noise_formatting import (
     format_compact,
     format_noise_estimate,
     format_sample_efficiency,
     sample_efficiency,
 )
+from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.noise.running_average import (
     MAX_WINDOW,
     MIN_MEASURED_STEPS,

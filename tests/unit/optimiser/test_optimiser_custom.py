@@ -14,8 +14,8 @@ from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
 from hpctrain.optimiser.muon import MuonOptimiser, _newton_schulz, add_orthogonalized
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 

@@ -143,11 +143,11 @@ def test_imports_go_down():
     ("file", "target"),
     [
         ("errors.py", "hpctrain.cli"),
-        ("data/sources/idx.py", "hpctrain.models.cnn"),
-        ("exchange/dense.py", "hpctrain.transport.mpi"),
-        ("exchange/dense.py", "hpctrain.transport.mpi.communicator"),
-        ("exchange/dense.py", "hpctrain.sync"),
-        ("exchange/dense.py", ".buckets"),
+        ("data/sources/mnist_idx.py", "hpctrain.models.cnn"),
+        ("exchange/dense_allreduce.py", "hpctrain.transport.mpi"),
+        ("exchange/dense_allreduce.py", "hpctrain.transport.mpi.communicator"),
+        ("exchange/dense_allreduce.py", "hpctrain.sync"),
+        ("exchange/dense_allreduce.py", ".buckets"),
         ("runs/metrics/metrics_file.py", "hpctrain"),
         ("runs/metrics/metrics_file.py", "hpctrain.attic"),
     ],
@@ -224,7 +224,7 @@ def test_no_layer_of_leftovers():
     assert not [file for file in FILES if words & {file.stem, file.parent.name}]
 
 
-@pytest.mark.parametrize("name", ["trainer.py", "step.py", "evaluator.py"])
+@pytest.mark.parametrize("name", ["trainer.py", "train_step.py", "evaluator.py"])
 def test_the_loop_does_not_know_methods_by_name(name):
     """Rule 1: methods are chosen where the run is built, never inside the loop."""
     for node in ast.walk(ast.parse((PACKAGE / "trainer" / name).read_text())):
@@ -258,11 +258,11 @@ def test_implementations_import_their_config_only_for_types():
 
 def test_module_names_in_strings_exist():
     """A stale name in a comparison with `sys.modules` or a frame's module would fail silently."""
-    from hpctrain.verify import rank_main
+    from hpctrain.verify import rank_entrypoint
 
     source = "".join(file.read_text() for file in FILES if file != PACKAGE / "__init__.py")
     names = set(re.findall(r'"(hpctrain(?:\.[a-z_0-9]+){2,})\.?"', source))
-    names |= {f"hpctrain.exchange.{name}" for name in rank_main._LOSSY_MODULES}
+    names |= {f"hpctrain.exchange.{name}" for name in rank_entrypoint._LOSSY_MODULES}
     assert len(names) > 8
     assert not [name for name in names if not is_module(name)]
 

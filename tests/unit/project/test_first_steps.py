@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hpctrain.config.loader import load_config
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 PAGE = Path(__file__).parents[3] / "docs/first-steps.md"

@@ -10,7 +10,7 @@ import pytest
 
 from hpctrain.batch import Seen
 from hpctrain.config.loader import load_config
-from hpctrain.noise.estimate import NoiseEstimate
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 REST = """

@@ -25,7 +25,7 @@ def test_the_module_keeps_its_own_spec(old, new):
 
 def test_the_files_of_a_moved_package_can_be_read():
     importlib.import_module("hpctrain.stats")
-    assert (importlib.resources.files("hpctrain.noise") / "estimate.py").is_file()
+    assert (importlib.resources.files("hpctrain.noise") / "noise_scale_estimate.py").is_file()
 
 
 def test_a_moved_module_can_be_reloaded():

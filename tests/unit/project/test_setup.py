@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import setup
 
-from hpctrain.cli.horovod import horovod
+from hpctrain.cli.install_horovod import horovod
 from hpctrain.launch.install import command_runner as steps
 from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
 from hpctrain.launch.install.command_runner import SetupError

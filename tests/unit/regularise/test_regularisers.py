@@ -15,14 +15,14 @@ from torch import Tensor, nn
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.exchange.topk import exchange
+from hpctrain.exchange.topk import topk_exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regulariser, RegulariserChain
 from hpctrain.regularise.sharpness_aware import SamPerturbation
 from hpctrain.regularise.spectral_penalty import power_iteration_step
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
@@ -334,7 +334,7 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
         "regulariser": [{"kind": "sam", "rho": 10.0}],
     }
     train(tree, 1, tmp_path / "unthreaded")
-    monkeypatch.setattr(exchange, "MIN_THREADED_PARAMS", 0)
+    monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
     monkeypatch.setattr(ThreadCommunicator, "any_thread", True)
     restore = SamPerturbation.restore
     monkeypatch.setattr(SamPerturbation, "restore", lambda sam: (time.sleep(0.01), restore(sam)))

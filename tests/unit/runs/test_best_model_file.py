@@ -15,8 +15,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import WriteError
 from hpctrain.runs.metrics import run_logger
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.runs.discovery import METRICS_FILE, find_run_folders, resolve_runs
+from hpctrain.runs.find_runs import METRICS_FILE, find_run_folders, resolve_runs
 
 NOBODY = 65534
 

@@ -17,7 +17,7 @@ from hpctrain.errors import WriteError
 from hpctrain.runs import io_timeout
 from hpctrain.runs.checkpoint.background_tasks import BackgroundTasks
 from hpctrain.runs.metrics.async_writer import BackgroundWriter
-from hpctrain.trainer.builder import load_data
+from hpctrain.trainer.trainer_builder import load_data
 from hpctrain.transport import node_heartbeat
 from hpctrain.transport.node_heartbeat import NodeHeartbeat
 from hpctrain.transport.threads import run_threads
@@ -27,11 +27,11 @@ WATCHED = {
     "exchange/topk/bucket_pipeline.py",  # sums between ranks: trainer's watchdog looks after them
     "transport/horovod_reducer.py",
     "transport/mpi_reducer.py",
-    "transport/threads/scheduler.py",  # a tool of tests, which have a limit each
+    "transport/threads/rank_thread_scheduler.py",  # a tool of tests, which have a limit each
     "transport/watchdog.py",  # its own thread, which sleeps for a heartbeat at most
     "data/worker_processes.py",  # in the worker: it lives as long as its rank
     "launch/sweep.py",  # a whole training
-    "cli/watch.py",  # as long as a person looks on
+    "cli/watch_run.py",  # as long as a person looks on
     "analysis/experiment_trackers.py",  # likewise
 }
 """Files whose waits have their end elsewhere."""

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.lock import lease, owner
+from hpctrain.runs.lock import lease, lock_owner
 from hpctrain.runs.lock.lease import (
     LEASES_DIR,
     LeaseLostError,
@@ -25,7 +25,7 @@ from hpctrain.runs.lock.lease import (
     acquire_lease,
     latest_lease_number,
 )
-from hpctrain.runs.lock.owner import LockOwner
+from hpctrain.runs.lock.lock_owner import LockOwner
 
 QUICK = LeaseTiming(heartbeat_s=0.1, valid_s=0.05, expiry_s=1.0, wait_s=0.5, poll_s=0.02)
 CONTENDER = """
@@ -60,7 +60,7 @@ def other_host(monkeypatch):
     """From here on this process is on another host."""
 
     def move(host: str = "node2") -> None:
-        monkeypatch.setattr(owner.socket, "gethostname", lambda: host)
+        monkeypatch.setattr(lock_owner.socket, "gethostname", lambda: host)
 
     return move
 

@@ -13,7 +13,7 @@ from hpctrain.analysis.report.export_rows import rows_to_csv
 from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_history
 from hpctrain.runs import run_listing, status_text
-from hpctrain.runs.metrics import name_checks
+from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.status import read_status
 from hpctrain.transport.threads import run_threads
@@ -73,7 +73,7 @@ def test_names_forge_no_lines(tmp_path):
 
 
 def test_names_beyond_the_limits_are_refused_once_and_training_continues(tmp_path, monkeypatch):
-    monkeypatch.setattr(name_checks, "MAX_NAMES", 3)
+    monkeypatch.setattr(metric_name_checks, "MAX_NAMES", 3)
     longest = "a" * 500
     record(tmp_path, [{longest: 1, "b": 2}, {longest + "a": 3, "c": 4, "d": 5, "e": 6, "f": 7}])
     assert (read_status(tmp_path).state, lines(tmp_path)[-1]["step"]) == ("complete", 30)

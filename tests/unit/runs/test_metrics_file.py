@@ -16,7 +16,7 @@ import pytest
 
 import hpctrain
 from hpctrain.errors import BackendError, WriteError
-from hpctrain.runs import environment, log_files
+from hpctrain.runs import environment_info, log_files
 from hpctrain.runs.config import RecordConfig
 from hpctrain.runs.metrics import jsonl
 from hpctrain.runs.metrics.jsonl import encode_line, read_jsonl
@@ -220,7 +220,7 @@ def test_environment_of_a_run(tmp_path, monkeypatch):
     monkeypatch.setenv("SECRET_TOKEN", "hunter2")
     topology = Topology.from_labels(["a", "a", "b"])
     monkeypatch.chdir(tmp_path)
-    facts = environment.collect_info(topology, {"mpi": "Open MPI 5.0"})
+    facts = environment_info.collect_info(topology, {"mpi": "Open MPI 5.0"})
     text = json.dumps(facts)
     assert "hunter2" not in text
     assert facts["versions"]["torch"]
@@ -241,11 +241,11 @@ def test_git_state(tmp_path):
     (tmp_path / "file").write_text("1")
     git("add", "file")
     git("commit", "-m", "one")
-    clean = environment.get_git_state(tmp_path)
+    clean = environment_info.get_git_state(tmp_path)
     assert len(clean["commit"]) == 40
     assert clean["dirty"] is False
     (tmp_path / "file").write_text("2")
-    assert environment.get_git_state(tmp_path)["dirty"] is True
+    assert environment_info.get_git_state(tmp_path)["dirty"] is True
 
 
 def test_logs_append_and_warnings_of_rank_0_reach_stderr(tmp_path, capsys):

@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from hpctrain.cli.output import print_safe
+from hpctrain.cli.console_output import print_safe
 from hpctrain.config.toml_read import parse_toml
 from hpctrain.runs.run_names import RUN_NAME_RE, make_run_name
 

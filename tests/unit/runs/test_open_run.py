@@ -15,7 +15,7 @@ from hpctrain.runs.lock.lease import LeaseLostError, RunLockedError, acquire_lea
 from hpctrain.runs.lock.open_run import LockedRun, open_locked_run
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.threads.scheduler import RankError
+from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.unit.runs.test_run_folder import make_run
 
 Made = TypeVar("Made")

@@ -14,8 +14,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from hpctrain.runs import console, progress_display
-from hpctrain.runs.console import Terminal, choose_display, find_terminal, make_console
+from hpctrain.runs import progress_display, terminal_output
 from hpctrain.runs.progress_display import (
     ProgressDisplay,
     RunSummary,
@@ -23,6 +22,7 @@ from hpctrain.runs.progress_display import (
     format_event,
     format_step,
 )
+from hpctrain.runs.terminal_output import Terminal, choose_display, find_terminal, make_console
 
 TERMINAL = Terminal("/dev/pts/3", 100, 40)
 LINE = {
@@ -96,8 +96,8 @@ def test_a_real_terminal_is_found_with_its_size(tmp_path):
     import termios
 
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 33, 77, 0, 0))
-    code = "from hpctrain.runs.console import find_terminal; print(find_terminal(False))"
-    root = Path(console.__file__).parents[2]
+    code = "from hpctrain.runs.terminal_output import find_terminal; print(find_terminal(False))"
+    root = Path(terminal_output.__file__).parents[2]
     subprocess.run(
         [sys.executable, "-c", code], stdout=theirs, stderr=theirs, check=True,
         env=os.environ | {"PYTHONPATH": str(root)},
@@ -124,7 +124,7 @@ def test_a_real_terminal_is_found_with_its_size(tmp_path):
     ],
 )
 def test_utf8_locale_detection(variables, utf8):
-    assert console.is_utf8_locale(variables) == utf8
+    assert terminal_output.is_utf8_locale(variables) == utf8
 
 
 class Stream(io.TextIOWrapper):

@@ -6,8 +6,8 @@ import io
 
 import pytest
 
-from hpctrain.runs.metrics import reverse_reader
-from hpctrain.runs.metrics.reverse_reader import read_reversed
+from hpctrain.runs.metrics import reverse_line_reader
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 3, 7, 1000])
@@ -15,7 +15,7 @@ from hpctrain.runs.metrics.reverse_reader import read_reversed
     b"", b"\n", b"a", b"a\n", b"a\nbb", b"\n\n", b"\na\r\n\nccc\n", b"long" * 10 + b"\nb\n",
 ])  # fmt: skip
 def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, block_bytes, content):
-    monkeypatch.setattr(reverse_reader, "_BLOCK_BYTES", block_bytes)
+    monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(content)
     lines = list(read_reversed(path))
@@ -26,7 +26,7 @@ def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, bl
 
 @pytest.mark.parametrize("block_bytes", [1, 3, 8, 1000])
 def test_a_rare_word_is_looked_for_in_the_end_of_the_file(tmp_path, monkeypatch, block_bytes):
-    monkeypatch.setattr(reverse_reader, "_BLOCK_BYTES", block_bytes)
+    monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(b"eval 1\nstep 2\neval 3\nstep 4\nstep 5\n")
     assert list(read_reversed(path, b"eval")) == [(14, b"eval 3\n"), (0, b"eval 1\n")]

@@ -17,7 +17,7 @@ from hpctrain.errors import NewerFormatError, UsageError, WriteError
 from hpctrain.runs import run_folder, status_text
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.lock.lease import acquire_lease
-from hpctrain.runs.lock.select_folder import select_run_folder
+from hpctrain.runs.lock.select_run_folder import select_run_folder
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.run_folder import RunFolder, log_path
 from hpctrain.runs.status import is_running, read_status

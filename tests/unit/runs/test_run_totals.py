@@ -10,8 +10,8 @@ from hpctrain.config.loader import load_config
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_totals import read_totals
 from hpctrain.runs.progress_display import ProgressDisplay, build_summary_rows
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 
 LEADERS = ["model.kind=logistic", "exchange.kind=none", 'sync=[{kind="leader", every=20}]']

@@ -19,8 +19,8 @@ from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot
 from hpctrain.runs.file_formats import FORMATS, add_version_header
 from hpctrain.runs.metrics import jsonl
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 TREE: dict[str, Any] = {

@@ -15,8 +15,8 @@ from hpctrain.runs.metrics import jsonl
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.status import read_status
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 

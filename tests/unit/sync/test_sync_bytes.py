@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.sparse_codec import HEADER_BYTES
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import (
@@ -25,7 +25,7 @@ from hpctrain.sync import (
 )
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.sync_schedule import ElapsedProgress

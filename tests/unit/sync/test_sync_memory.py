@@ -10,8 +10,8 @@ from torch import nn
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
-from hpctrain.sync.leader_score import TrainLossScore
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.leader_election_score import TrainLossScore
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.rule_chain import NamedRule, RuleChain

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from torch import nn
 
 from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.probe_set import split_probe_set
+from hpctrain.data.replica_probe_set import split_probe_set
 from hpctrain.data.spec import StoredSamples
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, FedAware, Leader
 from hpctrain.sync.fedaware import min_norm_weights
 from hpctrain.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix
-from hpctrain.sync.payload import SyncPayload
+from hpctrain.sync.parameter_payload import SyncPayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replicas import check_replicas_connected
+from hpctrain.sync.replica_layout import check_replicas_connected
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.sync_schedule import ElapsedProgress
 from hpctrain.transport.threads import run_threads

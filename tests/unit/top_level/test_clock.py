@@ -8,8 +8,8 @@ import torch
 from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.state import Placed, State
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 

@@ -7,12 +7,12 @@ from recorded import lines
 from trained import trained
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.sync.replicas import ReplicaLayout
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
+from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, ControlPlane
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_message import MaxStats, SumStats
+from hpctrain.transport.control_allreduce import MaxStats, SumStats
 from hpctrain.transport.threads import run_threads
 
 STEPS, REQUESTED_AT, STOP = 200, 100, 3

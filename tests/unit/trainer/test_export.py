@@ -12,15 +12,15 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from hpctrain.analysis.evaluation import evaluate_checkpoint
+from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import HpctrainError
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs.checkpoint import snapshot
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 

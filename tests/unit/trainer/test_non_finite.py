@@ -15,12 +15,12 @@ from torch import nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed
 from hpctrain.models import Mlp
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions
 from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.threads.scheduler import RankError
+from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.fake_gpu import one_gpu
 from tests.golden_run import MLP, step_losses
 from tests.recorded import lines

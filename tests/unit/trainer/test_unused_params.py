@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
 from hpctrain.trainer.unused_params import UnusedParameters
 from hpctrain.transport.threads import run_threads
 

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hpctrain.custom_loop.resume import metrics
+from hpctrain.custom_loop.resume import metric_logging
 from hpctrain.data.device_prefetch import DeviceCopier
 from hpctrain.data.loader import Loader
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
-from hpctrain.transport import host_staging, nccl_reducer, pinned_memory
+from hpctrain.transport import gpu_host_staging, nccl_reducer, pinned_memory
 from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 from hpctrain.transport.threads import run_threads
@@ -103,10 +103,10 @@ def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
 
     monkeypatch.setattr(torch, "empty", unpinned)
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
-    monkeypatch.setattr(host_staging, "_CudaBucket", lambda *args: None)
+    monkeypatch.setattr(gpu_host_staging, "_CudaBucket", lambda *args: None)
     bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
     with torch.device("meta"):
-        host_staging.HostStager("native").stage(0, bucket)
+        gpu_host_staging.HostStager("native").stage(0, bucket)
     assert calls == [("cpu", True)]
 
 
@@ -121,7 +121,9 @@ def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
             return self
 
     def rank_program(comm):
-        logger = metrics.MetricLogger(comm, None, 1, dict, start, synchronous=True, on_gpu=True)
+        logger = metric_logging.MetricLogger(
+            comm, None, 1, dict, start, synchronous=True, on_gpu=True
+        )
         logger.add_values({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
         logger.end_step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
         return logger._closed_window.gpu_totals

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from hpctrain.runs.io_timeout import current_activity, warn_if_slow
-from hpctrain.transport import io_activity, watchdog
-from hpctrain.transport.io_activity import ActivityMonitor
+from hpctrain.transport import io_progress_detection, watchdog
+from hpctrain.transport.io_progress_detection import ActivityMonitor
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -93,7 +93,7 @@ def test_a_process_counts_as_active_without_proc_counters(monkeypatch):
     def refuse(process):
         raise PermissionError
 
-    monkeypatch.setattr(io_activity, "_read_process_tree", refuse)
+    monkeypatch.setattr(io_progress_detection, "_read_process_tree", refuse)
     assert ActivityMonitor().was_active()
 
 

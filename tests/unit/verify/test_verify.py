@@ -13,13 +13,13 @@ import torch
 from hpctrain.cli.main import run_command_line
 from hpctrain.data.nested_batch import concat_batches
 from hpctrain.launch import local_launch
-from hpctrain.verify import single_process
+from hpctrain.verify import single_process_baseline
 from hpctrain.verify.check_gradient import TraceSet, check_gradient
 from hpctrain.verify.check_samples import check_samples
 from hpctrain.verify.compare_traces import compare_traces
-from hpctrain.verify.diagnoses import DIAGNOSES
-from hpctrain.verify.fingerprint import l2_norm, sketch_tensor
-from hpctrain.verify.trace import EpochRecord, StepRecord, Trace, save_atomic
+from hpctrain.verify.mismatch_diagnoses import DIAGNOSES
+from hpctrain.verify.tensor_fingerprint import l2_norm, sketch_tensor
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, Trace, save_atomic
 
 
 @pytest.fixture
@@ -187,7 +187,7 @@ def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, mess
     (tmp_path / "once").mkdir()
     save_atomic(Trace(error=error), tmp_path / "once" / "rank-0")
     save_atomic(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
-    single_process.main(tmp_path, 2, 1.0, [])
+    single_process_baseline.main(tmp_path, 2, 1.0, [])
     assert message in (tmp_path / "found.json").read_text()
 
 

@@ -12,15 +12,15 @@ import torch
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader
 
-from hpctrain.verify import save_redirect, short_epochs
+from hpctrain.verify import redirect_torch_save, truncate_epochs
 from hpctrain.verify.check_gradient import TraceSet, check_gradient
 from hpctrain.verify.compare_resume import compare_resumed_run
 from hpctrain.verify.compare_traces import compare_traces
-from hpctrain.verify.recorder import ScriptRecorder, _find_loss_divisors
-from hpctrain.verify.resume_job import JobTrace, UpdateRecord
-from hpctrain.verify.resume_runner import choose_stop_points
+from hpctrain.verify.resume_test_job import JobTrace, UpdateRecord
+from hpctrain.verify.resume_test_runner import choose_stop_points
 from hpctrain.verify.state_snapshot import SnapshotBuilder, summarize_value
-from hpctrain.verify.trace import Trace
+from hpctrain.verify.trace_recorder import ScriptRecorder, _find_loss_divisors
+from hpctrain.verify.training_trace import Trace
 from tests.unit.verify.test_verify import trace
 
 
@@ -126,21 +126,21 @@ def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
         (BatchSampler, "__len__"),
     ):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    short_epochs.shorten_epochs(4, 2, lambda: None)
+    truncate_epochs.shorten_epochs(4, 2, lambda: None)
     long, short = DataLoader(range(101)), DataLoader(range(5))
     assert [len(long), len([*long]), len(short), len([*short])] == [9, 9, 5, 5]
 
 
 def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monkeypatch):
-    patch = save_redirect.monkeypatch
+    patch = redirect_torch_save.monkeypatch
 
     def patch_until_teardown(owner, name, wrapper):
         monkeypatch.setattr(owner, name, getattr(owner, name))
         patch(owner, name, wrapper)
 
-    monkeypatch.setattr(save_redirect, patch.__name__, patch_until_teardown)
+    monkeypatch.setattr(redirect_torch_save, patch.__name__, patch_until_teardown)
     monkeypatch.chdir(tmp_path)
-    save_redirect.redirect_saved_files(
+    redirect_torch_save.redirect_saved_files(
         ScriptRecorder(1, 1, keep_values=False, end=print), tmp_path / "aside"
     )
     torch.save(7, "last.tmp")

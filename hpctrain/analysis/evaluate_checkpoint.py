@@ -1,0 +1,59 @@
+"""Evaluates a checkpoint on the run's validation set or on other data, for `hpctrain evaluate`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import with_original_classes
+from hpctrain.errors import ConfigError
+from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.lock.open_run import find_parent_run, resolve_checkpoint
+from hpctrain.trainer.custom_metrics import CustomMetrics
+from hpctrain.trainer.evaluator import validate
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+
+
+@dataclass(frozen=True)
+class EvaluationResult:
+    """The validation metrics of one checkpoint; identical on all ranks."""
+
+    checkpoint: str
+    step: int
+    samples: int
+    """Size of the validation set."""
+    results: dict[str, float]
+    """The loss, the accuracy or rmse if the task has one, and the `evaluate.metrics` values."""
+
+
+def evaluate_checkpoint(
+    loaded: LoadedConfig, world: ProcessGroupInfo, checkpoint: Path
+) -> EvaluationResult:
+    """Compute a checkpoint's validation metrics without training or writing. Collective.
+
+    Args:
+        loaded: The run's configuration; its [data] section may be replaced.
+        world: The ranks that share the work.
+        checkpoint: A checkpoint, or a run folder, whose newest checkpoint is used.
+
+    Raises:
+        UsageError: There is no such checkpoint.
+        ConfigError: The checkpoint is of another model.
+        DataError: The checkpoint is corrupt, or data is missing.
+    """
+    ckpt = resolve_checkpoint(checkpoint, world.comm)
+    if folder := find_parent_run(ckpt.path):
+        loaded = replace(loaded, run=with_original_classes(loaded.run, folder))
+    with open_trainer(loaded, world, StartOptions(dry_run=True)) as trainer:
+        try:
+            trainer.ctx.flat.load_state(restore.load_model(ckpt.path))
+        except ConfigError as error:
+            raise ConfigError(f"{ckpt.path}: {error}") from None
+        with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
+            custom = CustomMetrics(trainer.ctx)
+            ctx = trainer.ctx
+            results = validate(ctx, ctx.comm, custom.add_batch) | custom.compute(ctx.comm)
+        return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

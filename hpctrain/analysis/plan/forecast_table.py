@@ -1,0 +1,53 @@
+"""Formats the forecasts of `hpctrain plan` as a table, a recommendation or JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+
+from hpctrain.analysis.plan.scaling_planner import (
+    Forecast,
+    fastest_per_node_count,
+    max_efficient_nodes,
+)
+from hpctrain.units import format_duration, format_size
+
+TABLE_HEADER = (
+    f"{'nodes':>6} {'method':>9} {'batch':>7} {'step':>9} {'sent/node':>12} {'memory/rank':>12} "
+    f"{'run time':>9} {'node-hours':>11}  certainty"
+)
+
+
+def format_forecast_row(fc: Forecast) -> str:
+    """Format one scaling forecast as a table row. Local, pure."""
+    sent = format_size(fc.node_bytes) if fc.node_bytes else "-"
+    return (
+        f"{fc.nodes:>6} {fc.method:>9} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
+        f"{format_size(fc.held_bytes):>12} {format_duration(fc.run_s):>9} {fc.node_hours:>11.3g}  "
+        f"{fc.certainty}"
+    )
+
+
+def format_recommendations(results: Sequence[Forecast]) -> Iterator[str]:
+    """Yield lines that name the fastest method per node count and the scaling limit.
+
+    Local, pure.
+    """
+    fastest = fastest_per_node_count(results)
+    for fc in fastest:
+        waits = 1 - min(fc.own_s / fc.step_s, 1.0)
+        nodes = f"{fc.nodes} node" + ("s" if fc.nodes > 1 else "")
+        yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
+    limit = max_efficient_nodes(results)
+    if limit < fastest[-1].nodes:
+        reason = "the run takes over twice the node-hours"
+        yield f"more than {limit} nodes waste the allocation: {reason}"
+    if len({fc.method for fc in results}) > 1:
+        yield "all methods are given the same number of steps; some need more for the same loss"
+
+
+def forecasts_to_json(results: Sequence[Forecast]) -> str:
+    """Serialize scaling forecasts as JSON, with all times in seconds. Local, pure."""
+    rows = [asdict(fc) | {"node_hours": fc.node_hours} for fc in results]
+    return json.dumps({"format": 1, "forecasts": rows}, indent=1)

@@ -1,0 +1,252 @@
+"""Forecasts a run's step time and node-hours for each node count, method and batch size.
+
+One process trains for a few steps on a `FakeCommunicator`, which yields its compute time and a
+trace of its communication. `step_time_simulation.py` replays that trace on all ranks, with the costs of
+`network_cost_model.py`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+from hpctrain.analysis.plan.communication_trace import CallTrace
+from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
+from hpctrain.analysis.plan.network_cost_model import NetworkModel
+from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_steps
+from hpctrain.clock import TrainingClock
+from hpctrain.config.loader import LoadedConfig, load_config
+from hpctrain.config.run_config import Run
+from hpctrain.errors import ConfigError, UsageError
+from hpctrain.trainer.memory_report import memory_by_component
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.transport.communicator import Communicator
+
+METHODS = {
+    "dense": ('exchange.kind="dense"', "sync=[]"),
+    "topk": ('exchange.kind="topk"', "sync=[]"),
+    "leader": ('exchange.kind="none"', 'sync=[{kind="leader"}]'),
+    "qsparse": ('exchange.kind="none"', 'sync=[{kind="qsparse"}]'),
+}
+"""The methods to compare, each with the overrides that select it; other settings are kept."""
+WARMUP_STEPS = 4
+_MIN_STEPS = 8
+_NEAR_FACTOR = 4
+"""A forecast is "near" up to this multiple of the node count on which the network was measured."""
+
+Certainty = Literal["measured", "near", "far", "link as given"]
+
+
+@dataclass(frozen=True)
+class PlanRequest:
+    """The node counts and batch sizes for which to forecast a run."""
+
+    nodes: Sequence[int]
+    ranks_per_node: int
+    batches: Sequence[int] = ()
+    """Global batch sizes; empty: the configured one."""
+    noise: float | None = None
+    """The gradient diversity B_S: at that batch size, a run needs twice the minimum of samples."""
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """Predicted time, traffic and memory for one method, batch size and node count."""
+
+    nodes: int
+    method: str
+    batch: int
+    step_s: float
+    own_s: float
+    """Compute time of a step on one rank, without waiting for communication."""
+    node_bytes: float
+    """Mean bytes that each node sends per step."""
+    held_bytes: int
+    """Memory that a rank holds between steps, excluding the batch and its activations."""
+    run_s: float
+    """Duration of the whole run; for another batch size, the steps follow from the noise scale."""
+    certainty: Certainty
+
+    @property
+    def node_hours(self) -> float:
+        """The predicted cost of the whole run, in node-hours."""
+        return self.nodes * self.run_s / 3600
+
+
+def iter_forecasts(
+    config: Path | None,
+    settings: Sequence[str],
+    request: PlanRequest,
+    network: NetworkModel,
+    on_skip: Callable[[str], None],
+    barrier: Callable[[], None] = lambda: None,
+) -> Iterator[Forecast]:
+    """Yield a forecast for each node count, batch size and method, as it is computed. Local.
+
+    Args:
+        config: A TOML file; None for the built-in run.
+        settings: Overrides of the form `section.key=value`.
+        request: The node counts and batch sizes.
+        network: The cost model of the links.
+        on_skip: Called with the reason for each combination that is not possible.
+        barrier: Called before each trial, to synchronize a node's ranks that measure concurrently.
+
+    Raises:
+        ConfigError: The configuration is invalid.
+        UsageError: Several nodes are requested, but the inter-node link is unknown.
+    """
+    if max(request.nodes) > 1 and network.inter is None:
+        raise UsageError(
+            "the link between nodes is not known: give --link 25gbit, or --network FILE with what "
+            "`mpirun -n 2 --map-by ppr:1:node hpctrain doctor --json` prints on two nodes"
+        )
+    base = load_config(config, settings)
+    if base.run.train.budget:
+        raise ConfigError(
+            "train.budget does not fix the amount of training; give a length to plan for: --set "
+            "train.epochs=10"
+        )
+    configured = _configured_method(base.run)
+    methods = {configured: base}
+    for name, changes in METHODS.items():
+        if name != configured:
+            try:
+                methods[name] = load_config(config, [*settings, *changes])
+            except ConfigError as error:
+                on_skip(f"{name}: {error}")
+    for nodes in request.nodes:
+        for batch in request.batches or (base.run.batch.batch_global,):
+            ranks = nodes * request.ranks_per_node
+            if batch < ranks:
+                on_skip(f"{nodes} nodes: a batch of {batch} samples is less than {ranks} ranks")
+                continue
+            for name, loaded in methods.items():
+                barrier()
+                yield _make_forecast(name, loaded, nodes, batch, base.run, request, network)
+
+
+def fastest_per_node_count(results: Sequence[Forecast]) -> list[Forecast]:
+    """Return the forecast with the shortest run time for each node count. Local, pure."""
+    by_nodes: dict[int, Forecast] = {}
+    for fc in results:
+        if fc.nodes not in by_nodes or fc.run_s < by_nodes[fc.nodes].run_s:
+            by_nodes[fc.nodes] = fc
+    return [by_nodes[nodes] for nodes in sorted(by_nodes)]
+
+
+def max_efficient_nodes(results: Sequence[Forecast]) -> int:
+    """Return the largest node count that costs at most twice the minimum node-hours.
+
+    Local, pure.
+    """
+    fastest = fastest_per_node_count(results)
+    least = min(fc.node_hours for fc in fastest)
+    return max(fc.nodes for fc in fastest if fc.node_hours <= 2 * least)
+
+
+def _make_forecast(
+    name: str,
+    loaded: LoadedConfig,
+    nodes: int,
+    batch: int,
+    base: Run,
+    request: PlanRequest,
+    network: NetworkModel,
+) -> Forecast:
+    """Trace a few steps of one method and simulate them on the given number of nodes."""
+    trace = CallTrace()
+    comm = FakeCommunicator.for_cluster(nodes, request.ranks_per_node, trace)
+    steps, held_bytes, clock = run_trial_steps(make_trial_config(loaded, batch), comm, trace)
+    result = simulate_steps(steps, trace.calls, comm.size, network)
+    samples = float(clock.total_samples)
+    if request.noise:
+        first = base.batch.batch_global
+        # With train.steps the trial's total is that of as many steps of `batch`.
+        base_clock = TrainingClock.from_config(base.train, clock.samples_per_epoch, first)
+        samples = base_clock.total_samples
+        samples *= (request.noise + batch) / (request.noise + first)
+    step_s = result.seconds / len(steps)
+    return Forecast(
+        nodes=nodes,
+        method=name,
+        batch=batch,
+        step_s=step_s,
+        own_s=sum(step.compute_s for step in steps) / len(steps),
+        node_bytes=result.node_bytes / len(steps),
+        held_bytes=held_bytes,
+        run_s=step_s * count_steps(samples, clock.samples_per_epoch, batch),
+        certainty=_rate_certainty(nodes, network),
+    )
+
+
+def count_steps(samples: float, samples_per_epoch: int, batch: int) -> int:
+    """Return the steps needed for `samples`, given that epochs end with a short batch.
+
+    Local, pure.
+    """
+    epochs, rest = divmod(samples, samples_per_epoch)
+    return int(epochs) * math.ceil(samples_per_epoch / batch) + math.ceil(rest / batch)
+
+
+def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
+    """Rate a forecast by how far its node count is from that of the network measurement."""
+    if nodes <= max(network.nodes, 1):
+        return "measured"
+    if not network.nodes:
+        return "link as given"
+    return "near" if nodes <= _NEAR_FACTOR * network.nodes else "far"
+
+
+def run_trial_steps(
+    loaded: LoadedConfig, comm: Communicator, trace: CallTrace
+) -> tuple[list[TracedStep], int, TrainingClock]:
+    """Run and time a few throwaway training steps, covering whole [[sync]] periods. Collective.
+
+    Returns:
+        The traced steps after the warm-up; the bytes that a rank holds between steps; and the
+        run's clock, which knows the run's length.
+    """
+    periods = [rule.period(0.0) for rule in loaded.run.sync]
+    period = max(periods, default=1)
+    count = period * -(-_MIN_STEPS // period)
+    steps = []
+    with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(dry_run=True)) as trainer:
+        trainer.step_runner.defers_readback = False  # each step is measured by itself
+        for _ in range(WARMUP_STEPS + count):
+            first, began_s = len(trace.events), time.perf_counter()
+            # The decision is only timed: the batch size stays as requested.
+            decision = trainer.next_batch_decision()
+            batch = trainer.ctx.loader.next_batch(loaded.run.batch.batch_global)
+            lr = trainer.learning_rate(batch, decision.gain)
+            trainer.step_runner.run(batch, lr, began_s)
+            ended_s = time.perf_counter()
+            steps.append(TracedStep(trace.events[first:], threading.get_ident(), began_s, ended_s))
+        held_bytes = sum(memory_by_component(trainer.ctx).values())
+        trainer.ctx.watchdog.stop_locally()  # there are no other ranks to answer it
+        return steps[WARMUP_STEPS:], held_bytes, trainer.ctx.clock
+
+
+def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
+    """Return the configuration adapted for trial steps at a fixed global batch size. Local."""
+    run = loaded.run
+    exchange = run.exchange
+    if hasattr(exchange, "dense_backend"):  # the other backends need real ranks
+        exchange = exchange.model_copy(update={"dense_backend": "mpi"})
+    sections = {
+        "exchange": exchange,
+        "batch": run.batch.starting_with(batch),
+        "record": run.record.model_copy(update={"progress": "none"}),
+        "train": run.train.model_copy(update={"share_gpus": True}),
+        "watchdog": run.watchdog.model_copy(update={"heartbeat_s": 1e6}),
+    }
+    return replace(loaded, run=run.model_copy(update=sections))
+
+
+def _configured_method(run: Run) -> str:
+    """Return the configured method's name: the first [[sync]] rule, else the exchange."""
+    return run.sync[0].kind if run.sync else run.exchange.kind

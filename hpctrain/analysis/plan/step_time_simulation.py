@@ -1,0 +1,111 @@
+"""Simulates a step trace on all ranks, with one clock per rank, to predict the step time.
+
+A call starts when the last rank of its group reaches it and the link is free. Between calls, a rank
+computes for as long as the traced rank did, times a factor sampled from the traced steps; this
+models stragglers. Background threads have their own clocks, and the main thread waits for them when
+it next needs a result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from hpctrain.analysis.plan.communication_trace import CommCall, Floats, TraceEvent
+from hpctrain.analysis.plan.network_cost_model import NetworkModel
+
+_OUTLIER_RATIO = 2.0
+"""A step this many times slower than the median did extra work, such as a sync round."""
+
+
+@dataclass(frozen=True)
+class TracedStep:
+    """The communication events and the start and end time of one step on one rank."""
+
+    events: Sequence[TraceEvent]
+    main_thread: int
+    """Identifier of the training thread."""
+    began_s: float
+    ended_s: float
+
+    @property
+    def compute_s(self) -> float:
+        """The step's duration without waiting for other ranks, in seconds."""
+        return self.ended_s - self.began_s
+
+
+@dataclass(frozen=True)
+class SimulationResult:
+    """The total time and network traffic of all simulated steps."""
+
+    seconds: float
+    """Time until the last rank finishes."""
+    node_bytes: float
+    """Bytes sent per node."""
+
+
+def simulate_steps(
+    steps: Sequence[TracedStep], calls: Sequence[CommCall], ranks: int, network: NetworkModel
+) -> SimulationResult:
+    """Simulate one rank's traced steps on all ranks; return the time and traffic. Local, pure.
+
+    Args:
+        steps: The traced steps, in order.
+        calls: The calls to which their events refer.
+        ranks: The simulated world size.
+        network: The cost model of the links.
+    """
+    rng = np.random.default_rng(0)
+    compute_s = np.array([step.compute_s for step in steps])
+    paces = compute_s / np.median(compute_s)
+    usual = paces < _OUTLIER_RATIO
+    clocks_P, done = np.zeros(ranks), dict[int, Floats]()
+    sent = 0.0
+    for step, pace in zip(steps, paces, strict=True):
+        drawn_P = rng.choice(paces[usual], ranks)
+        pace_P = drawn_P / pace if pace < _OUTLIER_RATIO else drawn_P
+        clocks_P, node_bytes = _simulate_step(step, calls, clocks_P, done, pace_P, network)
+        sent += node_bytes
+    return SimulationResult(float(clocks_P.max()), sent)
+
+
+def _simulate_step(
+    step: TracedStep,
+    calls: Sequence[CommCall],
+    clocks_P: Floats,
+    done: dict[int, Floats],
+    pace_P: Floats,
+    network: NetworkModel,
+) -> tuple[Floats, float]:
+    """Simulate one step; return the ranks' clocks after it and the bytes sent per node.
+
+    `done` maps each call to its completion times, and is updated in place.
+    """
+    main_P, at_s = clocks_P, step.began_s
+    threads: dict[int, tuple[Floats, float]] = {}
+    free_P = clocks_P
+    sent = 0.0
+    for event in step.events:
+        now_P = main_P + (event.wall_s - at_s) * pace_P
+        if event.thread == step.main_thread:
+            main_P, at_s = now_P, event.wall_s
+        else:
+            thread_P, busy_s = threads.get(event.thread, (now_P, event.cpu_s))
+            now_P = np.maximum(now_P, thread_P + (event.cpu_s - busy_s) * pace_P)
+        if event.begins:
+            call = calls[event.call]
+            cost = network.predict_cost(call)
+            begins_P = call.groups.group_max(np.maximum(now_P, free_P))
+            done[event.call] = begins_P + cost.seconds
+            free_P = np.maximum(free_P, begins_P + cost.link_s)
+            sent += cost.node_bytes
+        elif event.call in done:
+            now_P = np.maximum(now_P, done[event.call])
+            if event.thread == step.main_thread:
+                main_P = np.maximum.reduce([now_P, *(thread_P for thread_P, _ in threads.values())])
+        if event.thread != step.main_thread:
+            threads[event.thread] = now_P, event.cpu_s
+    main_P = main_P + (step.ended_s - at_s) * pace_P
+    return np.maximum.reduce([main_P, *(thread_P for thread_P, _ in threads.values())]), sent

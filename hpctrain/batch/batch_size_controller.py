@@ -1,0 +1,293 @@
+"""The batch size controller: queries the policy and sets the next step's global batch size.
+
+This is where the batch size changes during a run (`BatchController.next_batch`). A policy that
+needs no measurements is queried before every step; the others every `batch.check_every` steps and
+at the end of each epoch. The policy's inputs are bitwise identical on all ranks, so all ranks
+decide alike. The batch size and the learning rate factor hold until the next query. Both are
+written to batch_plan.jsonl, from which they can be replayed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import astuple, dataclass, replace
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+
+from hpctrain.batch import BatchConfig, Decision, Seen, StepTimes
+from hpctrain.batch.lr_schedule import LrConfig, adascale_gain
+from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
+from hpctrain.batch.step_time_model import StepTimeEstimator
+from hpctrain.clock import TrainingClock
+from hpctrain.models.flat import FlatModel
+from hpctrain.noise.epoch_diversity import EpochDiversity
+from hpctrain.noise.noise_monitor import NoiseMonitor
+from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
+from hpctrain.noise.per_sample_gradients import check_no_batch_norm
+from hpctrain.state import Placed, State
+from hpctrain.transport.control_allreduce import SumStats
+
+_BATCH_TOLERANCE = 0.1
+"""Relative difference up to which the mean batch size of the timed steps counts as the decided one.
+When several steps are reduced at once, an epoch's short last batch lowers their mean.
+"""
+
+
+@dataclass(frozen=True)
+class NextBatch:
+    """The batch size decision for the next step, and whether to log or announce it."""
+
+    decision: Decision
+    should_log: bool = False
+    """True if the policy considered or made a change, so the decision goes into the batch plan."""
+    batch_size_changed: bool = False
+    """True if the batch size differs from the previous step's, so the user is notified."""
+
+
+class BatchController:
+    """Feeds measurements to the batch size policy and returns each step's batch size.
+
+    Args:
+        config: The [batch] section.
+        lr: The [lr] section.
+        ranks: Number of ranks.
+        replicas: Number of model replicas.
+        flat: The model.
+        measurement: The source of gradient noise estimates.
+        exact_diversity: Returns B_S over the full training set at the current parameters, for a
+            policy that needs it at the end of an epoch. Collective.
+
+    Raises:
+        ConfigError: the batch size bounds are too small for this many ranks, or the policy needs
+            per-sample gradients, which a model with batch normalization does not have.
+    """
+
+    def __init__(
+        self,
+        config: BatchConfig,
+        lr: LrConfig,
+        *,
+        ranks: int,
+        replicas: int,
+        flat: FlatModel,
+        measurement: NoiseMonitor,
+        exact_diversity: Callable[[], float],
+    ) -> None:
+        config.require_ranks(ranks)
+        if "oracle" in config.needs:
+            check_no_batch_norm(flat.module)
+        self._config, self._lr = config, lr
+        self._ranks, self._replicas = ranks, replicas
+        self._flat, self._measurement, self._exact_diversity = flat, measurement, exact_diversity
+        self._policy = config.build()
+        self._config_hash = crc32(f"{config!r} {lr!r} {replicas}".encode())
+        self._decision: Decision | None = None
+        self._decision_outdated = False
+        """True if the restored decision was made under a different configuration."""
+        self._time_model = StepTimeEstimator()
+        self._previous_sums = SumStats()
+        self._losses: deque[tuple[int, float]] = deque(maxlen=LOSS_HISTORY_LENGTH)
+        self._fixed_times: StepTimes | None = None
+        self._diversity = None
+        if "epoch" in config.needs:
+            self._diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
+        self._epochs = 0
+        """Number of completed epochs."""
+        self._epoch_b_s: float | None = None
+
+    def next_batch(self, clock: TrainingClock) -> NextBatch:
+        """Return the batch size and learning rate factor for the next step.
+
+        Queries the policy if a decision is due, and otherwise repeats the last one. Collective if
+        the policy or the learning rate depends on measurements, else local.
+        """
+        epochs = clock.samples // clock.samples_per_epoch
+        ended, self._epochs = epochs > self._epochs, epochs
+        if ended:
+            self._finish_epoch(epochs - 1)
+        measured = bool(self._config.needs) or self._needs_noise
+        not_due = measured and not ended and clock.step % self._config.check_every
+        if self._decision and not_due and not self._decision_outdated:
+            return NextBatch(self._decision)
+        inputs = self._build_policy_inputs(clock)
+        if measured and self._replicas == 1:
+            inputs = self._broadcast_noise(inputs)
+        decision = self._policy.decide(inputs)
+        gain = decision.gain * self._adascale_lr_gain(decision.batch_global, inputs.noise)
+        decision = replace(decision, gain=gain)
+        previous, self._decision, self._decision_outdated = self._decision, decision, False
+        resized = previous is not None and previous.batch_global != decision.batch_global
+        decision = add_change_reason(decision, previous, inputs.splits)
+        return NextBatch(decision, should_log=bool(decision.reason), batch_size_changed=resized)
+
+    def accumulate_epoch_diversity(self, sums: GroupSums | None) -> None:
+        """Add this step's gradient statistics to the epoch's diversity estimate. Local.
+
+        The flat gradient must hold the step's mean gradient. A step without per-group sums is
+        assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
+        """
+        latest = self._measurement.latest
+        if self._diversity is None or latest is None or not self._measures_epoch(self._epochs):
+            return
+        samples, mean_grad_P = self._measurement.samples, self._flat.grads_P
+        mean_sq = sums.mean_sq if sums else float(mean_grad_P.double().square().sum())
+        s2, _ = latest.moments()
+        self._diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
+
+    def record_reduced_stats(self, step: int, sums: SumStats) -> None:
+        """Record the loss and step times that were all-reduced after `step` steps. Local."""
+        previous, self._previous_sums = self._previous_sums, sums
+        timed = sums.steps_timed - previous.steps_timed
+        if "times" not in self._config.needs:
+            return
+        if sums.samples:
+            self._losses.append((step, sums.loss / sums.samples))
+        if timed <= 0:
+            return
+        samples = (sums.samples_timed - previous.samples_timed) * self._ranks / timed
+        if self._decision and abs(samples / self._decision.batch_global - 1.0) < _BATCH_TOLERANCE:
+            samples = self._decision.batch_global
+        step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
+        # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
+        step_s += sums.sync_s / sums.steps_timed
+        compute_s = (sums.compute_s - previous.compute_s) / timed
+        self._time_model.record_step(round(samples), step_s, compute_s)
+
+    def override_step_times(self, times: StepTimes) -> None:
+        """Give the policy these fixed step times in place of the measured ones. Local.
+
+        For studies on simulated ranks, whose measured times are meaningless.
+        """
+        self._fixed_times = times
+
+    def state(self) -> State:
+        """Return the policy's state, its inputs and the current decision for the checkpoint.
+
+        Call it after `NoiseMonitor.finish_pending`. Local.
+        """
+        parts = {"policy": self._policy.state(), "times": self._time_model.state()}
+        if self._diversity is not None:
+            parts["epoch"] = self._diversity.state()
+        state = State.nested(parts)
+        state.tensors["losses"] = Placed(torch.tensor(list(self._losses), dtype=torch.float64))
+        if self._epoch_b_s is not None:
+            b_s = torch.tensor([self._epoch_b_s], dtype=torch.float64)
+            state.tensors["epoch_b_s"] = Placed(b_s)
+        state.counters |= {"ranks": self._ranks, "epochs": self._epochs}
+        state.counters |= {"kind": self._config.kind, "settings": self._config_hash}
+        if (decision := self._decision) is not None:
+            state.counters |= {"batch_global": decision.batch_global, "gain": decision.gain}
+        return state
+
+    def load_state(self, state: State) -> None:
+        """Restore the policy, its inputs and the current decision from a checkpoint. Local.
+
+        Step times of another world size, and the state of another kind of policy, are discarded.
+        """
+        counters, tensors = state.counters, state.tensors
+        policy, epoch = state.below("policy"), state.below("epoch")
+        if policy != State() and counters.get("kind", self._config.kind) == self._config.kind:
+            self._policy.load_state(policy)
+        if counters["ranks"] == self._ranks:
+            self._time_model.load_state(state.below("times"))
+        if self._diversity is not None and epoch.tensors:
+            self._diversity.load_state(epoch)
+        self._epochs = int(counters["epochs"] or 0)
+        self._epoch_b_s = float(tensors["epoch_b_s"].tensor) if "epoch_b_s" in tensors else None
+        self._losses.clear()
+        self._losses.extend((int(s), loss) for s, loss in tensors["losses"].tensor.tolist())
+        if "batch_global" in counters:
+            batch, gain = counters["batch_global"], counters["gain"]
+            self._decision = Decision(int(batch or 0), float(gain or 0.0))
+        self._decision_outdated = counters.get("settings", self._config_hash) != self._config_hash
+
+    @property
+    def _needs_noise(self) -> bool:
+        """True if the policy or the AdaScale learning rate uses the gradient noise estimate."""
+        by_rule = self._lr.kind == "adascale" and not self._config.replays
+        return "noise" in self._config.needs or by_rule
+
+    def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
+        """Collect the progress and the measurements that the policy decides on."""
+        return Seen(
+            step=clock.step,
+            samples=clock.samples,
+            epoch=clock.epoch,
+            samples_per_epoch=clock.samples_per_epoch,
+            ranks=self._ranks,
+            noise=self._measurement.estimate_noise() if self._needs_noise else None,
+            latest=self._measurement.latest,
+            times=self._fixed_times or self._time_model.step_times,
+            epoch_diversity=self._epoch_b_s,
+            losses=tuple(self._losses),
+            splits=self._measurement.form == "pieces",
+        )
+
+    def _broadcast_noise(self, inputs: Seen) -> Seen:
+        """Replace the noise statistics by rank 0's, so that all ranks decide alike. Collective.
+
+        Each rank computes the mean gradient's norm itself, and its last digits depend on the number
+        of threads. With several replicas this is not needed, as they use only all-reduced sums.
+        """
+        noise, latest = inputs.noise, inputs.latest
+        return replace(
+            inputs,
+            noise=noise and NoiseEstimate(*self._broadcast_scalars(*astuple(noise))),
+            latest=latest and GroupSums(*self._broadcast_scalars(*astuple(latest))),
+        )
+
+    def _broadcast_scalars(self, *values: Any) -> list[Any]:
+        """Return rank 0's values in place of this rank's, keeping their types. Collective."""
+        numbers = np.array(values, np.float64)
+        self._measurement.comm.broadcast(numbers, 0)
+        return [type(old)(new) for old, new in zip(values, numbers.tolist(), strict=True)]
+
+    def _adascale_lr_gain(self, batch_global: int, noise: NoiseEstimate | None) -> float:
+        """Return AdaScale's learning rate factor; 1 for other [lr] kinds and in a replay."""
+        if self._lr.kind != "adascale" or self._config.replays:
+            return 1.0
+        assert self._lr.reference_batch is not None
+        b_s = 1.0 if noise is None else noise.b_s if noise.resolved else noise.low
+        batch = batch_global / self._replicas
+        return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
+
+    def _measures_epoch(self, epoch: int) -> bool:
+        """Return True if the policy needs the gradient diversity of this epoch."""
+        batch = self._decision.batch_global if self._decision else self._config.batch_global
+        return self._config.measures(epoch, batch)
+
+    def _finish_epoch(self, epoch: int) -> None:
+        """Compute the finished epoch's gradient diversity, if the policy needs it. Collective."""
+        self._epoch_b_s = None
+        if not self._measures_epoch(epoch):
+            return
+        if self._diversity is not None:
+            if self._diversity.samples:
+                (self._epoch_b_s,) = self._broadcast_scalars(self._diversity.b_s())
+            self._diversity.reset()
+        else:
+            (self._epoch_b_s,) = self._broadcast_scalars(self._exact_diversity())
+
+
+def add_change_reason(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
+    """Return the decision with a reason filled in if it changes anything. Local, pure.
+
+    Only decisions with a reason are written to the batch plan.
+
+    Args:
+        decision: The policy's decision.
+        previous: The decision in force before it; None at the start of the run.
+        splits: `Seen.splits`, which the plan's first line records so that a replay can match it.
+    """
+    changes, facts = "", decision.facts
+    if previous is None:
+        changes, facts = f"{decision.batch_global} to start with", facts | {"splits": splits}
+    elif decision.batch_global != previous.batch_global:
+        changes = f"{previous.batch_global} -> {decision.batch_global}"
+    elif decision.gain != previous.gain:
+        changes = f"learning rate x {decision.gain:.3g}"
+    return replace(decision, reason=decision.reason or changes, facts=facts)

@@ -1,0 +1,62 @@
+"""The `hpctrain calibrate` command, which measures a run's critical batch size."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Literal
+
+import typer
+
+from hpctrain.cli.arguments import Checkpoint, SetOption
+from hpctrain.cli.console_output import load_run_config, print_safe, unmute_stderr
+from hpctrain.launch.submit_options import MAX_COUNT
+
+
+def calibrate(
+    checkpoint: Checkpoint,
+    most: Annotated[
+        int, typer.Option(metavar="16", max=MAX_COUNT, help="Largest multiple of the run's batch.")
+    ] = 16,
+    samples: Annotated[
+        int | None,
+        typer.Option(help="Samples per trial. Default: half an epoch, at least 8 largest batches."),
+    ] = None,
+    lr: Annotated[
+        Literal["linear", "sqrt", "adascale", "none"] | None,
+        typer.Option(help="Learning rate scaling rule. Default: linear for sgd, sqrt for adamw."),
+    ] = None,
+    tolerance: Annotated[
+        str, typer.Option(metavar="0.01|1%", help="How much higher a larger batch's loss may be.")
+    ] = "0.01",
+    set_: SetOption = None,
+) -> None:
+    """Find the critical batch size of a run.
+
+    Starting from a checkpoint, it trains on the same samples with 1, 2, 4, ... times the run's
+    batch size. The critical batch size is the largest whose loss stays within the tolerance. It
+    writes calibration.json into the run folder and changes nothing else there.
+
+    Example: mpirun -n 4 hpctrain calibrate runs/a
+    """
+    from hpctrain.analysis.critical_batch_result import CalibrationRequest, LossTolerance
+    from hpctrain.analysis.critical_batch_search import find_critical_batch as find_critical_batch
+    from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
+    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+
+    run = find_parent_run(checkpoint)
+    if run is None:
+        raise UsageError(
+            f"{checkpoint}: no run folder; give one that holds config.toml and checkpoints/, or "
+            "one of its checkpoints"
+        )
+    loaded = load_run_config(run, set_ or [])
+    request = CalibrationRequest(most, samples, lr, LossTolerance.parse(tolerance))
+
+    def run_search(world: ProcessGroupInfo) -> bool:
+        log = partial(print_safe, flush=True)
+        return find_critical_batch(world, loaded, checkpoint, request, log) is not None
+
+    unmute_stderr()
+    raise typer.Exit(EXIT_COMPLETE if call_on_all_ranks(run_search) else EXIT_STOPPED)

@@ -1,0 +1,53 @@
+"""The `hpctrain check` command, which validates a configuration file."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import ConfigArgument, SetOption
+from hpctrain.cli.console_output import print_notice, print_safe
+from hpctrain.errors import DataError
+from hpctrain.launch.submit_options import MAX_COUNT
+
+
+def check(
+    config: ConfigArgument = None,
+    set_: SetOption = None,
+    ranks: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=MAX_COUNT,
+            help="Also estimate the memory per rank for this many ranks; reads the data.",
+        ),
+    ] = None,
+) -> None:
+    """Validate a configuration without MPI or a GPU.
+
+    It also warns if the data files are missing on this machine, and parses tabular data files of up
+    to 32 MiB.
+    """
+    from hpctrain.config.loader import load_config
+
+    loaded = load_config(config, set_ or [])
+    missing = loaded.run.data.describe_missing_files()
+    if missing and ranks:
+        raise DataError(missing)
+    if not missing and loaded.run.data.kind in ("table", "libsvm"):
+        from hpctrain.data.text_file_validation import check_text_files
+
+        check_text_files(loaded.run.data)
+    print_safe(
+        f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
+        f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "
+        f"{loaded.run.exchange.kind})",
+        flush=True,
+    )
+    if missing:
+        print_notice(f"warning: {missing}")
+    if ranks:
+        from hpctrain.analysis.memory_estimate import estimate_rank_memory
+
+        print_safe("\n".join(estimate_rank_memory(loaded, ranks)))

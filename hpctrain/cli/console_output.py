@@ -1,0 +1,91 @@
+"""Terminal output of the commands: safe printing, rich consoles, and stderr under a launcher."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, TextIO
+
+from hpctrain.cli import startup_timeout
+from hpctrain.errors import escape_controls
+from hpctrain.transport.launcher_env import launch_from_environment
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from rich.console import Console
+
+    from hpctrain.config.loader import LoadedConfig
+
+
+def print_safe(
+    text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None
+) -> None:
+    """Print untrusted text, such as a run folder's contents, with control characters escaped.
+
+    Local.
+
+    Args:
+        text: Its control characters are shown as symbols, and characters that the locale cannot
+            encode as TOML escape sequences.
+        end: Appended to the text, as for `print`.
+        flush: Flush the stream afterwards.
+        file: The stream to write to; None: standard output.
+    """
+    text = escape_controls(text)
+    stream = file or sys.stdout
+    try:
+        text.encode(getattr(stream, "encoding", None) or "utf-8")
+    except UnicodeEncodeError:
+        text = "".join(map(_escape_non_ascii, text))
+    print(text, end=end, flush=flush, file=stream)
+
+
+def print_notice(text: str) -> None:
+    """Print a note or a warning to stderr, prefixed with the program's name. Local."""
+    print_safe(f"hpctrain: {text}", file=sys.stderr)
+
+
+def _escape_non_ascii(character: str) -> str:
+    code = ord(character)
+    return character if code < 0x80 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+
+
+def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
+    """Load the configuration of a run folder. Local.
+
+    It first lists the user-defined functions outside the project that the configuration imports,
+    because the folder may come from somebody else.
+
+    Raises:
+        ConfigError: The configuration is invalid.
+    """
+    from hpctrain.config.loader import load_config, merge_config_layers
+    from hpctrain.config_base import find_external_functions
+
+    tree, _, _ = merge_config_layers(run / "config.toml", overrides)
+    for function in find_external_functions(tree, run.parent):
+        print_notice(f"the run's configuration calls {function}")
+    return load_config(run / "config.toml", overrides)
+
+
+def make_console() -> Console:
+    """Create a rich console: colour on a terminal, ASCII if the locale is not UTF-8. Local."""
+    import os
+
+    from hpctrain.runs import terminal_output
+
+    launched = launch_from_environment().family != "none"
+    terminal = terminal_output.find_terminal(launched)
+    display = terminal_output.choose_display("auto", terminal, os.environ)
+    return terminal_output.make_console(display, terminal, os.environ)
+
+
+def unmute_stderr() -> None:
+    """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts. Local.
+
+    Those ranks were muted at startup, but from here on an error may occur on one rank alone.
+    """
+    startup_timeout.cancel_timers()
+    if launch_from_environment().rank > 0 and sys.__stderr__ is not None:
+        sys.stderr = sys.__stderr__

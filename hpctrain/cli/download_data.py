@@ -1,0 +1,117 @@
+"""The `hpctrain data` command, which downloads and verifies the examples' data sets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.console_output import print_safe
+from hpctrain.errors import DataError, UsageError
+from hpctrain.units import format_size
+
+
+def data(
+    name: Annotated[
+        str | None,
+        typer.Argument(metavar="NAME", help="A data set or an example. Default: list data sets."),
+    ] = None,
+    root: Annotated[
+        str, typer.Option(metavar="DIR", help="Data folder. Default: $HPCTRAIN_DATA, else ./")
+    ] = "",
+    mirror: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            envvar="HPCTRAIN_DATA_MIRROR",
+            help="Download from this copy of a data folder instead of from the publisher.",
+        ),
+    ] = None,
+) -> None:
+    """Download the data set of an example.
+
+    Run it on a login node. Every file is verified by its checksum, and one that is already there
+    is not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
+    """
+    from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
+    from hpctrain.data.download import download, find_verified_copy, resolve_url
+    from hpctrain.data.file_io import DataRoot, compression_variants
+    from hpctrain.launch.install.command_runner import exit_on_signals
+
+    if name is None:
+        width = max(map(len, DATASETS))
+        for dataset in DATASETS.values():
+            size = format_size(dataset.size_bytes)
+            print_safe(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
+        print_safe(
+            f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do"
+        )
+        return
+    data_set, search = _resolve_dataset_name(name), DataRoot.resolve(root)
+    if data_set is None:
+        print_safe(f"the example {name} needs no download")
+        return
+    if data_set == NOVELS:
+        paths = [search.first_existing(compression_variants(path)) for path in NOVELS_FILES]
+        if not all(paths):
+            raise DataError(f"{NOVELS_RECIPE}\n\nThe data folder is {search.folders[0]}.")
+        print_safe("\n".join(f"{path}: already there" for path in paths))
+        return
+    urls = {file: resolve_url(file, mirror) for file in DATASETS[data_set].files}
+    for file, url in urls.items():
+        if path := find_verified_copy(file, search.folders):
+            print_safe(f"{path}: already there, checksum correct", flush=True)
+            continue
+        replaces = DataRoot(search.folders[:1], search.chosen_by).first_existing([file.path])
+        with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
+            path = download(file, url, search.folders[0], advance)
+        note = "; it replaces a file with a wrong checksum" if replaces else ""
+        print_safe(f"{path}: {format_size(file.size_bytes)}, checksum correct{note}", flush=True)
+    folder = search.folders[0]
+    if folder.resolve() not in [default.resolve() for default in DataRoot.resolve("").folders]:
+        print_safe(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
+
+
+def _resolve_dataset_name(name: str) -> str | None:
+    """Return the data set of this name or of this example; None if the example needs none."""
+    from hpctrain.data.dataset_registry import DATASETS, NOVELS
+
+    data_sets = [*DATASETS, NOVELS]
+    if name in data_sets:
+        return name
+    from difflib import get_close_matches
+
+    from hpctrain.config.example_configs import example_name, list_examples
+    from hpctrain.config.loader import load_config
+    from hpctrain.data.required_files import registered_dataset_name
+
+    if path := list_examples().get(example_name(name)):
+        return registered_dataset_name(load_config(path).run.data)
+    near = get_close_matches(name.casefold(), [*data_sets, *list_examples()], n=1)
+    raise UsageError(
+        f"there is no data set or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
+        f"The data sets are {', '.join(data_sets)}; `hpctrain config --example` lists the examples"
+    )
+
+
+@contextmanager
+def _progress_bar(label: str, size_bytes: int) -> Iterator[Callable[[int], None]]:
+    """Show a bar if standard error is a terminal; yield the function that advances it."""
+    from rich import progress
+    from rich.console import Console
+
+    console = Console(stderr=True)
+    columns = (
+        progress.TextColumn("{task.description}"),
+        progress.BarColumn(),
+        progress.DownloadColumn(),
+        progress.TransferSpeedColumn(),
+        progress.TimeRemainingColumn(),
+    )
+    hidden = not console.is_terminal
+    with progress.Progress(*columns, console=console, transient=True, disable=hidden) as bar:
+        task = bar.add_task(label, total=size_bytes)
+        yield lambda n_bytes: bar.advance(task, n_bytes)

@@ -1,0 +1,80 @@
+"""The `hpctrain diversity` command, which measures gradient diversity."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import SetOption
+from hpctrain.cli.console_output import load_run_config, make_console, unmute_stderr
+from hpctrain.launch.submit_options import MAX_COUNT
+
+
+def diversity(
+    config: Annotated[
+        Path | None,
+        typer.Argument(metavar="CONFIG.toml", help="Default: the run's, else the built-in one."),
+    ] = None,
+    checkpoint: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="RUN|STEP", help="Run folder or checkpoint. Default: the initial weights."
+        ),
+    ] = None,
+    set_: SetOption = None,
+    samples: Annotated[
+        int | None, typer.Option(metavar="N", help="Use N random samples. Default: all.")
+    ] = None,
+    erank: Annotated[
+        int,
+        typer.Option(
+            metavar="N", min=0, max=MAX_COUNT, help="Gradients for the effective rank; 0: skip it."
+        ),
+    ] = 256,
+    layers: Annotated[bool, typer.Option("--layers", help="Add a row per parameter.")] = False,
+    json_: Annotated[
+        Path | None, typer.Option("--json", metavar="FILE", help="Also write all results there.")
+    ] = None,
+) -> None:
+    """Measure gradient diversity (noise scale) on the training set.
+
+    It computes per-sample gradients, which costs as much as several epochs; the ranks share the
+    work. Nothing is trained.
+
+    Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
+    """
+    from hpctrain.analysis.gradient_diversity import measure_run_diversity
+    from hpctrain.analysis.gradient_diversity_report import print_diversity_report
+    from hpctrain.config.loader import load_config
+    from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
+    from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+
+    if json_ is not None and not json_.parent.is_dir():
+        raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
+    run = None if checkpoint is None else find_parent_run(checkpoint)
+    overrides = set_ or []
+    loaded = (
+        load_run_config(run, overrides) if run and not config else load_config(config, overrides)
+    )
+
+    def measure_and_report(world: ProcessGroupInfo) -> None:
+        result = measure_run_diversity(
+            loaded, world, checkpoint=checkpoint, samples=samples, rank_samples=erank
+        )
+        if world.comm.rank > 0:
+            return
+        print_diversity_report(result, make_console(), layers=layers)
+        if json_ is not None:
+            try:
+                write_atomic(json_, f"{result.to_json()}\n".encode())
+            except OSError as error:
+                raise WriteError(f"--json {json_}: {describe_error(error)}") from None
+
+    unmute_stderr()
+    call_on_all_ranks(measure_and_report)
+    raise typer.Exit(EXIT_COMPLETE)

@@ -1,0 +1,118 @@
+"""The `hpctrain plan` command, which forecasts how a configuration scales to more nodes."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from hpctrain.cli.arguments import ConfigArgument, Json, SetOption
+from hpctrain.cli.console_output import print_safe, unmute_stderr
+from hpctrain.cli.shared_options import MAX_PLANNED_RANKS
+from hpctrain.errors import UsageError
+
+if TYPE_CHECKING:
+    from hpctrain.analysis.plan.network_cost_model import NetworkModel
+    from hpctrain.transport.communicator import Communicator
+
+_cluster = partial(typer.Option, rich_help_panel="Target cluster")
+_batch = partial(typer.Option, rich_help_panel="Batch size")
+
+
+def plan(
+    config: ConfigArgument = None,
+    nodes: Annotated[str, _cluster(metavar="1,2,4,8", help="Node counts to compare.")] = "1,2,4,8",
+    ranks_per_node: Annotated[
+        int | None,
+        _cluster(
+            min=1, max=MAX_PLANNED_RANKS, help="Ranks per node. Default: as many as run here."
+        ),
+    ] = None,
+    link: Annotated[
+        str, _cluster(metavar="25gbit,2us", help="Inter-node bandwidth, and latency if not TCP's.")
+    ] = "",
+    network: Annotated[
+        Path | None, _cluster(metavar="FILE", help="Output of `doctor --json` on two nodes.")
+    ] = None,
+    batch: Annotated[
+        str, _batch(metavar="256,1024", help="Global batch sizes to compare. Default: the run's.")
+    ] = "",
+    noise: Annotated[
+        float | None, _batch(min=1.0, help="Gradient diversity B_S, from `hpctrain status`.")
+    ] = None,
+    set_: SetOption = None,
+    json_: Json = False,
+) -> None:
+    """Forecast step time, traffic and node-hours for more nodes.
+
+    It compares four communication methods. One process trains for a few steps as if it were one of
+    many. If it is started on all ranks of a node, it measures them side by side; on two nodes it
+    also measures the network. With --noise it allows for the extra samples that larger batches
+    need.
+
+    Example: mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit
+    """
+    counts, batches = _parse_positive_ints("--nodes", nodes), _parse_positive_ints("--batch", batch)
+    if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
+        raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
+
+    from hpctrain.analysis.plan.network_cost_model import (
+        fit_network,
+        parse_link,
+        read_doctor_report,
+    )
+
+    if link and network:
+        raise UsageError("give --link or --network, not both")
+    given_network = parse_link(link) if link else read_doctor_report(network) if network else None
+
+    from hpctrain.analysis.plan import forecast_table
+    from hpctrain.analysis.plan.scaling_planner import PlanRequest, iter_forecasts
+    from hpctrain.transport.launcher_env import launch_from_environment
+
+    def run_forecasts(
+        comm: Communicator | None, network_model: NetworkModel, local_ranks: int
+    ) -> None:
+        def log(line: str) -> None:
+            if (comm is None or comm.rank == 0) and not json_:
+                print_safe(line, flush=True)
+
+        question = PlanRequest(counts, ranks_per_node or local_ranks, batches, noise)
+        barrier = comm.barrier if comm else lambda: None
+        results = []
+        log(forecast_table.TABLE_HEADER)
+        for forecast in iter_forecasts(config, set_ or [], question, network_model, log, barrier):
+            results.append(forecast)
+            log(forecast_table.format_forecast_row(forecast))
+        if json_ and (comm is None or comm.rank == 0):
+            print_safe(forecast_table.forecasts_to_json(results))
+        if results:
+            log("\n" + "\n".join(forecast_table.format_recommendations(results)))
+
+    unmute_stderr()
+    if launch_from_environment().family == "none":
+        run_forecasts(None, given_network or fit_network([], 1), 1)
+        return
+    from hpctrain.doctor.network_bandwidth import measure_bandwidth
+    from hpctrain.trainer.entrypoint import call_on_all_ranks
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+
+    def measure_and_forecast(world: ProcessGroupInfo) -> None:
+        comm = world.comm
+        network_model = given_network or fit_network(measure_bandwidth(comm), comm.topology.n_nodes)
+        run_forecasts(comm, network_model, comm.topology.node_of.count(0))
+
+    call_on_all_ranks(measure_and_forecast)
+
+
+def _parse_positive_ints(option: str, text: str) -> list[int]:
+    """Parse an option's comma-separated positive integers into a sorted list."""
+    try:
+        numbers = sorted({int(item) for item in text.split(",") if item.strip()})
+    except ValueError:
+        numbers = [0]
+    if any(number < 1 for number in numbers) or (option == "--nodes" and not numbers):
+        raise UsageError(f"{option} {text}: give whole numbers from 1 on, as in 1,2,4")
+    return numbers

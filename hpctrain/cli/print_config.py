@@ -1,0 +1,78 @@
+"""The `hpctrain config` and `hpctrain schema` commands, which print configurations."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import ConfigArgument, SetOption
+from hpctrain.cli.console_output import print_safe
+from hpctrain.errors import UsageError
+
+
+def config(
+    config: ConfigArgument = None,
+    set_: SetOption = None,
+    origin: Annotated[
+        bool, typer.Option("--origin", help="Show which file or option set each value.")
+    ] = False,
+    example: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[NAME]",
+            help="Print an example as one self-contained file; without NAME, list the examples.",
+        ),
+    ] = None,
+) -> None:
+    """Print the resolved configuration, or an example, as TOML."""
+    if example is not None:
+        if config or set_ or origin:
+            raise UsageError(
+                "--example takes neither CONFIG.toml, --set nor --origin. Save the example first: "
+                "hpctrain config --example NAME > my.toml"
+            )
+        from hpctrain.config.example_configs import render_example
+
+        print_safe(render_example(example) if example else _format_example_list(), end="")
+        return
+    from hpctrain.config.loader import load_config
+    from hpctrain.config.toml_write import config_to_toml
+
+    loaded = load_config(config, set_ or [])
+    if not origin:
+        # The default name comes from the file name, so a saved copy should get its own.
+        named = ("name",) in loaded.origins
+        print_safe(config_to_toml(loaded.run, without=() if named else ["name"]), end="")
+        return
+    rows = list(loaded.iter_values_with_origins())
+    width = max(len(f"{key} = {value}") for key, value, _ in rows)
+    for key, value, origin_name in rows:
+        print_safe(f"{f'{key} = {value}':<{width}}  # {origin_name}")
+
+
+def _format_example_list() -> str:
+    """Return one line for each example: its name, its data set and what it shows."""
+    from textwrap import shorten
+
+    from hpctrain.config.example_configs import example_summary, list_examples
+    from hpctrain.config.loader import load_config
+    from hpctrain.data.required_files import registered_dataset_name
+
+    rows = [("example", "data set", "")]
+    for name, path in list_examples().items():
+        data_set = registered_dataset_name(load_config(path).run.data) or "(built in)"
+        rows.append((name, data_set, shorten(example_summary(path), 78, placeholder=" ...")))
+    names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
+    lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
+    usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"
+    return "\n".join([*lines, "", f"next: {usage}", ""])
+
+
+def schema() -> None:
+    """Print the configuration's JSON schema, for editor completion."""
+    import json
+
+    from hpctrain.config.loader import config_json_schema
+
+    print_safe(json.dumps(config_json_schema(), indent=2))

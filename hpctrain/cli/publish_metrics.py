@@ -1,0 +1,39 @@
+"""The `hpctrain publish` command, which uploads a run's metrics to an experiment tracker."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import RunArgument
+from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.shared_options import MAX_INTERVAL_S
+
+
+def publish(
+    run: RunArgument,
+    to: Annotated[str, typer.Option(metavar="mlflow|wandb", help="The experiment tracker.")],
+    project: Annotated[str, typer.Option(help="MLflow experiment or W&B project.")] = "hpctrain",
+    url: Annotated[str, typer.Option(help="Server URL. Default: from its variables.")] = "",
+    every: Annotated[
+        float,
+        typer.Option(min=0, max=MAX_INTERVAL_S, help="Repeat at this interval in s; 0: only once."),
+    ] = 0.0,
+) -> None:
+    """Upload a run's metrics to MLflow or Weights & Biases.
+
+    Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
+    the new metrics. With --every it does so until the run ends.
+    """
+    from hpctrain.analysis.experiment_trackers import TRACKERS, connect_tracker, publish_until_done
+    from hpctrain.analysis.experiment_trackers import publish_run as send
+    from hpctrain.errors import UsageError
+
+    if to not in TRACKERS:
+        raise UsageError(f"--to {to}: write mlflow or wandb")
+    if every:
+        publish_until_done(run, to, lambda: connect_tracker(to, url, project), every, print_safe)
+        return
+    count, run_id = send(run, to, connect_tracker(to, url, project))
+    print_safe(f"{count} steps sent to {to}, project {project}, run {run_id}")

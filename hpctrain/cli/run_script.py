@@ -1,0 +1,85 @@
+"""The `hpctrain run` command, which starts a user's training script on every rank."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import Walltime
+from hpctrain.cli.console_output import print_notice, unmute_stderr
+from hpctrain.errors import UsageError
+
+
+def run(
+    program: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="PROGRAM", help="Command line; a .py file is run by this Python."),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="Run folder to create or resume. Default: the one given to track()."),
+    ] = None,
+    walltime: Walltime = None,
+    ddp: Annotated[
+        bool,
+        typer.Option(
+            "--ddp",
+            help="For scripts with torch's own DDP or FSDP: set RANK, WORLD_SIZE, LOCAL_RANK, "
+            "LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as torchrun does.",
+        ),
+    ] = False,
+) -> None:
+    """Run your own training script, also one with DDP or FSDP.
+
+    --out and --walltime apply to scripts that call hpctrain.track, or the track method of the
+    handle that hpctrain.attach or hpctrain.reconcile returns. Without options it is the same as
+    `python train.py`.
+
+    Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
+    """
+    from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
+    from hpctrain.trainer.stop_request import block_sigusr1_until_import
+    from hpctrain.transport.compile_caches import use_private_cache_dirs
+    from hpctrain.units import parse_duration_option
+
+    argv = list(program or ())
+    if not argv:
+        raise UsageError("give the program: hpctrain run --out runs/a train.py --lr 0.1")
+    if argv[0].endswith(".py"):
+        argv.insert(0, sys.executable)
+    os.environ[START_FOLDER_VAR] = os.getcwd()
+    if out is not None:
+        out = out.expanduser()
+        os.environ[RUN_DIR_VAR] = str(out.absolute())
+    if walltime is not None:
+        os.environ[WALLTIME_VAR] = str(parse_duration_option("--walltime", walltime))
+    if ddp:
+        _export_torchrun_env(out.parent if out else Path())
+    use_private_cache_dirs()
+    block_sigusr1_until_import()
+    try:
+        os.execvp(argv[0], argv)
+    except OSError as error:
+        raise UsageError(f"{argv[0]}: cannot be started: {error.strerror}") from None
+
+
+def _export_torchrun_env(folder: Path) -> None:
+    """Set the environment variables that torch.distributed reads, like torchrun. Collective."""
+    from hpctrain.launch import torch_distributed_env
+    from hpctrain.transport.launcher_env import detect_torch_launcher, launch_from_environment
+
+    if detect_torch_launcher() == "torchrun":
+        raise UsageError(
+            "torchrun has started this process, and has set RANK and its like itself: leave out "
+            "--ddp, or start with mpirun or srun in place of torchrun"
+        )
+    unmute_stderr()
+    launch = launch_from_environment()
+    env = torch_distributed_env.rendezvous_torchrun_env(launch, folder, sys.argv[1:])
+    if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
+        print_notice(f"--ddp sets {', '.join(overwritten)} anew")
+    os.environ.update(env)

@@ -1,0 +1,72 @@
+"""The `hpctrain verify` command, which compares a script on N ranks with a single process."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from hpctrain.cli.arguments import Json
+from hpctrain.cli.console_output import make_console, print_safe
+from hpctrain.cli.shared_options import MAX_LOCAL_RANKS
+from hpctrain.launch.submit_options import MAX_COUNT
+
+if TYPE_CHECKING:
+    from hpctrain.verify.run_verification import VerifyReport
+
+
+def verify(
+    program: Annotated[
+        list[str] | None, typer.Argument(metavar="PROGRAM", help="Python script and arguments.")
+    ] = None,
+    ranks: Annotated[
+        int,
+        typer.Option(min=1, max=MAX_LOCAL_RANKS, help="Number of ranks; 1 only tests resuming."),
+    ] = 2,
+    steps: Annotated[int, typer.Option(min=2, max=MAX_COUNT, help="Optimizer steps to run.")] = 4,
+    again: Annotated[
+        str, typer.Option(metavar="ARGS", help='Arguments that make it resume: "--resume last.pt".')
+    ] = "",
+    json_: Json = False,
+    limit: Annotated[
+        str, typer.Option(metavar="2m", help="Timeout for a script that makes no progress.")
+    ] = "2m",
+) -> None:
+    """Check that a script computes the same on N ranks as on one.
+
+    It starts the ranks itself, and reports the first thing that differs from a single process. For
+    a script that calls track, it also reports the first difference after a stop and a resume. The
+    last two steps (of two: the last one) are in a second epoch.
+
+    The exit code is 0, 65 if something differs, or 69 if the script cannot be traced.
+
+    Example: hpctrain verify -- python train.py --lr 0.1
+    """
+    from hpctrain.errors import UsageError
+    from hpctrain.transport.launcher_env import launch_from_environment
+    from hpctrain.units import parse_duration_option
+    from hpctrain.verify.run_verification import verify_script as run
+
+    if launch_from_environment().family != "none":
+        raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")
+    limit_s = parse_duration_option("--limit", limit)
+    report = run(program or [], ranks, steps, limit_s, shlex.split(again))
+    print_safe(report.to_json()) if json_ else _print_report(report)
+    raise typer.Exit(report.exit_code)
+
+
+def _print_report(report: VerifyReport) -> None:
+    """Print the findings of each verification stage, the script's last output, and the verdict."""
+    from hpctrain.doctor.report import print_findings
+
+    console = make_console()
+    comparison = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
+    console.print(f"{report.command}: {comparison}\n", markup=False)
+    print_findings(report.findings, console)
+    outputs = [finding.values["said"] for finding in report.findings if "said" in finding.values]
+    if outputs and outputs[-1]:
+        console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)
+    verdicts = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
+    has_notes = not report.exit_code and any(finding.level == "note" for finding in report.findings)
+    console.print(f"\n{verdicts[report.exit_code]}{', apart from the notes' * has_notes}")

@@ -1,0 +1,45 @@
+"""The `hpctrain watch` command, which shows a live view of a run's progress."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import RunArgument
+from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.shared_options import MAX_INTERVAL_S
+
+
+def watch(
+    run: RunArgument,
+    every: Annotated[
+        float, typer.Option(min=0.2, max=MAX_INTERVAL_S, help="Seconds between refreshes.")
+    ] = 5.0,
+    once: Annotated[bool, typer.Option("--once", help="Print the state once and exit.")] = False,
+) -> None:
+    """Follow a run's progress live, from a login node.
+
+    It also works while the job is pending. Ctrl-C ends only the display, not the run.
+    """
+    import shutil
+    import sys
+    import time
+
+    from hpctrain.launch.job_monitor import render_watch_screen
+
+    clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
+    previous = ""
+    while True:
+        width = max(10, min(60, shutil.get_terminal_size().columns - 30))
+        text, active = render_watch_screen(run, width=width)
+        if clear or text != previous:
+            print(clear, end="")
+            print_safe(text, flush=True)
+        previous = text
+        if once or not active:
+            return
+        try:
+            time.sleep(every)
+        except KeyboardInterrupt:
+            return

@@ -1,0 +1,426 @@
+"""Base class of the handles that `attach`, `reconcile` and `track` return, and their context."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import random
+import sys
+from collections.abc import Callable, Collection, Iterator
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, WeakMethod
+
+from torch import nn
+
+from hpctrain.custom_loop import collectives, exit_code_tracking
+from hpctrain.custom_loop.dist_info import world_communicator
+from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.model_registration import TrackedModel
+from hpctrain.custom_loop.watchdog import ScriptWatchdog
+from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
+from hpctrain.transport.abort import AbortGuard, exit_code_of
+from hpctrain.transport.communicator import Communicator
+from hpctrain.units import parse_duration_arg
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+
+log = logging.getLogger(__name__)
+
+
+class LoopHandle:
+    """Base class of the objects that `attach`, `reconcile` and `track` return to a training loop.
+
+    A handle belongs to one model. It offers collectives (`mean`, `sum`, `broadcast`), checkpointing
+    and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base class, which
+    `hpctrain.track` returns, leaves gradient synchronization to the script.
+
+    The training ends with `join`, at the end of a `with` block over the handle, or when the script
+    exits.
+
+    Args:
+        comm: The communicator, from `resolve_communicator`.
+        model: The model and its optimizer.
+
+    Attributes:
+        rank: This process's rank in the communicator.
+        size: The number of ranks in the communicator.
+    """
+
+    def __init__(self, comm: Communicator, model: TrackedModel | GradientReducer) -> None:
+        self.rank, self.size = comm.rank, comm.size
+        self.has_samples = True
+        """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
+        """
+        self._comm, self._is_closed = comm, False
+        self._is_joined = False
+        self.model = model
+        self._context = get_script_context(comm)
+        self._context.handles.append(self)
+        self.watchdog = self._context.start_watchdog(comm)
+        if self._context.abort_guard:
+            exit_code_tracking.install_exit_hooks()
+            atexit.register(self._join_at_exit)
+
+    def _rendezvous(self, point: SyncPoint) -> None:
+        """Announce that this rank has reached `point`, which all ranks must reach. Collective.
+
+        The base class only reports the point to the watchdog.
+        """
+        manager = self._context.resume_manager
+        self.watchdog.mark_progress(manager.step if manager else 0, point.description)
+
+    def _wait_for_all_ranks(self) -> None:
+        """Rendezvous after this rank's last step, before the final checkpoint. Collective."""
+        self._rendezvous(SyncPoint.JOIN)
+
+    def _detach_model(self, *, collective: bool) -> None:
+        """Remove the hooks from the model and its optimizer.
+
+        With `collective`, all ranks make the call and end with the same model.
+        """
+        self.model.close(collective=collective)
+
+    def mean(self, value: Any, samples: float = 1.0) -> Any:
+        """Return the mean of a value over all ranks, weighted by `samples`. Collective.
+
+        Args:
+            value: A number, a NumPy array or a tensor, of the same shape on all ranks. It may also
+                be a module, such as an EMA copy: its floating-point state is averaged in place.
+            samples: This rank's weight, usually the number of samples that `value` is a mean over.
+
+        Returns:
+            The mean as a float, an array or a tensor, matching `value`; or the module itself.
+
+        Raises:
+            UsageError: The value has another type.
+        """
+        self._rendezvous(SyncPoint.COLLECTIVE)
+        if not isinstance(value, nn.Module):
+            return collectives.allreduce_mean(self._comm, value, samples)
+        for tensor in value.state_dict().values():
+            if tensor.is_floating_point() or tensor.is_complex():
+                tensor.copy_(collectives.allreduce_mean(self._comm, tensor, samples))
+        return value
+
+    def sum(self, value: Any) -> Any:
+        """Return the sum of a value over all ranks. Collective.
+
+        Args:
+            value: A number, a NumPy array or a tensor, of the same shape on all ranks. Booleans
+                count as 0 and 1.
+
+        Returns:
+            The sum as a float, an array or a tensor, matching `value`.
+
+        Raises:
+            UsageError: The value has another type.
+        """
+        self._rendezvous(SyncPoint.COLLECTIVE)
+        return collectives.allreduce_sum(self._comm, value)
+
+    def broadcast(self, value: Any) -> Any:
+        """Return rank 0's value on every rank. Collective.
+
+        Args:
+            value: Numbers, strings, tensors, and lists or dictionaries of these; tensors arrive on
+                the CPU. An object with `state_dict()` loads rank 0's state and is returned.
+
+        Raises:
+            UsageError: On rank 0, if the value cannot be serialized.
+        """
+        self._rendezvous(SyncPoint.COLLECTIVE)
+        if not hasattr(value, "state_dict"):
+            return collectives.broadcast_object(self._comm, value, "the value")
+        state = collectives.broadcast_object(self._comm, value.state_dict(), type(value).__name__)
+        if self.rank != 0:
+            collectives.apply_state_dict(value, state)
+        return value
+
+    def track(
+        self,
+        *,
+        out: str | os.PathLike[str] | None = None,
+        every: str | float = "10m",
+        keep: int = 2,
+        walltime: str | float | None = None,
+        abort_s: str | float | None = None,
+        ignore_warnings: Collection[str] | bool = False,
+        **objects: Any,
+    ) -> None:
+        """Enable periodic checkpoints, a clean stop before the time limit, and resume. Collective.
+
+        If the run folder has a checkpoint, the call restores it. Checkpoints and stops happen
+        between two batches of a tracked loader, or before an iteration of `steps`. The models and
+        optimizers of all handles on this communicator are always saved, so create all handles
+        first. The arguments are those of `hpctrain.track`.
+
+        Args:
+            out: The run folder, unless `hpctrain run` or `hpctrain submit` names one.
+            every: Time between two checkpoints, such as 600 (seconds) or "10m".
+            keep: Number of checkpoints to keep.
+            walltime: Checkpoint and stop before this much time has passed, such as "4h".
+            abort_s: Abort all ranks with exit code 71 after this long without a step.
+            ignore_warnings: Categories of resume warnings to suppress, or True for all.
+            **objects: Further state to checkpoint, under any names: the loader, schedulers, ...
+
+        Raises:
+            UsageError: An object cannot be saved, another job holds the run folder, or `track` was
+                called before.
+        """
+        rng_state = random.getstate()  # importing rich draws from Python's global RNG
+        from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+
+        random.setstate(rng_state)
+        if self._context.resume_manager:
+            raise UsageError(
+                "sync.track was called already. Give it all objects at once; where a script trains "
+                "several times, call sync.join() at the end of each training"
+            )
+        abort_s = parse_duration_arg("sync.track(abort_s=...)", abort_s)
+        self.watchdog.update_timeouts(abort_s=abort_s)
+        manager = ResumeManager(
+            self._comm,
+            [handle.model for handle in self._context.handles],
+            objects,
+            lambda: self._rendezvous(SyncPoint.NEXT_BATCH),
+            self.watchdog,
+            out=out,
+            every=every,
+            keep=keep,
+            walltime=walltime,
+            ignore_warnings=ignore_warnings,
+        )
+        self._context.resume_manager = manager
+        if guard := self._context.abort_guard:
+            # A weak reference, because the guard lives as long as the process.
+            weak_check = WeakMethod(manager.excuse_error_after_completion)
+            guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
+
+    def record(self, *, samples: float = 1.0, **values: Any) -> None:
+        """Log metrics of the current step for `hpctrain status`, `watch` and `report`. Local.
+
+        Any rank may call it any number of times, also during validation: it neither communicates
+        nor waits. A metric that is logged at every step is averaged over the steps of one row of
+        metrics.jsonl; any other metric appears at its own step. No row spans two epochs.
+
+        Args:
+            samples: The weight of these values in the mean.
+            **values: Numbers or one-element tensors, under any names. `loss` and `accuracy` (a
+                fraction) have dedicated columns. Beyond 10,000 names, or 500 characters in a name,
+                a value is dropped with a warning.
+
+        Raises:
+            UsageError: `track` has not been called, or a value is not a number.
+        """
+        if self._context.resume_manager is None:
+            raise UsageError(
+                "record writes into the run folder, and this training has none: call sync.track() "
+                "before the loop, or hpctrain.track(model, optimizer)"
+            )
+        self._context.resume_manager.metrics.add_values(values, samples)
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Yield the epoch numbers below `count` that are not finished yet. Collective.
+
+        Use it in place of `range(count)`. After a resume it starts at the interrupted epoch, and
+        for a finished run it yields nothing. Without `track` it equals `range(count)`.
+        """
+        manager = self._context.resume_manager
+        yield from manager.resumable_range(count, stops=False) if manager else range(count)
+
+    def steps(self, count: int) -> Iterator[int]:
+        """Yield the step numbers below `count` that are not finished yet. Collective.
+
+        Use it in place of `range(count)` in a loop without a tracked loader: checkpoints and stops
+        happen between two iterations. A batch that was prefetched in an earlier iteration is lost
+        on resume, so fetch each batch in the iteration that uses it.
+        """
+        manager = self._context.resume_manager
+        if manager is None:
+            return iter(range(count))
+        from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_carried_tensors
+
+        numbers = manager.resumable_range(count, stops=True)
+        if self.rank:
+            return numbers
+        return warn_on_carried_tensors(numbers, sys._getframe(1), manager.warnings.warn)
+
+    def join(self) -> None:
+        """End the training: write the final checkpoint and equalize the ranks' models. Collective.
+
+        A rank with fewer batches than the others may call it early, and waits for them. The
+        checkpoint is written only after `track`, when the last open handle is joined. Further calls
+        do nothing.
+
+        Raises:
+            NonFinite: The model or the optimizer contains inf or NaN, or a GPU skipped the last
+                update because of such a gradient.
+            WriteError: The final checkpoint could not be written.
+        """
+        if self._is_closed or self._is_joined:
+            return
+        error = sys.exc_info()[1]
+        may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
+        can_defer = self._context.abort_guard and self._context.resume_manager
+        if can_defer and (may_fail or exit_code_tracking.pending_exit_code()):
+            # Called from a `finally` or `except` block. Whether the run is complete shows when the
+            # script ends or begins its next training; saving now would mark its loops as done.
+            self._wait_for_all_ranks()
+            self._detach_model(collective=True)
+            self._is_joined = True
+        else:
+            self._finish_training()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._is_closed:
+            return
+        code = EXIT_COMPLETE if error is None else exit_code_of(error)
+        if code == EXIT_COMPLETE:
+            self._finish_training()
+            return
+        if isinstance(error, SystemExit):
+            self._abort_other_ranks(code)
+        self._close(code, collective=False)
+
+    def _join_at_exit(self) -> None:
+        """Join at interpreter exit if the script did not; abort all ranks if it failed.
+
+        Collective.
+        """
+        if code := exit_code_tracking.pending_exit_code():
+            self._abort_other_ranks(code)
+            self._close(code, collective=False)
+            return
+        try:
+            self._finish_training()
+        except Exception as error:  # Python would print it, and exit with 0
+            if self.rank == 0 and not isinstance(error, HpctrainError):
+                warn_user(
+                    "the checkpoint at the end of the script failed. If saving needs something "
+                    "that the script has ended, such as its process group, call join() before that"
+                )
+            assert self._context.abort_guard is not None
+            self._context.abort_guard.abort_with_exception(error)
+
+    def _finish_training(self) -> None:
+        """Close the handle after a successful training. Collective.
+
+        The script's last open handle writes the final checkpoint.
+        """
+        context = self._context
+        try:
+            if not self._is_joined:
+                self._wait_for_all_ranks()
+            if context.resume_manager and context.handles == [self]:
+                context.resume_manager.finish_loop()
+        except Exception as error:
+            log.info("%s: %s", type(error).__name__, error)
+            self._close(exit_code_of(error), collective=False)
+            raise
+        self._close(EXIT_COMPLETE, collective=True)
+
+    def _close(self, code: int, *, collective: bool) -> None:
+        """Detach the model and unregister the handle.
+
+        The last handle, or a nonzero exit `code`, also shuts down checkpointing and the watchdog.
+        """
+        if not self._is_joined:
+            self._detach_model(collective=collective)
+        self._is_closed = True
+        atexit.unregister(self._join_at_exit)
+        self._context.handles.remove(self)
+        if code or not self._context.handles:
+            self._context.shutdown(code)
+
+    def _abort_other_ranks(self, code: int) -> None:
+        """Abort the other ranks, which would otherwise hang or train on without this one. Local."""
+        if self._context.abort_guard:
+            self._context.abort_guard.coordinate_exit(code)
+
+
+class ScriptContext:
+    """State shared by all handles on one communicator: resume manager, watchdog and abort guard."""
+
+    def __init__(self) -> None:
+        self.handles: list[LoopHandle] = []
+        self.resume_manager: ResumeManager | None = None
+        self.abort_guard: AbortGuard | None = None
+        """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
+        self._watchdog: ScriptWatchdog | None = None
+
+    def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
+        """Return the watchdog that all handles share; the first call starts it. Collective."""
+        if self._watchdog is None:
+            if guard := self.abort_guard:
+                from hpctrain.transport import mpi
+
+                mpi.begin_training()
+            abort: Callable[[int], object] = os._exit
+            self._watchdog = ScriptWatchdog(comm, guard.abort if guard else abort)
+            if guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
+                warn_user(self._watchdog.note)
+        return self._watchdog
+
+    def heartbeat(self, step: int, phase: str) -> None:
+        """Report the loop's current step and phase to the watchdog. Local."""
+        if self._watchdog:
+            self._watchdog.mark_progress(step, phase)
+
+    def shutdown(self, code: int) -> None:
+        """Shut down the resume manager, if any, and the watchdog.
+
+        Collective if the exit code is 0.
+        """
+        if self.resume_manager:
+            self.resume_manager.end(code)
+            self.resume_manager = None
+        if self._watchdog:
+            self._watchdog.stop_locally() if code else self._watchdog.close()
+            self._watchdog = None
+
+    def on_abort(self, code: int) -> None:
+        """Notify the resume manager that this rank is about to abort the job with `code`. Local."""
+        if self.resume_manager:
+            self.resume_manager.record_abort(code)
+
+
+_CONTEXTS: WeakKeyDictionary[Communicator, ScriptContext] = WeakKeyDictionary()
+
+
+def get_script_context(comm: Communicator) -> ScriptContext:
+    """Return the `ScriptContext` of a communicator, creating it on first use. Local."""
+    return _CONTEXTS.setdefault(comm, ScriptContext())
+
+
+def resolve_communicator(comm: Communicator | None) -> Communicator:
+    """Return `comm`, or by default the MPI world with an abort guard installed. Collective."""
+    if comm is not None:
+        return comm
+    comm = world_communicator()
+    context = get_script_context(comm)
+    if context.abort_guard is None:
+        from hpctrain.transport import mpi
+
+        context.abort_guard = mpi.get_abort_guard()
+        context.abort_guard.before_abort.append(context.on_abort)
+    return comm
+
+
+def prepare_training(comm: Communicator | None) -> Communicator:
+    """Return the communicator for a new training, after finishing deferred joins. Collective.
+
+    A `join` is deferred if it is called while an exception is being handled. The script is now
+    starting another training, so it has caught that exception.
+    """
+    comm = resolve_communicator(comm)
+    for handle in [handle for handle in get_script_context(comm).handles if handle._is_joined]:
+        handle._finish_training()
+    return comm

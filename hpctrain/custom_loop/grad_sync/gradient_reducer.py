@@ -1,0 +1,521 @@
+"""The gradient reducer of `hpctrain.attach`: from one rank's backward pass to the global mean."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator, Iterable
+from contextlib import ExitStack
+from functools import partial
+from itertools import compress
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpctrain.config_base import WatchdogConfig
+from hpctrain.custom_loop.collectives import broadcast_optimizer_state, stored_values
+from hpctrain.custom_loop.grad_sync.residual_transfer import load_residuals, residuals_by_parameter
+from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
+from hpctrain.custom_loop.multi_optimizer import sync_state_memory_format
+from hpctrain.errors import UsageError
+from hpctrain.exchange import ExchangeConfig
+from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.models.checksum import checksum_tensors
+from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.state import State
+from hpctrain.torch_compat import tensor_version
+from hpctrain.transport.communicator import Communicator, Handle, TrafficCounter
+from hpctrain.transport.dense_reducer import make_reducer
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
+
+
+Counts = tuple[int, int]
+"""The numbers of ranks and of samples over which a mean gradient is taken."""
+
+
+class GradientObserver(Protocol):
+    """The part of `BackwardCoordinator` that a reducer calls during a backward pass."""
+
+    def on_gradient(self, gradient: Tensor) -> float:
+        """Handle a parameter's new gradient, and return the factor to scale it by."""
+
+    def local_counts(self) -> Counts:
+        """Return this rank's contribution to the gradient mean's (ranks, samples) counts."""
+
+
+class GradientReducer:
+    """Averages one module's gradients over the ranks at the end of every backward pass.
+
+    Only the gradients of the current pass are communicated. Existing gradients are stashed when the
+    pass reaches its first parameter, and are added to the mean afterwards.
+
+    Parameters that are complex, have sparse gradients, or were frozen when the exchange was built
+    are not in its buckets. They are all-reduced one by one, and an unfrozen one moves into the
+    exchange after its first gradient.
+
+    The exchange's error-feedback residual is in units of mean gradients times the GradScaler's loss
+    scale. If the loop discards the gradients of a pass, the residual is rolled back.
+
+    Args:
+        module: The model.
+        optimizer: The optimizer that updates it.
+        config: A configuration from `hpctrain.exchange` that yields gradients.
+        comm: The ranks that hold the same parameters.
+        coordinator: Is notified of every gradient, and supplies its scale and the sample counts.
+        scale: Returns the GradScaler's current loss scale; None without a scaler.
+
+    Attributes:
+        user_model: The script's model; `module` is the part of it that this rank holds.
+        shard_comm: The ranks over which the model is sharded; None if it is not sharded.
+
+    Raises:
+        UsageError: The exchange delays gradients, which a GradScaler cannot handle.
+    """
+
+    shard_comm: Communicator | None = None
+    replicas = None
+    may_recover = False
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        config: ExchangeConfig,
+        comm: Communicator,
+        coordinator: GradientObserver,
+        scale: Callable[[], float] | None = None,
+    ) -> None:
+        if scale is not None and config.steps_late:
+            raise UsageError(
+                f'exchange "{config.kind}" gives the gradients of an earlier pass, whose loss may '
+                "have had another scale, and at first none: a GradScaler cannot take them. Use "
+                "torch.autocast with bfloat16, which needs no scaler, or another exchange"
+            )
+        self.module = self.user_model = module
+        self.optimizer, self.comm = optimizer, comm
+        self.is_accumulating = False
+        """True while there are local gradients that have not been reduced yet."""
+        self.manual_updates = False
+        """True if something other than the attached optimizer changes the parameters."""
+        self.grads_averaged = False
+        """True if gradients were averaged since the last optimizer step."""
+        self._param_checksum = b""
+        """Checksum of the parameters at the last reduction, to detect a manual update."""
+        self.has_scaler = scale is not None
+        self._config, self._get_loss_scale = config, scale
+        self._aux_comm = comm.duplicate()
+        self._coordinator = coordinator
+        self._count_comm = comm.duplicate()
+        # A separate counter, because a thread of the exchange polls this communicator.
+        self._count_comm.ledger = TrafficCounter()
+        self._counts = np.zeros(2, np.int64)
+        self._count_request: Handle | None = None
+        """The in-flight all-reduce of the current pass's rank and sample counts."""
+        self._no_sync = False
+        """True if the next backward passes accumulate without communication."""
+        self._residual_scale = scale() if scale else 1.0
+        """The loss scale in which the error-feedback residual is expressed."""
+        self._samples = 0
+        """Samples of all ranks since the last update, if losses are weighted by samples."""
+        self._divisor = comm.size
+        self.adds_to_grads = False
+        """True if the current backward pass adds to existing gradients."""
+        self._stash: dict[nn.Parameter, Tensor] = {}
+        """The gradients from before this pass, or their storage if they were zeroed."""
+        self._unbucketed_grads: dict[nn.Parameter, Tensor] = {}
+        """The averaged gradients that the last reduction assigned to unbucketed parameters."""
+        self.parameters: list[nn.Parameter] = []
+        self._hooks: list[torch.utils.hooks.RemovableHandle] = []
+        self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
+        self.register_grad_hooks(module.parameters())
+        self._build_exchange([p for p in self.parameters if p.requires_grad])
+        self.clipping: CustomLoopResidualClipping | None = None
+        """Scales the exchange's residual after a clipped outlier; None without a residual."""
+        if self.has_residual:
+            from hpctrain.exchange import residual_clipping
+
+            self.clipping = residual_clipping.CustomLoopResidualClipping(self.exchange)
+        self._hooks += sync_state_memory_format(optimizer)
+
+    @torch.enable_grad()
+    def register_grad_hooks(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Register a pre-hook on each parameter's `AccumulateGrad` node, even if frozen. Local."""
+        for parameter in parameters:
+            if not (parameter.is_floating_point() or parameter.is_complex()):
+                continue
+            trainable = parameter.requires_grad
+            parameter.requires_grad_(True)  # a frozen parameter has no AccumulateGrad node
+            # A hook of the parameter itself would also run in torch.autograd.grad.
+            view = parameter.view_as(parameter)
+            assert view.grad_fn is not None
+            node = view.grad_fn.next_functions[0][0]
+            assert node is not None
+            parameter.requires_grad_(trainable)
+            self._hooks.append(node.register_prehook(self._accumulate_grad_pre_hook))
+            self._grad_nodes[parameter] = node  # torch holds it weakly, and would make a new one
+            self.parameters.append(parameter)
+
+    @property
+    def has_pending_grads(self) -> bool:
+        """True if no optimizer step or manual update has applied the averaged gradients. Local."""
+        may_be_applied = self.grads_averaged and self.manual_updates
+        if may_be_applied and checksum_tensors(self.trainable_tensors()) != self._param_checksum:
+            self.mark_grads_applied()
+        return self.grads_averaged
+
+    @property
+    def algorithm(self) -> str:
+        """Description of the collective and the backend that reduce the gradients."""
+        return self.exchange.algorithm
+
+    def step_metrics(self) -> dict[str, Any]:
+        """Return the gradient exchange's statistics for the step's metrics row. Local."""
+        return dict(self.exchange.tally())
+
+    def trainable_tensors(self) -> list[Tensor]:
+        """Return all trainable values, which must be equal on all ranks after an update. Local."""
+        return [self.flat.params_P, *(p for p in self._unbucketed if p.requires_grad)]
+
+    def broadcast_from(self, root: int) -> None:
+        """Broadcast parameters, buffers and optimizer state from rank `root`. Collective."""
+        self.flat.broadcast(self.comm, root)
+        broadcast_optimizer_state(self.comm, self.optimizer, root)
+
+    def zero_grad(self) -> None:
+        """Set all gradients of the model to None. Local."""
+        self.user_model.zero_grad()
+
+    def grad_flags(self) -> list[bool]:
+        """Return `is_accumulating`, then for each parameter whether it has a new gradient.
+
+        Local.
+        """
+        active = self.is_accumulating
+        return [active, *(active and p.grad is not None for p in self.parameters)]
+
+    def reduce_gradients(self, totals: Counts, local_counts: Counts, grad_ranks: list[int]) -> None:
+        """Replace every `.grad` by its mean over ranks, or None if no rank has one. Collective.
+
+        Args:
+            totals: The number of ranks that had a loss, and their total samples if losses are
+                weighted by samples. The divisor is the samples if there are any, else the ranks.
+            local_counts: This rank's contribution to `totals`.
+            grad_ranks: For each parameter, the number of ranks on which it got a gradient.
+        """
+        if not self.is_accumulating:
+            self._stash_gradients()
+        before, samples = self._samples, totals[1]
+        self._divisor = divisor = self._compute_divisor(*totals)
+        reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
+        unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
+        unfrozen = self._allreduce_unbucketed(reached, divisor)
+        if not self.exchange.starts_early:
+            self.flat.adopt_gradients()
+            self.flat.grads_P.div_(divisor)
+            self.exchange.arm()
+        elif self._needs_early_divisor and self._count_request is None:
+            self._start_count_allreduce(local_counts)
+        finite = self.exchange.finish()
+        without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
+        if not finite:
+            # Propagate it as a dense mean would, for a GradScaler or the check before the update.
+            self.flat.grads_P.fill_(math.nan)
+        elif self.exchange.starts_early and not self._needs_early_divisor:
+            remaining = divisor / self.exchange.divided_by
+            # Not fused with the inf/NaN check: that would save 2 of 12 ms for 20 million elements
+            # on a CPU, but miss what the loop later writes into the gradients through `.data`.
+            if remaining != 1.0:
+                self.flat.grads_P.div_(remaining)
+        self.flat.attach_gradients()
+        for index, parameter in enumerate(self.flat.parameters):
+            if not parameter.requires_grad or index in without_grad:
+                parameter.grad = None
+        self._count_request = None
+        self._restore_stashed_grads(before / divisor if samples else 1.0)
+        if samples:
+            self._samples = divisor
+        self.is_accumulating, self.grads_averaged = False, True
+        if self.manual_updates:
+            self._param_checksum = checksum_tensors(self.trainable_tensors())
+        if unfrozen:
+            self._rebuild_exchange(unfrozen)
+        if self.clipping:
+            self.clipping.after_backward(self.flat, self._residual_scale)
+        self._unbucketed_grads = {p: p.grad for p in self._unbucketed if p.grad is not None}
+        self._grad_version = self._read_grad_version()
+        self.enable_sync()
+
+    def mark_grads_applied(self, optimizer: Any = None) -> None:
+        """Commit the residual, since `optimizer` or the loop itself uses the gradients. Local."""
+        if self.clipping and optimizer is not None:
+            self.clipping.before_update(self.flat, optimizer)
+        self.exchange.forget()
+        self.grads_averaged, self._samples = False, 0
+
+    def grads_are_finite(self) -> bool:
+        """Return True if the averaged gradients have no inf or NaN; equal on all ranks. Local."""
+        return all(map(all_finite, self._gradient_values()))
+
+    def non_finite_flag(self) -> Tensor:
+        """Return 1 if a gradient has inf or NaN, else 0, without a host sync. Local.
+
+        The result is a float32 scalar on the gradients' device.
+        """
+        extrema = [torch.stack(torch.aminmax(t)) for t in self._gradient_values() if t.numel()]
+        return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
+
+    def _gradient_values(self) -> list[Tensor]:
+        """Return the flat gradient vector and the values of all unbucketed gradients."""
+        others = [stored_values(p.grad) for p in self._unbucketed if p.grad is not None]
+        return [self.flat.grads_P, *others]
+
+    def has_reduced_grads(self) -> bool:
+        """Return True if any parameter still has the gradient of the last reduction. Local."""
+        return any(p.grad is not None and self._is_reduced_grad(p) for p in self.parameters)
+
+    def has_manual_grads(self) -> bool:
+        """Return True if the loop assigned a gradient that did not come from `backward()`.
+
+        Local.
+        """
+        return any(p.grad is not None and not self._is_reduced_grad(p) for p in self.parameters)
+
+    def enable_sync(self) -> None:
+        """Let the next backward pass communicate, overlapped with it if the exchange can. Local."""
+        self._no_sync = False
+        if self.exchange.starts_early:
+            self.exchange.arm()
+
+    def disable_sync(self) -> None:
+        """Let the next backward passes accumulate gradients without communication. Local."""
+        self._no_sync = True
+        self.exchange.disarm()
+
+    def add_parameters(self, parameters: list[nn.Parameter], factor: float) -> None:
+        """Register parameters that were added to the module, and average their gradients.
+
+        Collective.
+
+        Parameters that were removed from the module are dropped, and the exchange is rebuilt.
+
+        Args:
+            parameters: The new parameters.
+            factor: The weight of this rank's loss, unless losses are weighted by samples.
+        """
+        present = set(self.module.parameters())
+        self.parameters = [p for p in self.parameters if p in present]
+        self._grad_nodes = {p: node for p, node in self._grad_nodes.items() if p in present}
+        self.register_grad_hooks(parameters)
+        reached = np.array([p.grad is not None for p in parameters], np.uint8)
+        self._aux_comm.allreduce(reached, "max")
+        for parameter in compress(parameters, reached):
+            if parameter.grad is not None:
+                parameter.grad = parameter.grad * (1.0 if self._samples else factor)
+            parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
+        self._rebuild_exchange(parameters)
+
+    def checkpoint_states(self, name: str) -> dict[str, State]:
+        """Return the checkpoint components of the model and of its gradient exchange. Local."""
+        from hpctrain.models.module_state import get_module_state
+
+        model = get_module_state(self.user_model)
+        model.counters |= self.flat.layout
+        return {f"model.{name}": model, f"exchange.{name}": self._residual_state()}
+
+    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
+        """Restore the model and the exchange's residual from checkpoint components. Local.
+
+        Raises:
+            ConfigError: The checkpoint belongs to another model or exchange.
+        """
+        from hpctrain.models.module_state import load_module_state
+
+        self.flat.take_layout(parts[f"model.{name}"].counters)
+        load_module_state(self.user_model, parts[f"model.{name}"])
+        self._load_residual_state(parts[f"exchange.{name}"])
+        self.enable_sync()
+
+    def close(self, *, collective: bool) -> None:
+        """Remove the gradient hooks; with `collective`, all ranks also close the exchange."""
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks, self._grad_nodes = [], {}
+        if collective:
+            self.exchange.close()
+
+    def _residual_state(self) -> State:
+        """Return the error-feedback residual, without passes that no update has applied. Local."""
+        state = self.clipping.state() if self.clipping else self.exchange.owed()
+        return State(state.tensors, state.counters | {"scaled": self._residual_scale})
+
+    def _load_residual_state(self, state: State) -> None:
+        """Restore the error-feedback residual and its loss scale from a checkpoint. Local."""
+        self.exchange.forget()
+        (self.clipping or self.exchange).load_state(state)
+        self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)
+
+    def _build_exchange(self, params: list[nn.Parameter]) -> None:
+        """Flatten the real, dense parameters among `params` and build their exchange.
+
+        Collective.
+        """
+        config = self._config
+        self._sparse_params = {
+            layer.weight
+            for layer in self.module.modules()
+            if isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and layer.sparse
+        }
+        real = [p for p in params if not p.is_complex() and p not in self._sparse_params]
+        self.flat = FlatModel(self.module, config.comes_last, real)
+        self.flat.agree_on_layout(self._aux_comm)
+        for parameter in self.flat.parameters:
+            parameter.grad = None
+        device, warn_s = self.flat.params_P.device, WatchdogConfig().warn_s
+        reducers = partial(make_reducer, comm=self.comm, device=device, stall_check_s=warn_s)
+        with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
+            if not config.exact:  # only compression has kernels
+                from hpctrain.compress.numba_fallback import report_fallbacks
+
+                prints = self.shard_comm is None or self.shard_comm.rank == 0
+                stack.enter_context(report_fallbacks(self._aux_comm, prints=prints))
+            context = ExchangeContext(self.flat, self.comm, reducers, divisor=self._await_divisor)
+            self.exchange: Exchange = config.build(context)
+        self._bucketed = set(self.flat.parameters)
+        self._unbucketed = [p for p in self.parameters if p not in self._bucketed]
+        self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
+        """True if the exchange carries a residual from one pass to the next."""
+        self._needs_early_divisor = self.has_residual and self.exchange.starts_early
+        """True if the exchange needs the mean's divisor during the pass, for its residual."""
+        self._grad_version = self._read_grad_version()
+        self.enable_sync()
+
+    def _rebuild_exchange(self, new: list[nn.Parameter]) -> None:
+        """Rebuild the exchange with additional parameters, keeping residual and grads.
+
+        Collective.
+        """
+        self.exchange.forget()
+        residuals = {}
+        if self.has_residual:
+            residuals = residuals_by_parameter(self.exchange, self.flat, self._aux_comm)
+        grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
+        self.exchange.close()
+        self._build_exchange([*self.flat.parameters, *new])
+        if self.clipping:
+            self.clipping.replace_exchange(self.exchange)
+        if self.has_residual:
+            load_residuals(self.exchange, self.flat, residuals)
+        for parameter in self._bucketed & grads.keys():
+            self._set_grad(parameter, grads[parameter])
+        self._grad_version = self._read_grad_version()
+
+    def _accumulate_grad_pre_hook(self, gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...] | None:
+        """Scale a gradient before autograd accumulates it; the first one also starts the pass."""
+        if not self.is_accumulating:
+            self.is_accumulating = True
+            self._stash_gradients()
+        if self._needs_early_divisor and self._count_request is None and not self._no_sync:
+            self._start_count_allreduce(self._coordinator.local_counts())
+        factor = self._coordinator.on_gradient(gradients[0])
+        return None if factor == 1.0 else tuple(gradient * factor for gradient in gradients)
+
+    def _stash_gradients(self) -> None:
+        """Stash and clear the existing gradients at the start of a backward pass. Local.
+
+        Also rescales the residual to the current loss scale and snapshots it for a rollback.
+        """
+        with torch.no_grad():
+            grads = {p: p.grad for p in self.parameters if p.grad is not None}
+            modified = self._read_grad_version() != self._grad_version
+            if grads:  # zero_grad() misses layers that were removed from the module
+                present = set(self.module.parameters())
+                grads = {p: gradient for p, gradient in grads.items() if p in present}
+            # zero_grad(set_to_none=False) leaves zero tensors in place of None.
+            cleared = modified and not any(bool(stored_values(g).any()) for g in grads.values())
+            self.adds_to_grads = bool(grads) and not cleared
+            self._stash = {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
+            for parameter in self.parameters:
+                parameter.grad = None
+        if not self.adds_to_grads:
+            self._samples = 0
+            if self.has_pending_grads:  # the loop discarded them: roll their residual back
+                self.exchange.undo()
+        if self.clipping:
+            self.clipping.scale_if_outlier()
+        if self.has_residual:
+            scale = self._get_loss_scale() if self._get_loss_scale else 1.0
+            if scale != self._residual_scale:
+                self.exchange.load_state(self.exchange.state().times(scale / self._residual_scale))
+                self._residual_scale = scale
+            self.exchange.remember()
+
+    def _start_count_allreduce(self, local_counts: Counts) -> None:
+        """Start the non-blocking all-reduce of this pass's rank and sample counts. Collective."""
+        self._counts[:] = local_counts
+        self._count_request = self._count_comm.iallreduce(self._counts)
+
+    def _await_divisor(self) -> Generator[Handle, None, int]:
+        """Yield the count all-reduce to wait for, then return this pass's gradient divisor."""
+        assert self._count_request is not None
+        yield self._count_request
+        return self._compute_divisor(*map(int, self._counts))
+
+    def _compute_divisor(self, ranks: int, samples: int) -> int:
+        """Return the divisor of the gradient sum: all samples since the update, or `ranks`.
+
+        Local.
+        """
+        return max(1, self._samples + samples if samples else ranks)
+
+    def _restore_stashed_grads(self, factor: float) -> None:
+        """Add the stashed gradients, times `factor`, to the new ones.
+
+        A gradient that was zeroed before the pass and got no new value stays zero, not None.
+        """
+        for parameter, gradient in self._stash.items():
+            if parameter.grad is None:
+                restored = gradient.mul_(factor) if self.adds_to_grads else gradient.zero_()
+                self._set_grad(parameter, restored)
+            elif self.adds_to_grads:
+                parameter.grad.add_(gradient, alpha=factor)
+        self.adds_to_grads, self._stash = False, {}
+
+    def _set_grad(self, parameter: nn.Parameter, gradient: Tensor) -> None:
+        """Assign a parameter's gradient, inside the flat vector if it is bucketed. Local."""
+        parameter.grad = gradient
+        if parameter in self._bucketed:
+            self.flat.adopt_gradient(parameter)
+
+    def _allreduce_unbucketed(self, reached: set[nn.Parameter], divisor: int) -> list[nn.Parameter]:
+        """Average, one by one, the gradients that are not in the exchange's buckets. Collective.
+
+        Returns:
+            The parameters that have been unfrozen and should move into the exchange.
+        """
+        unfrozen = []
+        for parameter in [p for p in self._unbucketed if p in reached]:
+            if parameter in self._sparse_params:
+                parameter.grad = average_sparse_grad(self._aux_comm, parameter, divisor)
+                continue
+            parameter.grad = average_dense_grad(self._aux_comm, parameter, divisor)
+            if not parameter.is_complex():
+                unfrozen.append(parameter)
+        return unfrozen
+
+    def _read_grad_version(self) -> int:
+        """Return a counter that grows with every in-place write to the reduced gradients. Local."""
+        return sum(map(tensor_version, (self.flat.grads_P, *self._unbucketed_grads.values())))
+
+    def _is_reduced_grad(self, parameter: nn.Parameter) -> bool:
+        """Return True if the parameter's `.grad` is the tensor that the reduction assigned.
+
+        Local.
+        """
+        if parameter in self._bucketed:
+            return self.flat.owns_gradient(parameter)
+        return parameter.grad is self._unbucketed_grads.get(parameter)

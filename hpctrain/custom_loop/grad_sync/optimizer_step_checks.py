@@ -1,0 +1,131 @@
+"""Checks before `optimizer.step()` that keep the ranks' parameters equal and finite."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hpctrain import torch_compat
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.reject_ddp_wrapper import check_no_ddp
+from hpctrain.errors import NonFinite, UsageError
+from hpctrain.transport.pinned_memory import AsyncHostCopy
+
+
+def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinator) -> None:
+    """Check that the gradients were averaged over all ranks before an optimizer applies them.
+
+    Local.
+
+    Raises:
+        UsageError: They were not, or a GradScaler is used that the exchange does not know about.
+    """
+    if coordinator.in_backward:
+        raise UsageError(
+            "the last backward pass was interrupted by an exception, so this rank's gradients "
+            "differ from the others'; end all ranks and resume"
+        )
+    if reducer.is_accumulating:
+        raise UsageError(
+            "the last backward pass ran inside sync.accumulate(), so its gradients are not "
+            "averaged; put the last one of a step outside, or call sync.step()"
+        )
+    if not reducer.grads_averaged and reducer.has_manual_grads():
+        raise UsageError(
+            "these gradients were assigned, not made by backward(), and are not averaged; "
+            "call sync.average_gradients() before optimizer.step()"
+        )
+    if reducer.has_residual and not reducer.has_scaler and called_from_grad_scaler():
+        raise UsageError(
+            "this exchange keeps an error-feedback residual, and must know the GradScaler's loss "
+            "scale: hpctrain.attach(..., scaler=scaler)"
+        )
+
+
+class NonFiniteGuard:
+    """Prevents optimizer steps with inf or NaN in the averaged gradients. All methods are local.
+
+    On a GPU, fused optimizers skip such a step on the device. The host reads the flag only before
+    the next step, so it never waits for work that is still queued.
+
+    Args:
+        reducer: The gradient reducer of the model.
+    """
+
+    def __init__(self, reducer: GradientReducer) -> None:
+        self._reducer = reducer
+        self._found_inf: Tensor | None = None
+        """The device flag from `GradientReducer.non_finite_flag` for the current step."""
+        self._host_flag: AsyncHostCopy | None = None
+        """The asynchronous copy of that flag to the host."""
+
+    def before_step(self, optimizer: Any) -> None:
+        """Check the gradients before an optimizer step, or pass the check to a fused optimizer.
+
+        Raises:
+            NonFinite: A gradient of this step or of the previous one is inf or NaN.
+        """
+        if self._reducer.grads_averaged:  # else an earlier optimizer of this step has checked them
+            self.check_previous_step()
+            self._found_inf = None
+            if called_from_grad_scaler():
+                return
+            if self._can_skip_on_device():
+                self._found_inf = self._reducer.non_finite_flag()
+                self._host_flag = AsyncHostCopy(self._found_inf)
+            elif not self._reducer.grads_are_finite():
+                raise NonFinite(
+                    "a gradient is inf or NaN; nothing was updated. Lower the learning rate or clip"
+                )
+        if self._found_inf is not None:
+            optimizer.found_inf = self._found_inf  # the attribute that a GradScaler sets
+
+    def after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+        """Remove the `found_inf` flag from the optimizer after its step."""
+        if self._found_inf is not None:
+            vars(optimizer).pop("found_inf", None)
+
+    def check_previous_step(self) -> None:
+        """Raise `NonFinite` if the GPU skipped the previous update because of inf or NaN."""
+        host_flag, self._host_flag = self._host_flag, None
+        if host_flag is not None and host_flag.read():
+            raise NonFinite(
+                "a gradient of the last update was inf or NaN; the GPU has skipped that update. "
+                "Lower the learning rate or clip"
+            )
+
+    def _can_skip_on_device(self) -> bool:
+        """Return True if all optimizers can skip a non-finite step on the GPU by themselves."""
+        on_gpu = self._reducer.shard_comm is None and self._reducer.flat.grads_P.is_cuda
+        optimizers = unwrap_optimizers(self._reducer.optimizer)
+        return on_gpu and all(map(torch_compat.can_skip_step_on_device, optimizers))
+
+
+def called_from_grad_scaler() -> bool:
+    """Return True if an enabled `GradScaler` is on the call stack. Local."""
+    frame = inspect.currentframe()
+    while frame and not frame.f_code.co_filename.endswith(torch_compat.GRAD_SCALER_FILE):
+        frame = frame.f_back
+    return frame is not None and bool(frame.f_locals["self"].is_enabled())
+
+
+def check_model_and_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Check that the model has no DDP wrapper and owns all of the optimizer's parameters. Local.
+
+    Raises:
+        UsageError: The message says what to pass instead.
+    """
+    check_no_ddp(model)
+    model_ids = {id(parameter) for parameter in model.parameters()}
+    foreign = [p for p in optimizer_params(optimizer) if id(p) not in model_ids]
+    if foreign:
+        raise UsageError(
+            f"the optimizer holds {len(foreign)} parameter(s) that the model does not have; "
+            "make it from model.parameters(), or attach all models that it updates as one, "
+            "nn.ModuleList([one, other])"
+        )

@@ -1,0 +1,304 @@
+"""Aggregation and logging of a custom loop's metrics: `track.record(loss=loss, f1=f1)`.
+
+Each rank sums its values per step, on a GPU without a host sync. After a window of a few steps, one
+small non-blocking all-reduce adds the windows of all ranks, and rank 0 writes the rows of
+metrics.jsonl.
+
+A value that is recorded at every step is averaged over the steps since the previous row. Any other
+value, such as a validation accuracy, gets a row at its own step. No row spans two epochs.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from numbers import Real
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.clock import IntervalTrigger, ProgressSnapshot, TrainingProgress
+from hpctrain.errors import UsageError
+from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
+from hpctrain.runs.metrics.run_logger import RunLogger
+from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.pinned_memory import AsyncHostCopy
+
+_TOP_LEVEL_METRICS = ("loss", "accuracy")
+"""Metrics with a top-level field in a metrics row; all others are nested under `metrics`."""
+_GPU_LAG_STEPS = 2
+"""A window's values are read so many steps after it closes, when the GPU has computed them."""
+
+WeightedSums = dict[str, tuple[Any, float]]
+"""Maps a metric's name to (weighted sum, total weight); the sum is a float or a GPU tensor."""
+
+
+@dataclass
+class _StepMetrics:
+    """The metric sums, learning rate and training progress of one step in a logging window."""
+
+    progress: ProgressSnapshot
+    lr: float | None
+    sums: WeightedSums = field(default_factory=dict)
+    ends_epoch: bool = False
+
+
+@dataclass
+class _LoggingWindow:
+    """Consecutive steps whose metrics are all-reduced in one message."""
+
+    rows: dict[int, _StepMetrics]
+    """Per-step metrics by offset from the previous window; row 0 has late values of its last step.
+    """
+    fields: dict[str, Any]
+    """Timing and batch size, shared by all metrics rows of the window."""
+    n_steps: int
+    bytes_sent: list[float]
+    """Bytes sent during the window: intra-node and inter-node."""
+    gpu_totals: AsyncHostCopy | None = None
+    """The totals that are tensors, in the order of the rows."""
+    lag_steps: int = 0
+    """Steps to wait before the all-reduce starts."""
+    is_written: bool = False
+
+
+class MetricLogger:
+    """Averages recorded metrics over the ranks and logs them. Collective to create.
+
+    Args:
+        comm: The communicator of the training ranks.
+        logger: Writes the rows, on rank 0.
+        every: Number of steps in a logging window.
+        extra_fields: Returns further fields of a row, such as gradient exchange statistics.
+        progress: The training progress at the start of the loop.
+        synchronous: True if the ranks wait for each other at every step anyway.
+        on_gpu: True if the model is on a GPU; must be equal on all ranks.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        logger: RunLogger,
+        every: int,
+        extra_fields: Callable[[], Mapping[str, Any]],
+        progress: TrainingProgress,
+        *,
+        synchronous: bool,
+        on_gpu: bool,
+    ) -> None:
+        self._comm, self._logger, self._extra_fields = comm.duplicate(), logger, extra_fields
+        self._every, self._synchronous, self._on_gpu = every, synchronous, on_gpu
+        self._trigger = IntervalTrigger(every)
+        self._trigger.should_fire(progress.step)
+        self._names = list(_TOP_LEVEL_METRICS)
+        """The metric names that all ranks know, in the order of the all-reduce message."""
+        self._local_names, self._all_names = MetricNameFilter(), MetricNameFilter()
+        """Enforce the limits on metric names: for this rank, and for all ranks together."""
+        self._exceeded_limits: set[str] = set()
+        self._pending: WeightedSums = {}
+        """Values recorded since the end of the previous step."""
+        self._rows: dict[int, _StepMetrics] = {}
+        self._epoch: object = None
+        self._closed_window: _LoggingWindow | None = None
+        self._in_flight: tuple[_LoggingWindow, np.ndarray, Handle] | None = None
+        self._last_row: tuple[int, dict[str, float]] = -1, {}
+        self._first_step = progress.step + 1
+        self._window_start = progress.step, progress.samples, time.monotonic()
+        self._samples, self._batch = progress.samples, 0
+        self._bytes = self._bytes_sent()
+
+    def add_values(self, values: Mapping[str, Any], samples: float) -> None:
+        """Add metric values, weighted by `samples`, to the current step. Local; no GPU sync."""
+        sums: WeightedSums = {}
+        for name, value in values.items():
+            if isinstance(value, Tensor) and value.numel() == 1:
+                number = value.detach().reshape(()).double() if value.is_cuda else value.item()
+            elif isinstance(value, (Real, np.generic)):
+                number = float(value)
+            else:
+                raise UsageError(
+                    f"record({name}=...) takes a number or a tensor of one element; got "
+                    f"{value!r:.60}. Give each number a name of its own"
+                )
+            if (admitted := self._local_names.accept_name(name)) is not None:
+                sums[admitted] = number * samples, samples
+        _add_weighted_sums(self._pending, sums)
+
+    def discard_pending(self) -> None:
+        """Forget the values that were added since the last step. Local."""
+        self._pending = {}
+
+    def end_step(
+        self, progress: TrainingProgress, lr: float | None, epoch: object, *, complete: bool
+    ) -> None:
+        """Assign the pending metrics to a step, and advance their all-reduces. Collective.
+
+        Args:
+            progress: The step that has just ended.
+            lr: Its learning rate.
+            epoch: Any value that changes when a new epoch begins.
+            complete: False if more values may follow for this step, as after an epoch's last batch.
+        """
+        self._assign_pending_to_step(progress, lr).ends_epoch |= epoch != self._epoch
+        self._epoch = epoch
+        is_first = progress.step == self._first_step > self._window_start[0]
+        if complete and (self._trigger.should_fire(progress.step) or is_first):
+            self._start_allreduce()
+            self._closed_window = self._close_logging_window(progress)
+        elif self._synchronous:
+            self._finish_allreduce()  # all ranks have started it, so this does not wait long
+        elif self._in_flight and self._comm.rank == 0:
+            window, message, handle = self._in_flight
+            if handle.test() and not message[0, 0]:
+                self._write_window(window, message, [])
+        if self._closed_window:
+            self._closed_window.lag_steps -= 1
+            if self._closed_window.lag_steps < 0:
+                self._start_allreduce()
+
+    def flush(self, progress: TrainingProgress, lr: float | None) -> None:
+        """All-reduce and write all metrics recorded so far. Collective."""
+        self._assign_pending_to_step(progress, lr)
+        self._start_allreduce()
+        has_steps = progress.step > self._window_start[0]
+        has_data = has_steps or any(row.sums for row in self._rows.values())
+        if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
+            self._closed_window = self._close_logging_window(progress)
+            self._start_allreduce()
+        self._finish_allreduce()
+
+    def _assign_pending_to_step(self, progress: TrainingProgress, lr: float | None) -> _StepMetrics:
+        """Move the pending metric values into the row of the given step, and return that row."""
+        # The last batch of an epoch is smaller, so a line has the largest batch of its window.
+        self._batch = max(self._batch, progress.samples - self._samples)
+        self._samples = progress.samples
+        snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
+        index = min(progress.step - self._window_start[0], self._every)
+        row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
+        row.progress, row.lr = snapshot, lr
+        _add_weighted_sums(row.sums, self._pending)
+        self._pending = {}
+        return row
+
+    def _close_logging_window(self, progress: TrainingProgress) -> _LoggingWindow:
+        """End the logging window: compute its throughput and start copying GPU sums to the host."""
+        step, samples, now_s = progress.step, progress.samples, time.monotonic()
+        n_steps, elapsed_s = max(step - self._window_start[0], 1), now_s - self._window_start[2]
+        n_samples = samples - self._window_start[1]
+        fields = {
+            "step_s": elapsed_s / n_steps,
+            "samples_per_s": n_samples / elapsed_s if n_samples else None,
+            "batch_global": self._batch or None,
+            "bytes_source": self._comm.ledger.source,
+            **self._extra_fields(),
+        }
+        bytes_before, self._bytes = self._bytes, self._bytes_sent()
+        window = _LoggingWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
+        self._rows, self._batch, self._window_start = {}, 0, (step, samples, now_s)
+        totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
+        if tensors := [total for total in totals if isinstance(total, Tensor)]:
+            stacked = torch.stack([t.to(tensors[0].device) for t in tensors])
+            window.gpu_totals = AsyncHostCopy(stacked)
+        window.lag_steps = _GPU_LAG_STEPS if self._on_gpu else 0
+        return window
+
+    def _start_allreduce(self) -> None:
+        """Start the all-reduce of the last closed logging window, if any. Collective.
+
+        The message has shape (2 + (every + 1) * names, 2): whether a rank has new or refused names,
+        the bytes sent, and the total and weight of each name in each row.
+        """
+        window, self._closed_window = self._closed_window, None
+        if window is None:
+            return
+        self._finish_allreduce()
+        copied = iter(window.gpu_totals.read().tolist() if window.gpu_totals else ())
+        columns = {name: column for column, name in enumerate(self._names)}
+        table = np.zeros((self._every + 1, len(columns), 2))
+        for index, row in window.rows.items():
+            sums, row.sums = row.sums, {}
+            for name, (total, weight) in sums.items():
+                pair = next(copied) if isinstance(total, Tensor) else total, weight
+                if name in columns:
+                    table[index, columns[name]] = pair
+                else:
+                    row.sums[name] = pair  # sent as text when the reduction has ended
+        has_new_names = any(row.sums for row in window.rows.values())
+        has_new_names |= self._local_names.has_warnings
+        message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
+        self._in_flight = window, message, self._comm.iallreduce(message)
+
+    def _finish_allreduce(self) -> None:
+        """Wait for the metrics all-reduce in flight, if any, and write its rows. Collective."""
+        if self._in_flight is None:
+            return
+        (window, message, handle), self._in_flight = self._in_flight, None
+        handle.wait()
+        new = self._allgather_new_metrics(window) if message[0, 0] else []
+        if self._comm.rank == 0:
+            self._write_window(window, message, new)
+        self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
+
+    def _allgather_new_metrics(self, window: _LoggingWindow) -> list[tuple[int, WeightedSums]]:
+        """All-gather the metrics whose names are new, and warn of rejected names. Collective."""
+        local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
+        gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
+        admit = self._all_names.accept_name
+        new = [
+            (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
+            for rows, _ in gathered
+            for index, sums in rows
+        ]
+        for warnings in [*(warnings for _, warnings in gathered), self._all_names.pop_warnings()]:
+            for limit in sorted(warnings.keys() - self._exceeded_limits):
+                self._exceeded_limits.add(limit)
+                self._logger.warn(window.rows[min(window.rows)].progress, warnings[limit])
+        return new
+
+    def _write_window(
+        self, window: _LoggingWindow, message: np.ndarray, new: list[tuple[int, WeightedSums]]
+    ) -> None:
+        """Write the metrics rows of an all-reduced window, at most once. Local, on rank 0."""
+        if window.is_written:
+            return
+        window.is_written = True
+        rows, last = window.rows, max(window.rows)
+        table: Any = message[2:].reshape(self._every + 1, -1, 2).tolist()
+        known: list[WeightedSums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
+        reduced: dict[int, WeightedSums] = {index: {} for index in rows}
+        for index, sums in [*enumerate(known), *new]:
+            weighted = {name: pair for name, pair in sums.items() if pair[1]}
+            _add_weighted_sums(reduced.get(index, reduced[last]), weighted)
+        names_by_step = [set(sums) for index, sums in reduced.items() if index]
+        at_every_step = set.intersection(*names_by_step) if names_by_step else set()
+        intra, inter = (round(count / window.n_steps) for count in message[1])
+        fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
+        since_row: WeightedSums = {}
+        for index, row in rows.items():
+            _add_weighted_sums(since_row, reduced[index])
+            is_boundary = row.ends_epoch or not index or bool(since_row.keys() - at_every_step)
+            if (is_boundary and since_row) or index == last > 0:
+                self._write_row(row, since_row, fields)
+                since_row = {}
+
+    def _write_row(self, row: _StepMetrics, sums: WeightedSums, fields: Mapping[str, Any]) -> None:
+        means = {name: total / weight for name, (total, weight) in sums.items()}
+        if row.progress.step == self._last_row[0]:  # such as an evaluation after the last save
+            means = self._last_row[1] | means
+        self._last_row = row.progress.step, dict(means)
+        columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS} | dict(fields)
+        self._logger.log_custom_step(row.progress, **columns, lr=row.lr, metrics=means or None)
+
+    def _bytes_sent(self) -> np.ndarray:
+        """Return the bytes sent so far inside nodes and between nodes, shape (2,). Local."""
+        ledger = self._comm.ledger
+        return np.array([ledger.bytes_sent_intra, ledger.bytes_sent_inter], np.float64)
+
+
+def _add_weighted_sums(sums: WeightedSums, addends: WeightedSums) -> None:
+    for name, (total, weight) in addends.items():
+        before, weights = sums.get(name, (None, 0.0))
+        sums[name] = total if before is None else before + total, weight + weights

@@ -1,0 +1,285 @@
+"""Static analysis that warns about loader loops whose counter restarts after a resume.
+
+No hook can observe `enumerate`, `zip`, `islice` or `cycle`: they are written in C and hide their
+count. A resumed epoch yields only the remaining batches, so such a count would be wrong.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import sysconfig
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import CodeType, FrameType
+
+from hpctrain.custom_loop.resume.prefetched_batch_warning import parse_frame_source
+
+_TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
+"""Names of calls that show a training loop, unlike one that computes statistics of the data."""
+_LOGGING_CALLS = re.compile(
+    r"(^|[._])(print\w*|log|logs|logger|logging|wandb|mlflow|\w*writer|write|record|report|display"
+    r"|tqdm|p?bar|progress|set_description|set_postfix|add_scalars?|info|debug|show|plot|plt"
+    r"|save\w*|eval\w*|valid\w*|test|visuali[sz]e\w*)($|[._])",
+    re.IGNORECASE,
+)
+"""Names of calls that only report."""
+_MUTATING_CALLS = re.compile(
+    r"(^|[._])(backward|step|zero_grad|no_sync|update\w*|ema|train_\w+|optimizer|scheduler|lr|adjust"
+    r"|set_requires_gradient_sync)($|[._])|[a-z]_$"
+)
+"""Names of calls that change the training, also without an argument that depends on the count."""
+_PURE_CALLS = re.compile(
+    r"(len|int|float|str|min|max|round|divmod|range|dict)$|(math|time|datetime|np|os)\.|.*\.format$"
+)
+"""Names of calls that only compute a value."""
+_TRAINING_TARGETS = re.compile(r"param_group|\['(lr|momentum|weight_decay)'\]|require|model\.")
+"""Assignment targets that change the training, such as a learning rate."""
+_JUMPS = (ast.Break, ast.Continue, ast.Return)
+
+
+class LoaderLoopChecker:
+    """Checks each source line that reads a loader for loops that a resume would change.
+
+    Each line is checked once. Every method is local.
+
+    Args:
+        warn: Takes a category and the text of a warning about the loader.
+    """
+
+    def __init__(self, warn: Callable[[str, str], None]) -> None:
+        self._warn = warn
+        self._checked_lines: set[tuple[str, CodeType, int]] = set()
+
+    def warn_on_cycle(self, frame: FrameType, loader: object) -> None:
+        """Warn if the line that calls `iter` on the loader gives it to `itertools.cycle`."""
+        if (tree := self._parse_source_once("iter", frame)) is None:
+            return
+        for node in ast.walk(tree):
+            if (
+                isinstance(node, ast.Call)
+                and node.lineno == frame.f_lineno
+                and _callee_name(node) == "cycle"
+                and node.args
+                and _lookup_variable(node.args[0], frame, loader) is loader
+            ):
+                self._warn(
+                    "data",
+                    f"is read by itertools.cycle in {_format_location(frame)}, which repeats the "
+                    "batches of its first pass; after a resume that is only the rest of an epoch. "
+                    "Use a generator instead: `while True: yield from loader`",
+                )
+
+    def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
+        """Warn if the loop that fetches a batch, also via generators, recounts from 0 on resume."""
+        while frame is not None:
+            tree = self._parse_source_once("next", frame)
+            if tree is not None and (problem := _find_restarting_counter(tree, frame.f_lineno)):
+                self._warn("data", f"is read in {_format_location(frame)}, where {problem}")
+            code = frame.f_code
+            if not (code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"):
+                return
+            frame = frame.f_back
+
+    def _parse_source_once(self, kind: str, frame: FrameType) -> ast.Module | None:
+        """Return the parsed source on the first visit of a line; None for library code."""
+        key = kind, frame.f_code, frame.f_lineno
+        if key in self._checked_lines:
+            return None
+        self._checked_lines.add(key)
+        file = Path(frame.f_code.co_filename)
+        is_library = (
+            frame.f_globals.get("__name__", "").startswith("hpctrain.")
+            or not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
+            or file.is_relative_to(sysconfig.get_path("stdlib"))
+        )
+        return None if is_library else parse_frame_source(frame)
+
+
+def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
+    """Return a warning if the innermost loop at this line restarts its counter on resume."""
+    blocks = (n for n in ast.walk(tree) if isinstance(n, (ast.For, ast.While, ast.FunctionDef)))
+    enclosing = [node for node in blocks if node.lineno <= line <= (node.end_lineno or 0)]
+    if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
+        return None
+    scope = next((node for node in reversed(enclosing) if isinstance(node, ast.FunctionDef)), tree)
+    calls = [node for stmt in loop.body for node in ast.walk(stmt) if isinstance(node, ast.Call)]
+    header = list(_iterator_calls(loop.target, loop.iter, scope, loop.lineno))
+    if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
+        fetches = any(_callee_name(call) == "next" and call.lineno == line for call in calls)
+        updates = any(_callee_name(call) == "step" for call in calls)
+        if fetches and updates and len(header) == 1 and _is_range_with_constant_start(header[0][1]):
+            return (
+                f"the loop over {ast.unparse(header[0][1])} begins again after a resume while the "
+                "data continues. Loop over track.steps(n) instead"
+            )
+        return None
+    if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
+        return None
+    problems = (_describe_counter_problem(target, call, loop) for target, call in header)
+    return next(filter(None, problems), None)
+
+
+def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
+    """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
+    name, text = _callee_name(call), ast.unparse(call)
+    if name == "enumerate" and isinstance(target, ast.Tuple):
+        start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
+        is_fixed = all(isinstance(arg, ast.Constant) for arg in start)
+        if is_fixed and _counter_affects_training(target.elts[0], loop):
+            offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
+            return (
+                f"{text} counts from the start again after a resume inside an epoch, and the "
+                f"training depends on {ast.unparse(target.elts[0])}. Write "
+                f"enumerate({ast.unparse(call.args[0])}, {_loader_name(call)}.first_batch{offset})"
+            )
+    if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
+        return (
+            f"{text} takes its full number of batches again after a resume inside an epoch. "
+            f"Subtract {_loader_name(call)}.first_batch from that number"
+        )
+    per_batch = text.startswith("range(len(")
+    is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
+    if _is_range_with_constant_start(call) and not is_harmless:
+        return (
+            f"{text} begins again after a resume while the data continues. Use track.steps(n) "
+            "for the steps of the run, or range(loader.first_batch, n) for those of an epoch"
+        )
+    return None
+
+
+def _iterator_calls(
+    target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
+) -> Iterator[tuple[ast.expr | None, ast.Call]]:
+    """Yield the calls that build a loop's iterator, each with the variable bound to its items."""
+    if isinstance(source, ast.Name):
+        if earlier := [v for v in _assigned_values(scope, source.id) if v.lineno < line]:
+            last = max(earlier, key=lambda value: value.lineno)
+            yield from _iterator_calls(target, last, scope, last.lineno)
+    elif isinstance(source, ast.Call) and source.args:
+        name = _callee_name(source)
+        targets = target.elts if isinstance(target, ast.Tuple) else []
+        if name in ("enumerate", "islice", "range", "trange"):
+            yield target, source
+        if name == "zip":
+            for index, arg in enumerate(source.args):
+                inner_target = targets[index] if index < len(targets) else None
+                yield from _iterator_calls(inner_target, arg, scope, line)
+        elif name == "enumerate":
+            item = targets[-1] if targets else None
+            yield from _iterator_calls(item, source.args[0], scope, line)
+        elif name not in ("range", "trange", "steps", "epochs"):  # a wrapper such as tqdm
+            yield from _iterator_calls(target, source.args[0], scope, line)
+
+
+def _assigned_values(scope: ast.AST, name: str) -> Iterator[ast.expr]:
+    """Yield the expressions that `=` and `with` statements assign to a variable."""
+    for node in ast.walk(scope):
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == name:
+            yield node.value
+        elif isinstance(node, ast.withitem) and getattr(node.optional_vars, "id", None) == name:
+            yield node.context_expr
+
+
+def _counter_affects_training(counter: ast.expr, loop: ast.For) -> bool:
+    """Return True if a loop counter, or a value derived from it, is used beyond logging."""
+    names = {node.id for node in ast.walk(counter) if isinstance(node, ast.Name)}
+    return _statements_affect_training(loop.body, names, guarded=False)
+
+
+def _statements_affect_training(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
+    """Return True if these statements use the loop counter to change the training.
+
+    Args:
+        body: The statements.
+        names: The variables that depend on the counter; derived variables are added in place.
+        guarded: True if the counter decides whether the statements run.
+    """
+    for statement in body:
+        children = list(ast.iter_child_nodes(statement))
+        expressions = [child for child in children if isinstance(child, (ast.expr, ast.withitem))]
+        depends = any(_reads_any_variable(part, names) for part in expressions)
+        if any(_expression_affects_training(part, names, guarded=guarded) for part in expressions):
+            return True
+        inner = [child for child in children if isinstance(child, ast.stmt)]
+        if depends and any(isinstance(child, _JUMPS) for child in inner):
+            return True
+        if isinstance(statement, (ast.Assign, ast.AugAssign, ast.AnnAssign)):
+            targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+            texts = [ast.unparse(target) for target in targets]
+            if (depends or guarded) and any(map(_TRAINING_TARGETS.search, texts)):
+                return True
+            if depends or (guarded and isinstance(statement, ast.AugAssign)):
+                names.update(texts)
+        decides = guarded or (depends and isinstance(statement, (ast.If, ast.While, ast.For)))
+        if _statements_affect_training(inner, names, guarded=decides):
+            return True
+    return False
+
+
+def _expression_affects_training(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
+    """Return True if an expression passes the counter to a non-logging call, or trains on it.
+
+    The second case is a call such as `optimizer.step()` under a condition on the counter.
+    """
+    if isinstance(node, ast.IfExp):
+        guarded = guarded or _reads_any_variable(node.test, names)
+    if isinstance(node, ast.Call):
+        name = ast.unparse(node.func)
+        if _LOGGING_CALLS.search(name) and name not in ("math.log", "np.log", "torch.log"):
+            return False
+        is_statistic = re.search(r"meter|metric|loss|time|acc|stat|\.(append|add)$", name.lower())
+        if _callee_name(node) in ("update", "append", "add") and is_statistic:
+            return False
+        if guarded and _MUTATING_CALLS.search(name):
+            return True
+        is_pure = _PURE_CALLS.match(name) or _callee_name(node) == "item"
+        if _reads_any_variable(node, names) and not is_pure:
+            return True
+    children = ast.iter_child_nodes(node)
+    return any(_expression_affects_training(child, names, guarded=guarded) for child in children)
+
+
+def _reads_any_variable(node: ast.AST, names: set[str]) -> bool:
+    """Return True if the syntax tree reads any of these variables."""
+    return any(
+        isinstance(part, (ast.Name, ast.Attribute, ast.Subscript))
+        and isinstance(part.ctx, ast.Load)
+        and ast.unparse(part) in names
+        for part in ast.walk(node)
+    )
+
+
+def _is_range_with_constant_start(call: ast.Call) -> bool:
+    """Return True if the call is a `range` whose start cannot come from a checkpoint."""
+    if _callee_name(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
+        return False
+    return len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
+
+
+def _callee_name(call: ast.Call) -> str:
+    """Return the last part of the name of the function that is called."""
+    return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
+
+
+def _loader_name(call: ast.Call) -> str:
+    """Return the script's name for the loader inside nested calls, or else "loader"."""
+    inner: ast.expr = call
+    while isinstance(inner, ast.Call) and inner.args:
+        inner = inner.args[0]
+    text = ast.unparse(inner)
+    return text if re.search("loader|dl|data", text, re.IGNORECASE) else "loader"
+
+
+def _lookup_variable(node: ast.expr, frame: FrameType, default: object) -> object:
+    """Look up a variable or attribute expression in a frame; else return `default`."""
+    if isinstance(node, ast.Name):
+        return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
+    if isinstance(node, ast.Attribute):
+        return inspect.getattr_static(_lookup_variable(node.value, frame, None), node.attr, default)
+    return default
+
+
+def _format_location(frame: FrameType) -> str:
+    return f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"

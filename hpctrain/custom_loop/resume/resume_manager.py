@@ -1,0 +1,487 @@
+"""Checkpointing, graceful stop and resume for a custom training loop.
+
+At each batch boundary, when all work of the previous batch is done, all ranks poll for a stop
+request and check whether a checkpoint is due. A checkpoint therefore holds the same step on all
+ranks, and a resumed script finds its objects, data position and RNG state as they were at that
+moment.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from typing import Any, NoReturn
+from weakref import WeakSet
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from hpctrain import torch_compat
+from hpctrain.clock import ProgressSnapshot, TrainingProgress
+from hpctrain.custom_loop import exit_code_tracking
+from hpctrain.custom_loop.collectives import broadcast_object
+from hpctrain.custom_loop.env_vars import WALLTIME_VAR
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.loader.uneven_length_check import LoaderLengthCheck
+from hpctrain.custom_loop.model_registration import TrackedModel
+from hpctrain.custom_loop.resume.grad_accumulation import GradAccumulationMonitor
+from hpctrain.custom_loop.resume.loop_counters import LoopCounters
+from hpctrain.custom_loop.resume.metric_logging import MetricLogger
+from hpctrain.custom_loop.resume.run_lock import RunLock
+from hpctrain.custom_loop.resume.script_state import ScriptState
+from hpctrain.custom_loop.resume.setup_change_detection import SetupSnapshot
+from hpctrain.custom_loop.resume.untracked_state_check import UntrackedStateChecker
+from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
+from hpctrain.runs import environment_info
+from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.config import CheckpointConfig, RecordConfig
+from hpctrain.runs.progress_display import ProgressDisplay
+from hpctrain.runs.resume_warnings import ResumeWarnings
+from hpctrain.runs.status import read_status
+from hpctrain.state import State
+from hpctrain.trainer import stop_request
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StopPoller
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.control_allreduce import ControlMessage, MaxStats
+from hpctrain.transport.watchdog import Watchdog
+from hpctrain.units import parse_duration_arg
+
+log = logging.getLogger(__name__)
+
+_MAX_LEAD_LOADER_IDLE_BATCHES = 100
+"""Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
+"""
+_LOOP_ENDED_CODE = 100
+"""Stop code sent by a rank whose loop has ended; it exceeds all others, so a max-reduce keeps it.
+"""
+
+
+class ResumeManager:
+    """Manages the run directory, checkpoints, resume and stop requests of a custom loop.
+
+    Collective to create and to end.
+
+    Args:
+        comm: The communicator of the training ranks.
+        models: The models of the script's loop handles.
+        objects: Further objects to checkpoint, by name: optimizers, schedulers, loaders, or
+            anything with a `state_dict`.
+        rendezvous: Called before each batch or step; returns only once all ranks have called it.
+        watchdog: The script's hang detector.
+        out: The run directory as `track` takes it, or its lock if already acquired.
+        every, keep, walltime, ignore_warnings: See `track`.
+    """
+
+    progress, done = 0.0, False
+    """Placeholders for the progress protocol: only the script knows when training ends."""
+
+    def __init__(
+        self,
+        comm: Communicator,
+        models: Sequence[TrackedModel | GradientReducer],
+        objects: dict[str, Any],
+        rendezvous: Callable[[], object],
+        watchdog: Watchdog,
+        *,
+        out: str | os.PathLike[str] | RunLock | None,
+        every: str | float,
+        keep: int,
+        walltime: str | float | None,
+        ignore_warnings: Collection[str] | bool,
+    ) -> None:
+        self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
+        if keep < 1:
+            raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint must be kept")
+        every_s = parse_duration_arg("sync.track(every=...)", every)
+        config = CheckpointConfig(every_s=every_s, keep=keep, on_error="continue")
+        limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
+        limits_s = [parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits]
+        seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
+        self._rng = LoopRngState(seed, comm)
+        self._state = state = ScriptState(comm, models, objects, self._rng, self.warnings)
+        self._setup = SetupSnapshot(state, self.warnings)
+        self._accumulation = GradAccumulationMonitor(models)
+        self._comm, self._models, self._rendezvous = comm.duplicate(), models, rendezvous
+        self._watchdog = watchdog
+        self._replicas, self._optimizers = state.replicas, state.optimizers
+        self._control_message = ControlMessage(comm.duplicate())
+        self._poller = StopPoller(self._control_message, synchronous=self._replicas is None)
+        self._n_boundaries, self._start_s = 0, time.monotonic()
+        self._stop_reason = stop_request.NONE
+        self.loaders = state.loaders
+        self._loops = LoopCounters(self.loaders.values())
+        self._restored: dict[str, State] | None = None
+        """The loaded checkpoint, kept until the second restore just before the first batch."""
+        self._has_warmed_up = False
+        self._active_loaders: list[TrackedLoader] = []
+        """Loaders that are being iterated at the same time; the first one is the lead loader."""
+        self._batches_since_lead = 0
+        """Number of batches that other loaders have yielded since the lead loader's last batch."""
+        self._lr: Any = None
+        """Learning rate of the first model's last optimizer step."""
+        self._counts_epochs = False
+        """True if the outermost loop iterates over `epochs`."""
+        self._saved_position: object = None
+        """The loop and loader position at the last checkpoint."""
+        self._updated = False
+        """True if an optimizer has stepped since the last checkpoint."""
+        self._ended = False
+        self._length_check = LoaderLengthCheck(self.loaders, self._comm)
+        lock = out if isinstance(out, RunLock) else RunLock(comm, out)
+        self._exit_stack = lock.exit_stack
+        try:
+            self._open_run(lock, config, min(limits_s, default=None))
+        except BaseException:
+            self._exit_stack.close()
+            raise
+        others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
+        self._tracked_optimizers = WeakSet([*self._optimizers, *others])
+        self.untracked_check = UntrackedStateChecker(state, self.warnings)
+        self._exit_stack.callback(self.untracked_check.close)
+        self._exit_stack.callback(register_optimizer_step_post_hook(self._on_optimizer_step).remove)
+        for loader in self.loaders.values():
+            loader.set_batch_callback(partial(self.on_batch_boundary, loader))
+            self._exit_stack.callback(loader.set_batch_callback, None)
+
+    def resumable_range(self, end: int, *, stops: bool) -> Iterator[int]:
+        """Yield the epoch or step indices below `end` that are not done yet. Collective.
+
+        Args:
+            end: The total number of iterations.
+            stops: If True, the script may be stopped before each iteration, even if it has a
+                tracked loader.
+        """
+        self._counts_epochs |= not stops and not self._loops.depth
+        for index in self._loops.resumable_range(end):
+            if stops or not self.loaders or self._loops.last_epoch_was_idle:
+                self.on_batch_boundary()
+            n_boundaries = self._n_boundaries
+            try:
+                yield index
+            except GeneratorExit:
+                exit_code_tracking.record_system_exit()
+                raise
+            if self.loaders and not stops:
+                self._end_epoch(idle=n_boundaries == self._n_boundaries)
+        if not self._loops.depth:
+            self._rendezvous()
+            self.finish_loop()
+
+    def _end_epoch(self, *, idle: bool) -> None:
+        """Finish an epoch; one that read no tracked loader counts as one step. Local."""
+        if idle and not self._loops.n_idle_epochs:
+            self._notify_user(
+                "an epoch has not read the tracked loader, so the script saves and stops only "
+                "between epochs. To stop inside an epoch, keep the DataLoader that was given to "
+                "track instead of creating a new one"
+            )
+        if idle:
+            self._restored = None  # the epoch has trained on the restored state: do not reload it
+        self._loops.n_idle_epochs += idle
+        self._loops.last_epoch_was_idle = idle
+
+    def on_batch_boundary(self, loader: TrackedLoader | None = None) -> None:
+        """Between batches, log metrics, checkpoint if due and stop if requested. Collective.
+
+        Args:
+            loader: The loader that is about to yield a batch; None at the start of an iteration
+                of `epochs` or `steps`.
+
+        Raises:
+            SystemExit: With code 75, on all ranks, once the checkpoint is on disk.
+            WriteError: The checkpoint could not be written.
+            NonFinite: The state to be saved contains inf or NaN.
+            UsageError: Other ranks have no batch left, or have left their loop.
+        """
+        if loader is not None:
+            self._length_check.check_next_batch(loader)
+        self._rendezvous()
+        if self._restored is not None:
+            self._restore_state(self._restored, at_batch=True)
+            self._restored = None
+            self.metrics.discard_pending()  # the earlier attempt has recorded it
+        if self._updated and not self._has_warmed_up:
+            self._after_first_update()
+        begins_step = loader is None or self._loader_begins_step(loader)
+        self._n_boundaries += 1
+        delay_steps, update_s = self._poller.delay_steps, self._accumulation.update_interval_s
+        code, saves = self._run_manager.poll_control_values(delay_steps, update_s)
+        local = MaxStats(code, saves, time.monotonic() - self._start_s)
+        reduced = self._poller.poll(self._n_boundaries, local)
+        self._watchdog.enter_phase("the loop")
+        if reduced and reduced.stop_code == _LOOP_ENDED_CODE:
+            raise UsageError(
+                f"this rank asks for a batch after step {self.step}, and another rank has left its "
+                "loop. All ranks must make the same number of steps: decide on early stopping by "
+                "track.mean(x) or track.broadcast(x)"
+            )
+        if reduced:
+            self._run_manager.advance_checkpoint(self, reduced.saves)
+            self._stop_reason = int(reduced.stop_code)
+        passes = next((first.num_passes for first in self.loaders.values()), 0)
+        epoch = self._loops.first_loop_index * self._counts_epochs, passes
+        complete = loader is None or not loader.is_exhausted
+        self.metrics.end_step(self, self._last_lr, epoch, complete=complete)
+        due = self._stop_reason or self._run_manager.checkpointer.should_save(self.step)
+        if due and self._can_checkpoint_now(begins_step):
+            if self._stop_reason:
+                self._checkpoint_and_exit()
+            self.metrics.flush(self, self._last_lr)  # a resumed run does not record it again
+            self._start_checkpoint(self)
+        self._run_manager.logger.update_status(self)
+
+    @property
+    def _last_lr(self) -> float | None:
+        """The learning rate of the last update; None if reading it would wait for a GPU. Local."""
+        on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda
+        return None if on_gpu or self._lr is None else float(self._lr)
+
+    def _model_metrics(self) -> dict[str, Any]:
+        """Return the models' communication statistics for a row of the metrics file. Local."""
+        fields: dict[str, Any] = {}
+        for model in reversed(self._models):
+            fields |= model.step_metrics()
+        return fields
+
+    def excuse_error_after_completion(self, error: BaseException) -> bool:
+        """Return True, and warn, if an error stems from relaunching a finished run. Local.
+
+        The loops of a finished run yield nothing, so code after them may miss variables that only
+        the loop body assigns.
+        """
+        is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
+        if not self._was_complete or self._loops.has_yielded or is_unrelated:
+            return False
+        self._notify_user(
+            f"the run was complete before, so its loop was skipped, and the code after the loop "
+            f"failed without its results: {type(error).__name__}: {error}"
+        )
+        return True
+
+    def _checkpoint_and_exit(self) -> NoReturn:
+        """Write a final checkpoint and exit the script on all ranks. Collective.
+
+        Raises:
+            SystemExit: with code 75.
+            WriteError: the checkpoint could not be written.
+        """
+        self._save_final_checkpoint()
+        reason = stop_request.describe_stop_reason(self._stop_reason)
+        advice = "its checkpoint is good: the same command resumes from there"
+        self._notify_user(f"stopped after step {self.step} by {reason}; {advice}")
+        self.end(EXIT_STOPPED)
+        self._comm.barrier()  # launchers kill the others when the first rank has left
+        self._watchdog.close()
+        raise SystemExit(EXIT_STOPPED)
+
+    def _after_first_update(self) -> None:
+        """Check for untracked state and preallocate the checkpoint's staging memory. Local."""
+        self._has_warmed_up = True
+        self.untracked_check.check_schedulers_and_hooks()
+        if self._run_manager.checkpointer.phase == "idle":
+            self._run_manager.checkpointer.preallocate(self._state.module_and_optimizer_states())
+
+    def _can_checkpoint_now(self, begins_step: bool) -> bool:
+        """Return True if all ranks could resume exactly from here, or time is up. Collective.
+
+        Args:
+            begins_step: True if this rank's loop is about to begin a step.
+        """
+        accumulation, stop, reason = self._accumulation, self._run_manager.stop, self._stop_reason
+        accumulates = begins_step and accumulation.is_accumulating()
+        is_urgent = accumulation.must_save_now(reason, stop, self._run_manager.checkpointer.save_s)
+        by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
+        begins, waits, urgent = zip(*by_rank, strict=True)
+        if not all(begins) or (any(waits) and not any(urgent)):
+            return False
+        if any(waits) and self._stop_reason and not accumulation.has_waited_too_long:
+            self.warnings.warn(
+                "gradients",
+                f"the stop after step {self.step} could not wait for the next update. The "
+                "gradients that were accumulated since the last one are not saved, so the first "
+                "update after the resume lacks them",
+            )
+        elif any(waits):
+            self.warnings.warn(
+                "gradients",
+                "after every update the loop computes gradients for the next one, and checkpoints "
+                "do not hold these. Unless the loop discards them, call optimizer.step() after the "
+                "last backward pass of a step",
+            )
+        accumulation.reset_after_checkpoint()
+        return True
+
+    def _loader_begins_step(self, loader: TrackedLoader) -> bool:
+        """Return True if this loader's next batch begins a new training step. Local.
+
+        Of several loaders that are zipped or nested, the one that was read first (the lead loader)
+        begins the step. It does not once it is exhausted: the code after its loop belongs to the
+        last batch, and the other loaders' epochs are about to be abandoned.
+        """
+        active = [other for other in self._active_loaders if other.is_iterating or other is loader]
+        if loader not in active:
+            active.append(loader)
+        loader.counts_in_iteration &= active[0] is loader
+        self._batches_since_lead = 0 if active[0] is loader else self._batches_since_lead + 1
+        if self._batches_since_lead > _MAX_LEAD_LOADER_IDLE_BATCHES:
+            active = [loader]
+        self._active_loaders = active
+        return active[0] is loader and not loader.is_exhausted
+
+    def end(self, code: int) -> None:
+        """Write the exit status and release the run directory; later calls do nothing. Local."""
+        if self._ended:
+            return
+        self._ended = True
+        self._run_manager.logger.log_exit(self, code)
+        self._exit_stack.close()
+
+    def record_abort(self, code: int) -> None:
+        """Record in the run directory that all ranks are aborting with this exit code. Local."""
+        self._run_manager.logger.log_abort(self, code)
+        self.end(code)
+
+    def _on_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Record an optimizer step and its learning rate, or report an untracked optimizer."""
+        if optimizer not in self._tracked_optimizers:
+            self.untracked_check.on_untracked_optimizer_step(optimizer, self.step)
+            return
+        self._updated = True
+        self._watchdog.enter_phase("the loop")
+        self._accumulation.record_optimizer_step(self.step)
+        if optimizer in self._optimizers[:1]:
+            self._lr = optimizer.param_groups[0].get("lr")
+
+    @property
+    def step(self) -> int:
+        """The global step: batches done over all attempts, or loop iterations without a loader."""
+        if not self.loaders:
+            return self._loops.n_iterations
+        return sum(loader.batches for loader in self.loaders.values()) + self._loops.n_idle_epochs
+
+    @property
+    def _loop_position(self) -> object:
+        """The loop counters and loader positions that determine where a resume continues."""
+        loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
+        return self._loops.state(), loaders
+
+    @property
+    def samples(self) -> int:
+        """The number of samples consumed by all ranks, over all attempts. Local."""
+        return sum(loader.samples for loader in self.loaders.values())
+
+    @property
+    def epoch(self) -> float:
+        """The fractional epoch count of the first loader; 0 if nothing counts epochs. Local."""
+        loader = next(iter(self.loaders.values()), None)
+        if loader is None:
+            return float(self._loops.first_loop_index) if self._counts_epochs else 0.0
+        return loader.num_passes + (loader.batch / loader.length if loader.length else 0.0)
+
+    def _open_run(self, lock: RunLock, config: CheckpointConfig, walltime_s: float | None) -> None:
+        """Open the run directory, restore its checkpoint if any, and start logging. Collective."""
+        comm, stack, run, watchdog = self._comm, self._exit_stack, lock.run, self._watchdog
+        status = read_status(run.folder.path) if comm.rank == 0 else None
+        is_complete = status is not None and status.state == "complete"
+        self._was_complete = bool(comm.broadcast_json(is_complete))
+        self._run_manager = manager = RunManager(comm, run, config, walltime_s, stack, watchdog)
+        self.warnings.load_previous(run.folder.path)
+        for loader in self.loaders.values():
+            loader.warn = self.warnings.warn
+        current = self._checkpoint_state()  # also refuses at once what could not be saved later
+        may_recover = any(model.may_recover for model in self._models)
+        manager.enable_finite_check(current, self._state.trained_names, may_recover=may_recover)
+        if checkpoint := manager.resume_checkpoint:
+            stored = restore.load_counters(checkpoint.path)
+            template = self._state.restore_template(checkpoint.path, stored, current)
+            large = {*self._state.modules, *self._state.adapters} - self.loaders.keys()
+            self._restored = manager.load_checkpoint(template, lazy=large)
+            self._setup.restore_from_checkpoint(stored["loop"].counters)
+            self._restore_state(self._restored, at_batch=False)
+            self._loops.load_state(self._restored["loop"])
+            self._saved_position = self._loop_position
+            for optimizer in self._optimizers:
+                # Otherwise schedulers warn if the resumed epoch has no batch before their step.
+                torch_compat.mark_stepped(optimizer)
+        if comm.rank == 0:
+            display = ProgressDisplay(None, "none")
+            manager.open_metrics(RecordConfig(), display, self.step, plans=False)
+            facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
+            run.folder.start_attempt(None, environment_info.collect_info(comm.topology, facts))
+            if checkpoint:
+                manager.logger.log_resume(self, checkpoint, "", ())
+        synchronous, logger = self._replicas is None, manager.logger
+        every = RecordConfig().every_steps if synchronous else REDUCE_EVERY_STEPS
+        on_gpu = any(comm.allgather_json(self._state.gpu is not None))
+        self.metrics = MetricLogger(
+            comm, logger, every, self._model_metrics, self, synchronous=synchronous, on_gpu=on_gpu
+        )
+        self._notify_user(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
+
+    def _checkpoint_state(self) -> dict[str, State]:
+        """Return the components of a checkpoint: models, objects, RNG and loop. Collective."""
+        for loader in self.loaders.values():
+            loader.end_abandoned_pass()
+            loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
+        loop = self._loops.state()
+        parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
+        loop.counters |= self._setup.checkpoint_entries()
+        return parts
+
+    def _restore_state(self, parts: dict[str, State], *, at_batch: bool) -> None:
+        """Restore models, objects and RNG state; see `ScriptState.restore_objects`. Collective."""
+        checkpoint, counters = self._run_manager.resume_checkpoint, parts["loop"].counters
+        assert checkpoint is not None
+        if at_batch and not counters.get("after_loop"):  # else the script has moved on since
+            self._setup.restore_requires_grad(counters)
+        self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
+        self._rng.restore(parts["random"], self.samples)
+
+    def _start_checkpoint(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
+        """Start writing a checkpoint of the current state in the background. Collective."""
+        parts = self._checkpoint_state()  # first: it ends the epochs that the loop broke out of
+        parts["loop"].counters["after_loop"] = after_loop
+        self._saved_position, self._updated = self._loop_position, False
+        self._run_manager.start_checkpoint(progress, parts, self._state.consistency_specs(parts))
+
+    def finish_loop(self) -> None:
+        """Checkpoint at the end of a loop or script, unless the run was stopped. Collective.
+
+        Raises:
+            WriteError: the checkpoint could not be written.
+            NonFinite: the state holds inf or NaN.
+        """
+        if self._ended:
+            return
+        self._watchdog.enter_phase("the end of the loop")
+        if self._replicas is None:  # a rank that asks for another batch would wait forever
+            self._poller.poll(self._n_boundaries, MaxStats(_LOOP_ENDED_CODE))
+        self._save_final_checkpoint(after_loop=True)
+
+    def _save_final_checkpoint(self, *, after_loop: bool = False) -> None:
+        """Checkpoint the current state if it changed, and wait until it is on disk. Collective."""
+        self._watchdog.enter_phase("checkpoint")
+        if reduced := self._control_message.wait_maxima():
+            self._stop_reason = max(self._stop_reason, int(reduced.stop_code))  # for the next loop
+        self.metrics.flush(self, self._last_lr)
+        # Updates outside the tracked loops count too, but a complete run that is started again
+        # would apply them a second time.
+        repeats = self._was_complete and self.step > 0
+        moved = self._saved_position != self._loop_position or (self._updated and not repeats)
+        steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
+        # Replicas may differ by some steps.
+        progress = ProgressSnapshot(max(steps), self.samples, self.epoch)
+        save = partial(self._start_checkpoint, progress, after_loop=after_loop)
+        self._run_manager.save_final(progress, save, stopped=True, moved=any(moves))
+
+    def _notify_user(self, text: str) -> None:
+        """Print and log a message on rank 0."""
+        if self._comm.rank == 0:
+            warn_user(text)
+            log.info("%s", text)

@@ -1,0 +1,57 @@
+"""Run every doctor check that needs only the collected facts of all ranks. Runs on rank 0."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from hpctrain.doctor import (
+    container_checks,
+    job_allocation,
+    node_checks,
+    software_checks,
+    topology_checks,
+)
+from hpctrain.doctor.check_result import Finding
+from hpctrain.doctor.system_info import Facts
+from hpctrain.transport.topology import Topology, format_ranks
+
+
+def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
+    """Run all checks on the collected facts, and return the findings in report order. Local.
+
+    Args:
+        ranks: The facts of all ranks, in rank order.
+        topology: The node placement of the same ranks.
+    """
+    return [
+        *software_checks.check_launcher(ranks),
+        *software_checks.check_mpi_library(ranks),
+        *software_checks.check_mpi_thread_level(ranks),
+        *software_checks.check_torch(ranks),
+        *software_checks.check_horovod(ranks),
+        *software_checks.check_numba(ranks),
+        *software_checks.check_versions(ranks),
+        *node_checks.check_rank_placement(ranks, topology),
+        *topology_checks.check_topology(ranks, topology),
+        *node_checks.check_cpu_cores(ranks, topology),
+        *node_checks.check_gpus(ranks, topology),
+        *node_checks.check_resource_limits(ranks),
+        *node_checks.check_tmpdir(ranks),
+        *node_checks.check_shared_memory(ranks),
+        *container_checks.check_container(ranks),
+        *container_checks.check_user_namespaces(ranks, topology),
+        *container_checks.check_user_site_packages(ranks),
+        *job_allocation.check_time_left(ranks),
+        *report_unknown_facts(ranks),
+    ]
+
+
+def report_unknown_facts(ranks: Sequence[Facts]) -> Iterable[Finding]:
+    """Yield a note for each fact that could not be determined, with the affected ranks."""
+    failures: dict[tuple[str, str], list[int]] = {}
+    for rank in ranks:
+        for fact, error in rank.unknown.items():
+            failures.setdefault((fact, error), []).append(rank.rank)
+    for (fact, error), affected in failures.items():
+        text = f"{fact} is unknown ({format_ranks(affected)}): {error}"
+        yield Finding("unknown", "note", text, values={"fact": fact, "ranks": affected})

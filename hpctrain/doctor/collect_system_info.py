@@ -1,0 +1,189 @@
+"""Collect one rank's environment facts for `hpctrain doctor`, without any communication.
+
+A fact that cannot be determined is recorded as unknown and does not stop the command. Collect them
+before MPI is initialized, because this runs child processes (git, squeue, the import probe).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import socket
+import sys
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import hpctrain
+from hpctrain.doctor import job_allocation
+from hpctrain.doctor.filesystem_type import get_filesystem_info
+from hpctrain.doctor.import_check import probe_imports
+from hpctrain.doctor.system_info import ContainerInfo, Facts, GpuInfo, MpiInfo
+from hpctrain.runs import environment_info as recorded
+from hpctrain.transport import gpu_assignment
+from hpctrain.transport.launcher_env import LaunchInfo
+from hpctrain.transport.openmpi_tuning import find_loaded_library
+from hpctrain.transport.worker_sockets import tmpdir_length
+
+_TOPOLOGY_ENVS = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
+_TRANSPORT_ENVS = (
+    "OMPI_MCA_pml",
+    "OMPI_MCA_btl",
+    "OMPI_MCA_mtl",
+    "OMPI_MCA_btl_tcp_if_include",
+    "OMPI_MCA_btl_vader_single_copy_mechanism",
+    "OMPI_MCA_btl_sm_single_copy_mechanism",
+    "OMPI_MCA_smsc",
+    "UCX_TLS",
+    "UCX_NET_DEVICES",
+    "FI_PROVIDER",
+    "MPICH_OFI_NIC_POLICY",
+    "NCCL_SOCKET_IFNAME",
+    "NCCL_IB_HCA",
+    "NCCL_IB_DISABLE",
+    "NCCL_NET",
+    "NCCL_NET_GDR_LEVEL",
+    "NCCL_P2P_DISABLE",
+    "NCCL_ALGO",
+    "NCCL_PROTO",
+    "SLURM_MPI_TYPE",
+)
+_LIBRARIES = {"libucp": "ucx", "libfabric": "libfabric", "libpsm2": "psm2"}
+_IDENTITY_UID_MAP = ["0", "0", "4294967295"]
+_IMAGE_LABELS = Path("/.singularity.d/labels.json")
+
+
+def collect_facts(
+    launch: LaunchInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
+) -> Facts:
+    """Collect the versions, hardware and limits of this rank, without initializing MPI. Local.
+
+    Args:
+        launch: Rank and world size according to the launcher.
+        environment: This process's environment variables; only harmless ones are kept.
+        without_mpi: True if MPI will not be initialized; the import probe then loads its library.
+        first_on_node: True if this rank probes torch and Horovod on behalf of its node.
+    """
+    collectors: dict[str, Callable[[], Any]] = {
+        "versions": lambda: _collect_versions(first_on_node),
+        "processor": recorded.get_cpu_model,
+        "boot_id": lambda: Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
+        "user_namespace": lambda: os.readlink("/proc/self/ns/user"),
+        "in_user_namespace": lambda: (
+            Path("/proc/self/uid_map").read_text().split() != _IDENTITY_UID_MAP
+        ),
+        "cores": lambda: sorted(os.sched_getaffinity(0)),
+        "cores_of_node": os.cpu_count,
+        "omp_threads": lambda: _parse_thread_count(environment.get("OMP_NUM_THREADS", "")),
+        "gpus": lambda: _collect_gpu_info(environment),
+        "fabric": _list_fabric_devices,
+        "memlock_bytes": lambda: resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
+        "open_files": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "temporary": lambda: get_filesystem_info(Path(tempfile.gettempdir())),
+        "tmpdir_letters": tmpdir_length,
+        "shared_memory": lambda: get_filesystem_info(Path("/dev/shm")),
+        "container": lambda: _detect_container(environment),
+        "user_site": _find_user_site_packages,
+    }
+    if launch.rank == 0:
+        collectors["allocation"] = lambda: job_allocation.detect_job_allocation(environment)
+    if first_on_node:
+        stages = ("torch", "horovod", "mpi") if without_mpi else ("torch", "horovod")
+        collectors["probe"] = lambda: probe_imports((*stages, "numba"))
+    values: dict[str, Any] = {"versions": {}}
+    unknown: dict[str, str] = {}
+    for name, collector in collectors.items():
+        try:
+            values[name] = collector()
+        except Exception as error:  # the report continues without this fact
+            unknown[name] = f"{type(error).__name__}: {error}"
+    return Facts(
+        rank=launch.rank,
+        host=socket.gethostname(),
+        launcher=launch.title,
+        launcher_family=launch.family,
+        launcher_size=launch.size,
+        topology={name: environment[name] for name in _TOPOLOGY_ENVS if name in environment},
+        settings={name: environment[name] for name in _TRANSPORT_ENVS if name in environment},
+        unknown=unknown,
+        **values,
+    )
+
+
+def add_mpi_facts(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
+    """Return a copy of a rank's facts with the details of the initialized MPI library. Local.
+
+    Args:
+        facts: The facts collected before MPI was initialized.
+        rank: This rank according to MPI.
+        size: The world size according to MPI.
+        mpi_info: The result of `mpi.get_mpi_info()`.
+    """
+    loaded = find_loaded_library()
+    mpi = MpiInfo(
+        rank=rank,
+        size=size,
+        library=mpi_info["mpi_library"],
+        standard=mpi_info["mpi_standard"],
+        thread_level=mpi_info["mpi_thread_level"],
+        mpi4py=mpi_info["mpi4py"],
+        allreduce=mpi_info["allreduce"],
+        loaded=None if loaded is None else str(loaded),
+        transports=_loaded_transport_libraries(),
+    )
+    return facts.model_copy(update={"mpi": mpi, "rank": rank})
+
+
+def _collect_versions(first_on_node: bool) -> dict[str, str | None]:
+    versions = recorded.get_versions()
+    # Once per node: git reads many files, and the ranks of a node read the same ones.
+    state = recorded.get_git_state(Path(hpctrain.__file__).parent) if first_on_node else None
+    if state:
+        changed = " with changes" if state["dirty"] else ""
+        versions["git"] = f"{state['commit'][:12]}{changed}"
+    return versions
+
+
+def _collect_gpu_info(environment: Mapping[str, str]) -> GpuInfo:
+    devices = gpu_assignment.list_gpu_device_files()
+    names = [name for name in gpu_assignment.VISIBLE_DEVICES_ENVS if name in environment]
+    visible = f"{names[0]}={environment[names[0]]}" if names else None
+    if not devices:
+        return GpuInfo(devices=[], visible=visible)
+    ids = gpu_assignment.visible_gpu_ids()
+    near = [gpu_assignment.cores_near_gpu(index) for index in range(len(ids))]
+    return GpuInfo(devices=devices, visible=visible, torch_count=len(ids), seen=ids, near=near)
+
+
+def _list_fabric_devices() -> list[str]:
+    """Return the node's InfiniBand and Slingshot (cxi) devices, such as "infiniband/mlx5_0"."""
+    folders = filter(Path.is_dir, (Path("/sys/class/infiniband"), Path("/sys/class/cxi")))
+    return [f"{kind.name}/{entry.name}" for kind in folders for entry in sorted(kind.iterdir())]
+
+
+def _detect_container(environment: Mapping[str, str]) -> ContainerInfo | None:
+    if variables := recorded.detect_container(environment):
+        labels = json.loads(_IMAGE_LABELS.read_text()) if _IMAGE_LABELS.is_file() else {}
+        image = variables.get("APPTAINER_CONTAINER") or variables.get("SINGULARITY_CONTAINER")
+        texts = {str(name): str(value) for name, value in labels.items()}
+        return ContainerInfo(kind="apptainer", image=image, labels=texts)
+    return ContainerInfo(kind="docker") if Path("/.dockerenv").exists() else None
+
+
+def _find_user_site_packages() -> str | None:
+    import site
+
+    folder = site.getusersitepackages()
+    return folder if folder in sys.path else None
+
+
+def _loaded_transport_libraries() -> list[str]:
+    return [title for name, title in _LIBRARIES.items() if find_loaded_library(name)]
+
+
+def _parse_thread_count(text: str) -> int | None:
+    # OMP_NUM_THREADS="4,2" gives nested levels; the outer one counts.
+    first = text.partition(",")[0].strip()
+    return int(first) if first.isdigit() and int(first) > 0 else None

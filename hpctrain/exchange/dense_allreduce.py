@@ -1,0 +1,267 @@
+"""Dense exchange: all-reduces the gradient bucket by bucket during the backward pass, like DDP.
+
+    grad <- sum over ranks of grad_r        (grad_r already divided by the global sample count)
+
+The sum is a ring all-reduce by Horovod, MPI or NCCL: each rank sends 2(P-1)/P times the gradient
+per step. Buckets start in index order, not in the order in which they become ready, so every rank
+issues the same sequence of collectives and the sums are bitwise reproducible. A bucket whose
+parameters received no gradient (an unused parameter, a rank without samples) starts in `finish`
+with zeros. A parameter larger than a bucket is all-reduced in parts. No memory is needed beyond the
+reducer's communication buffers.
+
+Source: Sergeev and Del Balso 2018 (arXiv 1802.05799) for the Horovod ring. Overlapping backward and
+communication with fixed buckets follows Li et al. 2020 (arXiv 2006.15704, section 3.2), with two
+differences: buckets are never rebuilt, and they start in index order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+import torch
+
+from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.bucket_hooks import ReadyBuckets
+from hpctrain.exchange.buckets import Bucket, make_buckets, split_large_buckets
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.state import State, shard_bounds
+from hpctrain.transport.communicator import Communicator, DenseReducer
+from hpctrain.transport.dense_reducer import reducer_metrics
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import Dense
+    from hpctrain.exchange.int4_allreduce import QuantizationResidual, QuantizedReducer
+    from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
+    from hpctrain.transport.communicator import GpuReducer, ReduceScatterReducer
+
+
+def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
+    """Create the dense exchange with its buckets and its all-reduce backend. Collective."""
+    buckets = make_dense_buckets(config, context.flat)
+    names = [bucket.name for bucket in buckets]
+    flat, optimizer = context.flat, context.optimiser
+    scatter = optimizer is not None and optimizer.sharded
+    check_finite = optimizer is not None and context.on_host
+    reducer: DenseReducer | None
+    residual = None
+    if config.wire_bits:
+        reducer = residual = _build_quantized_reducer(config, buckets, context, scatter=scatter)
+    else:
+        wire = config.wire_dtype
+        reducer = context.make_reducer(config.dense_backend, wire, names, scatter=scatter)
+    averages = False
+    if reducer and reducer.name == "nccl":
+        nccl = cast("GpuReducer", reducer)
+        nccl.averages = averages = context.divisor is not None and not scatter
+        nccl.warm_up([flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
+    if scatter:
+        scattering = cast("ReduceScatterReducer | None", reducer)
+        return ShardedExchange(flat, buckets, scattering, context.comm, check_finite, residual)
+    exchange = DenseExchange(flat, buckets, reducer, check_finite, residual)
+    if averages:
+        exchange.divided_by = context.comm.size
+    return exchange
+
+
+def _build_quantized_reducer(
+    config: Dense, buckets: Sequence[Bucket], context: ExchangeContext, *, scatter: bool
+) -> QuantizedReducer | GpuQuantizedReducer:
+    """Create the 4- or 16-bit reducer with error feedback, on NCCL or MPI. Collective.
+
+    NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
+    Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
+    """
+    from hpctrain.exchange.int4_allreduce import QuantizedReducer
+
+    formats, topology = config.wire_bits, context.comm.topology
+    names = [bucket.name for bucket in buckets]
+    nodes = [topology.ranks_on(node) for node in range(topology.n_nodes)]
+    if len(nodes) == 1:
+        nodes = [(rank,) for rank in nodes[0]]
+    if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
+        reducer = context.make_reducer(config.dense_backend, "native", names, scatter=False)
+        if reducer and reducer.name == "nccl":
+            from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
+
+            nccl = cast("GpuReducer", reducer)
+            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes)
+        if reducer:
+            reducer.close()
+    return QuantizedReducer(formats, buckets, context, scatter=scatter)
+
+
+class DenseExchange(Exchange):
+    """All-reduces a model's gradient buckets while the backward pass runs.
+
+    Each method is collective if the reducer's corresponding method is.
+
+    Args:
+        flat: The model; its flat gradient is reduced in place.
+        buckets: The result of `make_dense_buckets`.
+        reducer: All-reduces the buckets; None on a single rank.
+        check_finite: Check for inf and NaN in `finish`. On a GPU this forces a host sync.
+        residual: The reducer again, if it keeps its rounding errors for later steps.
+    """
+
+    starts_early = True
+
+    def __init__(
+        self,
+        flat: FlatModel,
+        buckets: list[Bucket],
+        reducer: DenseReducer | None,
+        check_finite: bool = True,
+        residual: QuantizationResidual | None = None,
+    ) -> None:
+        self._flat, self._reducer, self._residual = flat, reducer, residual
+        self._check_finite = check_finite or residual is not None
+        self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
+        self._bucket_hooks = ReadyBuckets(flat, buckets, self._start_bucket)
+        self.bucket_names = [bucket.name for bucket in buckets]
+        self.algorithm = f"{reducer.name}: {reducer.algorithm}" if reducer else "none: one rank"
+
+    @property
+    def current(self) -> int:
+        """Index of the bucket being waited for, or -1."""
+        return self._reducer.current if self._reducer else -1
+
+    def arm(self, lr: float = 1.0) -> None:
+        """Make the next backward pass start the buckets' all-reduces; `lr` is unused. Local."""
+        self._bucket_hooks.arm()
+
+    def disarm(self) -> None:
+        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
+        self._bucket_hooks.disarm()
+
+    def finish(self) -> bool:
+        """Start any remaining buckets, and wait for all all-reduces. Collective.
+
+        Returns:
+            True if the sum is finite or is not checked; identical on all ranks.
+        """
+        self._bucket_hooks.finish()
+        if self._reducer is not None:
+            self._reducer.finish()
+        finite = not self._check_finite or self._is_sum_finite()  # may wait for the GPU
+        if self._residual is not None:
+            self._residual.end_step()
+        return finite
+
+    def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
+        """Commit this step's quantization residual, if the wire format has one. Local."""
+        if keep and self._residual is not None:
+            self._residual.commit_step([self._flat.slices[position] for position in unreached])
+        return unreached
+
+    def scale_residual(self, factor: float) -> None:
+        """Scale the residual in place, without restarting a trial of wire formats. Local."""
+        if self._residual is not None:
+            self._residual.residual_N.mul_(factor)
+
+    def remember(self) -> None:
+        """Snapshot the quantization residual for `undo`, without copying it. Local."""
+        if self._residual is not None:
+            self._residual.remember()
+
+    def undo(self) -> None:
+        """Roll the quantization residual back to its snapshot, and drop the snapshot. Local."""
+        if self._residual is not None:
+            self._residual.undo()
+            self._residual.forget()
+
+    def forget(self) -> None:
+        """Drop the snapshot of the quantization residual. Local."""
+        if self._residual is not None:
+            self._residual.forget()
+
+    def state(self) -> State:
+        """Return the quantization residual for a checkpoint, as `undo` would leave it. Local."""
+        return super().state() if self._residual is None else self._residual.state()
+
+    def load_state(self, state: State) -> None:
+        """Restore the quantization residual from a checkpoint, if there is one. Local."""
+        if self._residual is None:
+            super().load_state(state)
+        else:
+            self._residual.load_state(state)
+
+    def tally(self) -> dict[str, float]:
+        """Return the reducer's metrics of the last step, for metrics.jsonl. Local."""
+        return reducer_metrics(self._reducer)
+
+    def close(self) -> None:
+        """Remove the gradient hooks and stop the reducer's threads. Collective."""
+        self._bucket_hooks.close()
+        if self._reducer is not None:
+            self._reducer.close()
+
+    def _is_sum_finite(self) -> bool:
+        """Return True if the all-reduced gradient contains no inf or NaN."""
+        return all_finite(self._flat.grads_P)
+
+    def _start_bucket(self, index: int) -> None:
+        if self._reducer is not None:
+            self._reducer.start(index, self._bucket_grads[index])
+
+
+class ShardedExchange(DenseExchange):
+    """Reduce-scatters each gradient bucket for a sharded optimizer (ZeRO stage 1).
+
+    Together with the all-gather of the updated parameters, it sends as many bytes as an all-reduce.
+
+    Args:
+        flat, buckets, check_finite, residual: See `DenseExchange`.
+        reducer: A reducer created with `scatter`; None on a single rank, which owns everything.
+        comm: The participating ranks.
+    """
+
+    def __init__(
+        self,
+        flat: FlatModel,
+        buckets: list[Bucket],
+        reducer: ReduceScatterReducer | None,
+        comm: Communicator,
+        check_finite: bool,
+        residual: QuantizationResidual | None,
+    ) -> None:
+        super().__init__(flat, buckets, reducer, check_finite, residual)
+        self._scatter_reducer, self._comm = reducer, comm
+        self._params = [flat.params_P[bucket.start : bucket.stop] for bucket in buckets]
+        local = []
+        for bucket in buckets:
+            start, stop = shard_bounds(bucket.stop - bucket.start, comm.rank, comm.size)
+            if start < stop:
+                local.append(slice(bucket.start + start, bucket.start + stop))
+        self._local_slices = sorted(local, key=lambda region: region.start)
+        self.shard = ParameterShard(self._local_slices, comm)
+
+    def spread(self) -> None:
+        """All-gather every rank's shard of the updated parameters. Collective."""
+        if self._scatter_reducer is not None:
+            self._scatter_reducer.all_gather(self._params)
+
+    def _is_sum_finite(self) -> bool:
+        """Return True if every rank's shard of the summed gradient is finite. Collective."""
+        parts = [self._flat.grads_P[region] for region in self._local_slices]
+        sums = [part.sum() for part in parts]  # read together, in one host sync
+        local_finite = not sums or all_finite(torch.stack(sums)) or all(map(all_finite, parts))
+        finite = np.array([local_finite], np.uint8)
+        self._comm.allreduce(finite, "min")
+        return bool(finite[0])
+
+
+def make_dense_buckets(config: Dense, flat: FlatModel) -> list[Bucket]:
+    """Split the model's gradient into the buckets of the dense exchange. Local.
+
+    The result is identical on all ranks.
+    """
+    sizes: Sequence[int] = [s.stop - s.start for s in flat.slices]
+    on_gpu = flat.grads_P.is_cuda and config.dense_backend in ("auto", "nccl")
+    default_mib = 25.0 if on_gpu else 4.0
+    bucket_mib = default_mib if config.bucket_mib is None else config.bucket_mib
+    itemsize, limit = flat.grads_P.element_size(), int(bucket_mib * 2**20)
+    return split_large_buckets(make_buckets(flat.names, sizes, itemsize, limit), itemsize, limit)

@@ -1,0 +1,260 @@
+"""Decides for each bucket and step how many elements top-k sends, or that the bucket is dense.
+
+It also measures the network's latency and bandwidth for density tuning.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Generator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.sparse_codec import SparseEncoding
+from hpctrain.exchange.topk.compression_groups import KINDS, ShardedGradient
+from hpctrain.exchange.topk.dense_fallback import DenseFallback
+from hpctrain.exchange.topk.density_cost_model import Compressor, TimeCost
+from hpctrain.exchange.topk.density_schedule import DensityTuner
+from hpctrain.state import Counter
+from hpctrain.transport.communicator import Communicator, Handle
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import TopkSettings
+
+_PROBE_REPEATS = 5
+_PROBE_BYTES = 1 << 17
+
+
+def measure_time_cost(
+    comm: Communicator, kind: str, coding: SparseEncoding, compute_s: float = 0.0
+) -> TimeCost:
+    """Measure the network, and model a step's seconds by its payload. Collective.
+
+    The result is identical on all ranks.
+
+    Args:
+        comm: One rank per compression group; it runs a few all-gathers of 128 KiB per rank.
+        kind: The sparse collective, which determines how often each payload bit is sent.
+        coding: The wire format of the elements.
+        compute_s: Step time that communication does not overlap; the maximum over ranks is used.
+    """
+    if comm.size == 1:
+        return TimeCost(0.0, 0.0, compute_s)
+    small, large = (_time_allgather(comm, nbytes) for nbytes in (8, _PROBE_BYTES))
+    timings = np.array([small, max(large - small, 0.0), compute_s])
+    comm.allreduce(timings, "max")
+    latency_s, large_s, compute_s = timings.tolist()
+    per_byte_s = large_s / (_PROBE_BYTES * (comm.size - 1))
+    fan_out = KINDS[kind].sent_bytes(comm.size, coding, 1000) / (1000 * coding.bytes_per_element())
+    return TimeCost(latency_s, per_byte_s * fan_out / 8, compute_s)
+
+
+def _time_allgather(comm: Communicator, nbytes: int) -> float:
+    """Return the median seconds of an all-gather of `nbytes` per rank. Collective."""
+    send, recv = np.zeros(nbytes, np.uint8), np.zeros(nbytes * comm.size, np.uint8)
+    seconds = []
+    for _ in range(_PROBE_REPEATS):
+        comm.barrier()
+        began = time.perf_counter()
+        comm.iallgather(send, recv).wait()
+        seconds.append(time.perf_counter() - began)
+    return statistics.median(seconds)
+
+
+_MAX_SAMPLES = 1 << 16
+_TIMED_STEPS = 5
+
+
+class BucketPolicy:
+    """Chooses k, and sparse or dense communication, for each bucket at each step.
+
+    The choices are identical on all ranks. Construction is collective.
+
+    Args:
+        config: The [exchange] section.
+        shards: The gradient shards, whose k this object sets.
+    """
+
+    def __init__(self, config: TopkSettings, shards: ShardedGradient) -> None:
+        self._always_dense = [shards_[0].sparse is None for shards_ in shards.by_bucket]
+        self.is_dense = list(self._always_dense)
+        """True for each bucket that is all-reduced densely in this step."""
+        self._counts = TopkCounts(config, shards)
+        self._fallback: DenseFallback | None = None
+        if not all(self._always_dense):
+            self._fallback = config.make_switch(len(self._always_dense), shards.groups.world_comm)
+        self._step, self._warmup_steps = 0, config.warmup_steps
+        self._step_start = time.perf_counter()
+
+    @property
+    def is_timing(self) -> bool:
+        """True if this step's buckets run sequentially, so that each can be timed."""
+        return self._fallback is not None and self._fallback.is_timing
+
+    @property
+    def sums_in_gradients(self) -> bool:
+        """True if this step leaves dense sums in the memory that the next backward overwrites."""
+        return self.is_dense != self._always_dense
+
+    def begin_step(self, step: int) -> None:
+        """Set each bucket's k and its sparse or dense mode for this step. Local."""
+        self._step = step
+        warming = self._counts.begin_step(step)
+        modes = self._fallback.is_dense if self._fallback else [False] * len(self._always_dense)
+        self.is_dense = [warming or a or b for a, b in zip(self._always_dense, modes, strict=True)]
+
+    def propose_k(self, feedback: AnyErrorFeedback) -> Generator[Handle, None, int]:
+        """Return the k that this group proposes for a shard, yielding GPU handles. Local."""
+        return self._counts.propose_k(feedback)
+
+    def end_step(
+        self,
+        proposed_k: np.ndarray,
+        exposed_s: float,
+        exchange_s: Mapping[int, float],
+        apply_s: Sequence[float],
+    ) -> None:
+        """Update k and the sparse or dense modes from the step that just ended. Collective.
+
+        Args:
+            proposed_k: (buckets, shards); the groups' mean proposals, identical on all ranks.
+            exposed_s: Seconds that the step waited for the exchange.
+            exchange_s: Communication seconds by bucket, if the step was timed.
+            apply_s: Seconds spent on applying each bucket.
+        """
+        now = time.perf_counter()
+        step_s = now - self._step_start
+        self._counts.adopt_proposals(proposed_k, step_s - exposed_s)
+        if self._fallback and self._step >= self._warmup_steps:  # time only the final density
+            bucket_s = [exchange_s.get(bucket, 0.0) for bucket in range(len(apply_s))]
+            self._fallback.record_step_times(step_s, bucket_s, apply_s)
+        self._step_start = now
+
+    def metrics(self) -> dict[str, float]:
+        """Return the fraction of the training time spent on re-timing the other mode. Local."""
+        if self._fallback is None or not self._fallback.total_s:
+            return {}
+        return {"retry_share": self._fallback.retry_s / self._fallback.total_s}
+
+    def state_counters(self) -> dict[str, Counter]:
+        """Return the tuned k and the sparse or dense modes for a checkpoint. Local."""
+        modes = self._fallback.state_counters() if self._fallback else {}
+        return self._counts.state_counters() | modes
+
+    def roll_back_k(self, counters: Mapping[str, Counter]) -> None:
+        """Restore the tuned k from a snapshot, but keep the measured timings. Local."""
+        self._counts.load_counters(counters)
+
+    def load_counters(self, counters: Mapping[str, Counter]) -> None:
+        """Restore the tuned k and the sparse or dense modes from a checkpoint. Local."""
+        self._counts.load_counters(counters)
+        if self._fallback:
+            self._fallback.load_counters(counters)
+
+
+class TopkCounts:
+    """Sets every shard's k from the density, its warm-up, or the tuner's proposals.
+
+    Only all-reduced values are used, so the result is identical on all ranks.
+
+    Args:
+        config: The [exchange] section.
+        shards: All gradient shards.
+    """
+
+    def __init__(self, config: TopkSettings, shards: ShardedGradient) -> None:
+        self._config, self._shards = config, shards
+        self._warmup = shards.warmup
+        self._compute_s: list[float] = []
+        self._tuner: DensityTuner | None = None
+        if config.tune is not None and config.tune.cost != "seconds":
+            self._tuner = self._build_tuner(0.0)
+        self._is_tuned = False
+        """True if the shards' k come from the tuner instead of a fixed density."""
+        self._density: float | None = None
+        """The density from which the current k were computed; None if they are tuned."""
+
+    def begin_step(self, step: int) -> bool:
+        """Set each shard's k for this step; return True if the entire step is dense. Local."""
+        if step < self._config.warmup_steps:
+            density = self._warmup.density_at(step)
+            if density == 1.0:
+                return True
+        elif self._config.sends_all:
+            return True
+        elif self._is_tuned:
+            return False
+        else:
+            density = self._config.density
+        if density != self._density:
+            self._density = density
+            for shards in self._shards.by_bucket:
+                for shard in shards:
+                    shard.set_k(self._config.count(shard.layout.numel, density))
+        return False
+
+    def propose_k(self, feedback: AnyErrorFeedback) -> Generator[Handle, None, int]:
+        """Return the tuner's k for a shard from a sample of it; 0 without tuning. Local."""
+        if self._tuner is None:
+            return 0
+        region = slice(None, None, max(1, feedback.n // _MAX_SAMPLES))
+        yield from feedback.prefetch_sample(region)
+        return self._tuner.propose_k(np.abs(feedback.sample_accumulator(region)), feedback.n)
+
+    def adopt_proposals(self, proposed_k: np.ndarray, compute_s: float) -> None:
+        """Use the groups' mean proposals as the k of the next step.
+
+        Collective in the one step that measures the network, otherwise local.
+
+        Args:
+            proposed_k: (buckets, shards).
+            compute_s: Seconds of the step outside the exchange.
+        """
+        if self._config.tune is None:
+            return
+        if self._tuner is None:
+            self._compute_s.append(compute_s)
+            if len(self._compute_s) == _TIMED_STEPS:
+                self._tuner = self._build_tuner(statistics.median(self._compute_s))
+            return
+        for shards, means in zip(self._shards.by_bucket, proposed_k, strict=True):
+            for shard, mean in zip(shards, means, strict=True):
+                if mean > 0:
+                    shard.set_k(min(shard.layout.max_k, max(1, round(mean))))
+                    self._is_tuned, self._density = True, None
+
+    def state_counters(self) -> dict[str, Counter]:
+        """Return the shards' tuned k as a string for a checkpoint; empty if not tuned. Local."""
+        if not self._is_tuned:
+            return {}
+        rows = (",".join(str(s.k) for s in shards) for shards in self._shards.by_bucket)
+        return {"counts": ";".join(rows)}
+
+    def load_counters(self, counters: Mapping[str, Counter]) -> None:
+        """Restore the tuned k from a checkpoint, if it has them for as many shards. Local."""
+        self._is_tuned, self._density = False, None
+        text = str(counters.get("counts", ""))
+        rows = [row.split(",") for row in text.split(";")]
+        by_bucket = self._shards.by_bucket
+        if [len(row) for row in rows] == [len(shards) for shards in by_bucket] and text:
+            for shards, row in zip(by_bucket, rows, strict=True):
+                for shard, count in zip(shards, row, strict=True):
+                    shard.set_k(min(int(count), shard.layout.max_k))
+            self._is_tuned = True
+
+    def _build_tuner(self, compute_s: float) -> DensityTuner:
+        """Create the density tuner. Collective if the cost is "seconds", which is measured."""
+        config, tune = self._config, self._config.tune
+        assert tune is not None
+        seconds = TimeCost(0.0, 0.0)
+        if tune.cost == "seconds":
+            comm = self._shards.groups.phase_comms[0]
+            seconds = measure_time_cost(comm, self._shards.kind, config.coding, compute_s)
+        compressor: Compressor = "sign" if config.values == "sign" else "top"
+        index_bits = 8 * config.coding.index_bytes
+        value_bits = 32 if compressor == "sign" else config.coding.value_bits
+        cost = tune.build_cost_model(seconds)
+        return DensityTuner(cost, tune.lowest, tune.highest, compressor, index_bits, value_bits)

@@ -1,0 +1,397 @@
+"""`TopkExchange`: runs one step of top-k sparsification, from backward hooks to the update.
+
+The elements are selected in `hpctrain/compress/topk_select.py`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+import torch
+
+from hpctrain.compress.error_feedback_gpu import to_device
+from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.errors import ConfigError
+from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.bucket_hooks import ReadyBuckets
+from hpctrain.exchange.buckets import make_topk_buckets
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
+from hpctrain.exchange.topk.compression_groups import CompressionGroups, ShardedGradient
+from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_xi
+from hpctrain.exchange.topk.sparse_or_dense_choice import BucketPolicy
+from hpctrain.optimiser import AdamW
+from hpctrain.state import Counter, State
+from hpctrain.transport.communicator import DenseReducer, Handle
+from hpctrain.transport.dense_reducer import reducer_metrics
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import TopkSettings
+
+_LOOK_AHEAD_FRACTION = 0.5
+"""Fraction of the residual by which `TopkExchange.look_ahead` shifts the parameters."""
+_NORM_EVERY_STEPS = 10
+"""Interval in steps between two residual norms in metrics.jsonl."""
+
+
+class TopkExchange(Exchange):
+    """Gradient exchange with top-k sparsification and error feedback.
+
+    Construction is collective, and moves the model's gradients into the node's shared memory.
+
+    Args:
+        config: The [exchange] section.
+        context: The model, the ranks and the optimizer settings.
+
+    Raises:
+        ConfigError: the model is not float32.
+    """
+
+    def __init__(self, config: TopkSettings, context: ExchangeContext) -> None:
+        self.gives = config.gives
+        flat = self._flat = context.flat
+        self._config, self._comm = config, context.comm
+        if flat.params_P.dtype != torch.float32:
+            raise ConfigError(f"top-k sends float32 gradients; the model is {flat.params_P.dtype}")
+        try:
+            config.require_host(on_host=context.on_host)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        sizes = [region.stop - region.start for region in flat.slices]
+        small = [config.comes_last(shape) for shape in flat.shapes]
+        itemsize, limit = flat.grads_P.element_size(), int(config.bucket_mib * 2**20)
+        self._buckets = make_topk_buckets(flat.names, sizes, small, itemsize, limit)
+        self.bucket_names = [bucket.name for bucket in self._buckets]
+        self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and context.on_host)
+        self._reducer: DenseReducer | None = None
+        """All-reduces within the node; without it, the ranks read each other's shared memory."""
+        if config.dense_backend == "horovod":
+            node = self._groups.intra_comm
+            self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
+        self._shards = ShardedGradient(config, context, self._buckets, self._groups)
+        self._policy = BucketPolicy(config, self._shards)
+        # With GPU gradients, the CPU selector is only needed for the owners' residuals.
+        selects = self._groups.count > 1 and (context.on_host or self._shards.kind == "owner")
+        kernel = config.kernel if selects else "numpy"
+        self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
+        threaded = flat.n_params >= MIN_THREADED_PARAMS and context.comm.any_thread
+        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
+        self._bucket_hooks = ReadyBuckets(flat, self._buckets, self._on_bucket_ready)
+        self._armed = False
+        self._divisor = context.divisor
+        optimiser = context.optimiser if self.gives == "update" else None
+        self._weight_decay = optimiser.weight_decay if isinstance(optimiser, AdamW) else 0.0
+        """AdamW's decoupled weight decay; that of SGD is added to the gradient instead."""
+        shifts_params = isinstance(optimiser, AdamW) and config.feedback and self._groups.count > 1
+        self._saved_params_P = flat.params_P.clone() if shifts_params else None
+        """The true parameters, while `look_ahead` has shifted the model's."""
+        self._rollback: tuple[int, Mapping[str, Counter]] | None = None
+        """The step number and the bucket policy's counters that `undo` restores."""
+        # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
+        shifted = context.moved and self.gives == "update"
+        self.starts_early = not (self._shards.clips_gradient or shifted)
+        layout = ",".join(flat.names)
+        self._fingerprint: dict[str, Counter] = {"gives": self.gives, "layout": layout}
+        """Counters that identify the settings with which a checkpointed state was saved."""
+        if isinstance(optimiser, AdamW):
+            self._fingerprint["optimiser"] = optimiser.kind
+        self._step, self._exposed_s = 0, 0.0
+        self._lr, self._clip = math.nan, 1.0
+        self._metrics: dict[str, float] = {}
+        self.algorithm = self._shards.describe_algorithm()
+        if selects and context.on_host:
+            self.algorithm += f", picked with {self._selector.kernel}"
+        if self._reducer:
+            self.algorithm += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
+
+    @property
+    def current(self) -> int:
+        """Index of the bucket being waited for, or -1."""
+        return max(self._pipeline.current, self._reducer.current if self._reducer else -1)
+
+    def look_ahead(self) -> None:
+        """With AdamW, shift the parameters by half of this group's residual, times M. Collective.
+
+            w_m = w - M / 2 * residual_m
+
+        A gradient evaluated at w would ignore the updates that its own group has computed but not
+        sent, and repeat them. Source: step-ahead partial error feedback
+        (openreview.net/forum?id=ejnVWfknCm), after Xu, Huo, Huang 2020, who apply the full
+        residual.
+        """
+        if self._saved_params_P is None:
+            return
+        params_P = self._flat.params_P
+        self._saved_params_P.copy_(params_P)
+        for region, residual_N in self._shards.iter_residuals():
+            params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._groups.count)
+
+    def look_back(self) -> None:
+        """Restore the parameters that `look_ahead` shifted, bit for bit. Local."""
+        if self._saved_params_P is not None:
+            self._flat.params_P.copy_(self._saved_params_P)
+
+    def arm(self, lr: float = 1.0) -> None:
+        """Choose this step's densities, and make the next backward start the buckets. Local."""
+        self._lr = lr if self.gives == "update" else 1.0
+        self._policy.begin_step(self._step)
+        self._pipeline.sequential = self._policy.is_timing
+        self._armed = True
+        if self.starts_early:
+            self._bucket_hooks.arm()
+
+    def disarm(self) -> None:
+        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
+        self._armed = False
+        self._bucket_hooks.disarm()
+
+    def finish(self) -> bool:
+        """Wait for all buckets; return True if all ranks' gradients were finite. Collective."""
+        if not self._armed:
+            raise RuntimeError("finish() without arm(lr): this step's lr is unknown")
+        self._armed = False
+        began = time.perf_counter()
+        self._bucket_hooks.finish()
+        if self._reducer:
+            self._reducer.finish()
+            for bucket in range(len(self._buckets)):
+                self._submit_bucket(bucket)
+        self._pipeline.finish()
+        self._shards.memory.fence()
+        self._exposed_s = time.perf_counter() - began
+        self._groups.flush_traffic(self._comm.ledger, self._exposed_s)
+        self._report = self._shards.read_report()
+        return self._report.finite
+
+    def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
+        """Commit the residuals and apply the summed top-k result, or discard the step. Collective.
+
+        The sent values of unused parameters still contained weight decay and momentum, so these
+        parameters and their residuals are restored.
+        """
+        flat, updates = self._flat, self.gives == "update"
+        unused = [flat.slices[position] for position in unreached]
+        for bucket, shard in enumerate(self._shards.local):
+            if shard is None or shard.feedback is None:
+                continue
+            frozen = shard.layout.local_slices(unused)
+            if keep:
+                shard.feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
+            if shard.sparse is not None and (frozen or not keep):
+                shard.sparse.refuse(frozen if keep else None)
+        if keep:
+            before = [flat.params_P[region].clone() for region in unused]
+            self._shards.increment_update_counts(unreached)
+            self._apply_weight_decay()
+            target = UpdateTarget(flat.params_P if updates else flat.grads_P, self.gives)
+            apply_s = self._apply_sums(target)
+            for region, values in zip(unused, before, strict=True):
+                flat.params_P[region] = values
+            self._metrics = self._shards.metrics(self._policy.is_dense, self._report)
+            self._metrics |= self._policy.metrics() | reducer_metrics(self._reducer)
+            exchange_s = self._pipeline.task_seconds
+            self._policy.end_step(self._report.proposed_k, self._exposed_s, exchange_s, apply_s)
+        if self._policy.sums_in_gradients:
+            # Another rank may still be reading a sum from memory that the next backward overwrites.
+            self._shards.memory.fence()
+        self._step += 1
+        return unreached
+
+    def remember(self) -> None:
+        """Snapshot the residuals, the step and the tuned k for `undo`, without copies. Local."""
+        if self._rollback is None:
+            self._rollback = self._step, self._policy.state_counters()
+            for part in self._shards.residual_holders():
+                part.remember()
+
+    def undo(self) -> None:
+        """Roll the residuals, the step and the tuned k back to the last `remember()`. Local."""
+        if self._rollback is None:
+            return
+        self._step, counters = self._rollback
+        self._policy.roll_back_k(counters)
+        for part in self._shards.residual_holders():
+            part.undo()
+        self.forget()
+        if self._armed:
+            self.arm(self._lr)
+
+    def forget(self) -> None:
+        """Drop the snapshot taken by `remember`. Local."""
+        self._rollback = None
+        for part in self._shards.residual_holders():
+            part.forget()
+
+    def tally(self) -> dict[str, float]:
+        """Return the last step's metrics for metrics.jsonl, identical on all ranks. Local."""
+        return self._metrics
+
+    def close(self) -> None:
+        """Remove the hooks, stop the background thread, and free shared memory. Collective."""
+        self._bucket_hooks.close()
+        self._pipeline.close()
+        if self._reducer:
+            self._reducer.close()
+        self._shards.close()
+
+    def state(self) -> State:
+        """Return the residuals and moments for a checkpoint, as `undo` would leave them."""
+        step, counters = self._rollback or (self._step, self._policy.state_counters())
+        return State(self._shards.state(), dict(counters) | {"step": step} | self._fingerprint)
+
+    def load_state(self, state: State) -> None:
+        """Restore the residuals, the moments and the bucket policy from a checkpoint. Local.
+
+        Raises:
+            ConfigError: the state was saved by another exchange or with another parameter order.
+        """
+        for name in ("gives", "layout", "optimiser"):
+            saved, value = state.counters.get(name), self._fingerprint.get(name)
+            if saved != value:
+                raise ConfigError(
+                    f"the checkpoint holds no residuals for this exchange: {name} is {saved}, not "
+                    f"{value}. Resume with the [exchange], [optimiser] and [model] tables the run "
+                    "was started with"
+                )
+        self.forget()
+        self._step = int(state.counters["step"] or 0)
+        self._shards.load_state(state, norm_tracked=_tracks_residual_norm(self._step - 1))
+        self._policy.load_counters(state.counters)
+
+    def _on_bucket_ready(self, bucket: int) -> None:
+        """Start a bucket's exchange, or its Horovod all-reduce, which `finish` then continues."""
+        if self._reducer:
+            region = self._buckets[bucket]
+            self._reducer.start(bucket, self._flat.grads_P[region.start : region.stop])
+        else:
+            self._submit_bucket(bucket)
+
+    def _submit_bucket(self, bucket: int) -> None:
+        if bucket == 0:
+            self._clip = self._shards.compute_clip_factor()
+        self._pipeline.start(bucket, self._exchange_bucket(bucket))
+
+    def _exchange_bucket(self, bucket: int) -> Iterator[Handle]:
+        """Accumulate, select and communicate one bucket, yielding handles. Collective."""
+        lr, region = self._lr, self._buckets[bucket]
+        if self._divisor is not None:
+            divisor = yield from self._divisor()
+            if divisor & (divisor - 1):
+                self._flat.grads_P[region.start : region.stop].div_(divisor)
+            else:  # dividing by a power of two is exact, so fold it into the learning rate
+                lr /= divisor
+        self._shards.memory.fence()
+        shard = self._shards.local[bucket]
+        if shard is None or shard.feedback is None:
+            return
+        feedback, phases, every = shard.feedback, self._groups.phase_comms, self._config.xi_every
+        xi = [0.0, 0.0]
+        step, selector = self._step, self._selector
+        feedback.begin_step(lr, self._clip, track_norm=_tracks_residual_norm(step), step=step)
+        if self._policy.is_dense[bucket] or shard.sparse is None:
+            yield from feedback.prefetch_dense()
+            outcome = shard.dense_allreduce(feedback, phases[-1])
+        else:
+            proposed_k = yield from self._policy.propose_k(feedback)
+            exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phases)
+            if every and step % every == 0:
+                outcome, *xi = yield from exchange_and_measure_xi(
+                    exchange, shard, feedback, selector, phases[-1], step, bucket
+                )
+            else:
+                outcome = yield from exchange
+        self._shards.write_report(bucket, outcome, xi)
+
+    def _apply_sums(self, target: UpdateTarget) -> list[float]:
+        """Apply every shard's dense or sparse sum, and return each bucket's seconds. Local.
+
+        Subtracting an update costs one addition per sent element, not per parameter.
+        """
+        seconds = []
+        for bucket, shards in enumerate(self._shards.by_bucket):
+            began = time.perf_counter()
+            for shard in shards:
+                start, stop = shard.layout.start, shard.layout.stop
+                if self._policy.is_dense[bucket] or shard.sparse is None:
+                    target.apply_dense(start, stop, shard.sum_N)
+                    continue
+                target.zero_gradient_range(start, stop)
+                for indices, values in shard.sparse.results(self._step, bucket):
+                    target.apply_sparse(start, indices, values)
+            seconds.append(time.perf_counter() - began)
+        target.flush()
+        return seconds
+
+    def _apply_weight_decay(self) -> None:
+        """Apply AdamW's decoupled weight decay to the parameters before the update. Local.
+
+        It is identical on all ranks, so it is neither communicated nor kept in a residual.
+        """
+        if self._weight_decay:
+            for part in self._flat.views(self._flat.params_P):
+                if part.dim() >= 2:
+                    part.mul_(1.0 - self._lr * self._weight_decay)
+
+
+def _tracks_residual_norm(step: int) -> bool:
+    """Return True if this step measures the residual norm, which the next step's messages carry."""
+    return (step + 2) % _NORM_EVERY_STEPS == 0
+
+
+class UpdateTarget:
+    """Writes exchanged values into a flat vector: the parameters or the gradient. Local.
+
+    Args:
+        vector_P: A flat vector on any device.
+        gives: "update" subtracts the values; "gradient" overwrites the vector, with zeros where
+            nothing was sent.
+    """
+
+    def __init__(self, vector_P: torch.Tensor, gives: Literal["update", "gradient"]) -> None:
+        self._vector_P, self._subtracts = vector_P, gives == "update"
+        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
+        """Sparse (indices, values) pairs that `flush` will copy to the GPU."""
+        self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
+
+    def apply_dense(self, start: int, stop: int, sum_N: np.ndarray) -> None:
+        """Apply a densely all-reduced sum to the elements [start, stop)."""
+        values = to_device(sum_N, self._vector_P.device)
+        part = self._vector_P[start:stop]
+        if self._subtracts:
+            part.sub_(values)
+        else:
+            part.copy_(values)
+
+    def zero_gradient_range(self, start: int, stop: int) -> None:
+        """Zero the gradient's range before sparse values are added; parameters are unchanged."""
+        if not self._subtracts:
+            self._vector_P[start:stop] = 0.0
+
+    def apply_sparse(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
+        """Apply values at distinct indices that count from `start`; on a GPU, queue them."""
+        if self._host_P is None:
+            self._pending.append((indices_K + start, values_K))
+        elif self._subtracts:
+            self._host_P[start:][indices_K] -= values_K
+        else:
+            self._host_P[start:][indices_K] += values_K
+
+    def flush(self) -> None:
+        """Copy the queued sparse values to the GPU at once, and add them group by group.
+
+        A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
+        """
+        if not self._pending:
+            return
+        device = self._vector_P.device
+        on_host = (np.concatenate(parts) for parts in zip(*self._pending, strict=True))
+        indices_N, values_N = (to_device(part, device) for part in on_host)
+        lengths = [len(indices) for indices, _ in self._pending]
+        sign = -1 if self._subtracts else 1
+        for region, values in zip(indices_N.split(lengths), values_N.split(lengths), strict=True):
+            self._vector_P.index_add_(0, region, values, alpha=sign)
+        self._pending.clear()

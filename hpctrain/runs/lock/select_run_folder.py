@@ -1,0 +1,190 @@
+"""Selects the run folder for a launch: a new one, or one to resume. Runs on rank 0 only."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from hpctrain.errors import UsageError
+from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
+from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.run_folder import RunFolder, log_path, make_write_error
+from hpctrain.runs.status import RunStatus, is_running, read_status
+
+RUNS_DIR = Path("runs")
+"""The parent folder of the runs that are launched without `--out`."""
+
+
+@dataclass(frozen=True)
+class FolderChoice:
+    """The run folder selected for a launch, and whether the run resumes there."""
+
+    folder: RunFolder
+    resumes: bool
+    """True if the folder holds a checkpoint to resume from, which is not verified yet."""
+    note: str
+    """A one-line description of the choice, for the user."""
+
+
+def select_run_folder(
+    name: str, out: Path | None, resume: str, base: Path = RUNS_DIR, busy: Collection[Path] = ()
+) -> FolderChoice:
+    """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
+
+    The caller broadcasts the result. Another job may still be using the folder, so the caller
+    acquires the lease (lease.py) and then selects again.
+
+    Args:
+        name: A new folder is called `base/name-NNN`, with the next free number.
+        out: The value of `--out`.
+        resume: "never" starts a new run, also in a folder whose run failed before its first step.
+            "auto" resumes `out`, or without it the newest `base/name-NNN` that has a checkpoint and
+            is neither complete nor running; else it starts a new run. Any other value is a run
+            folder to resume.
+        base: The parent of the numbered folders.
+        busy: Folders that running jobs hold; "auto" skips them.
+
+    Raises:
+        UsageError: The folder does not match `resume`, or a run of a release without leases is
+            still running in it.
+        NewerFormatError: A newer hpctrain wrote the folder.
+        WriteError: The folder cannot be created.
+    """
+    if resume not in ("auto", "never"):
+        return _select_resume_path(Path(resume), out)
+    if out is None:
+        old = find_resumable_run(name, base, busy) if resume == "auto" else None
+        if old is not None:
+            return _make_folder_choice(old, True, f"continues {old}")
+        new = _create_numbered_folder(name, base)
+        hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
+        return FolderChoice(RunFolder(new), False, f"new run {new}{hint}")
+    try:
+        occupied = out.exists() and (not out.is_dir() or any(map(_is_user_file, os.listdir(out))))
+    except OSError as error:
+        raise make_write_error(out, error) from None
+    if occupied and not _is_run_folder(out):
+        raise UsageError(f"--out {out}: exists and is not a run folder; give a new or empty one")
+    if occupied and resume == "never" and not _failed_before_first_step(out):
+        raise UsageError(
+            f"--out {out}: already holds a run; continue it with --resume auto, or give another "
+            "folder (or remove this one)"
+        )
+    if occupied and has_checkpoint(out):
+        return _make_folder_choice(out, True, f"continues {out}")
+    if occupied and _had_checkpoints(out):
+        raise UsageError(
+            f"--out {out}: the checkpoints of this run are gone, so it cannot be resumed; "
+            "give a new folder, or remove this one"
+        )
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise make_write_error(out, error) from None
+    return _make_folder_choice(out, False, f"new run {out}")
+
+
+def _is_user_file(name: str) -> bool:
+    """Return True unless a folder entry is hidden, a file manager's file or the lease folder."""
+    return not name.startswith(".") and name.lower() not in (LEASES_DIR, "thumbs.db", "desktop.ini")
+
+
+def has_checkpoint(path: Path) -> bool:
+    """Return True if the run folder holds a complete checkpoint, without verifying it. Local."""
+    folders = manifest.list_checkpoints(path / "checkpoints")
+    return any((folder / manifest.MANIFEST_FILE).exists() for folder in folders)
+
+
+def _had_checkpoints(path: Path) -> bool:
+    """Return True if the run once wrote a checkpoint. A completed run may have written none."""
+    metrics_path = RunFolder(path).metrics
+    if metrics_path.exists():
+        lines = read_reversed(metrics_path, b'"checkpoint"')
+        return any(b'"ok": true' in line for _, line in lines)
+    status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
+    return status is not None and status.state in ("complete", "stopped") and status.step > 0
+
+
+def _is_run_folder(path: Path) -> bool:
+    # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
+    # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
+    markers = (path / "status.json", path / "config.toml", log_path(path, 0))
+    return any(map(Path.exists, markers)) or latest_lease_number(path) > 0 or has_checkpoint(path)
+
+
+def _failed_before_first_step(path: Path) -> bool:
+    """Return True if the run failed before its first step, so a new run may reuse the folder."""
+    status = read_status(path)
+    failed = status is not None and (status.state, status.step) == ("failed", 0)
+    return failed and not has_checkpoint(path)
+
+
+def _select_resume_path(path: Path, out: Path | None) -> FolderChoice:
+    """Select the run folder that `--resume PATH` names, after checking that it has a checkpoint."""
+    if out is not None and out.resolve() != path.resolve():
+        raise UsageError(f"--resume {path} continues in that folder; omit --out {out}")
+    if not path.is_dir() or not has_checkpoint(path):
+        raise UsageError(
+            f"--resume {path}: not a run folder with a checkpoint; give the folder that holds "
+            "config.toml and checkpoints/, or auto, or never"
+        )
+    return _make_folder_choice(path, True, f"continues {path}")
+
+
+def _make_folder_choice(path: Path, resumes: bool, note: str) -> FolderChoice:
+    """Build the choice with the next attempt number; reject a running run that has no lease."""
+    status = read_status(path)
+    if status and _is_running_without_lease(status):
+        raise UsageError(
+            f"{path}: this run is still running (process {status.pid} on {status.host}); stop it "
+            f"with `hpctrain stop {path}`, or give another folder with --out"
+        )
+    # Without status.json, count leases: a dead attempt's temporary file names must not be reused.
+    attempt = status.attempt + 1 if status else max(latest_lease_number(path), 1)
+    suffix = f", attempt {attempt}" if attempt > 1 else ""
+    return FolderChoice(RunFolder(path, attempt), resumes, note + suffix)
+
+
+def _is_running_without_lease(status: RunStatus) -> bool:
+    """Return True if status.json shows a running process of a release that took no leases."""
+    return status.format is None and bool(is_running(status))
+
+
+def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
+    """Return the number and path of every `base/name-NNN` folder, highest number first."""
+    pattern = re.compile(re.escape(name) + r"-(\d{3,})")
+    paths = base.iterdir() if base.is_dir() else ()
+    matches = [(pattern.fullmatch(path.name), path) for path in paths]
+    return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
+
+
+def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
+    """Return the newest numbered run in `base` that can be resumed and is not `busy`. Local."""
+    for _, path in _list_numbered_runs(name, base):
+        status = read_status(path)
+        is_excluded = status and (status.state == "complete" or _is_running_without_lease(status))
+        if not is_excluded and path not in busy and has_checkpoint(path):
+            return path
+    return None
+
+
+def _create_numbered_folder(name: str, base: Path) -> Path:
+    existing = _list_numbered_runs(name, base)
+    number = existing[0][0] + 1 if existing else 1
+    while True:
+        path = base / f"{name}-{number:03d}"
+        try:
+            base.mkdir(parents=True, exist_ok=True)
+            os.mkdir(path)
+        except FileExistsError:
+            if not base.is_dir():
+                raise UsageError(f"{base}: is not a folder; give a place with --out") from None
+            number += 1  # another launch created it after the listing
+        except OSError as error:
+            raise make_write_error(path, error) from None
+        else:
+            return path

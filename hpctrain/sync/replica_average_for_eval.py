@@ -1,0 +1,85 @@
+"""Temporarily load the averaged or the local replica's weights into the model for evaluation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from hpctrain.models.flat import FlatModel
+from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.transport.communicator import Communicator
+
+
+class EvalWeights:
+    """Context managers that swap evaluation weights into the model and restore it afterwards.
+
+    Construction is collective.
+
+    Args:
+        flat: The model.
+        replicas: The assignment of ranks to replicas.
+        comm: The communicator of all ranks.
+    """
+
+    def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
+        self._flat, self._replicas = flat, replicas
+        self._payload = SyncPayload(flat, {}, replicas.replica_comm)
+        self._group = ReplicaGroup(
+            comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
+        )
+
+    @contextmanager
+    def use_averaged_weights(self) -> Iterator[None]:
+        """Put the model in eval mode with the average of all replicas' weights. Collective.
+
+        Float buffers, which differ from rank to rank, are averaged over all ranks. The model is
+        restored when the block ends.
+        """
+        with self.use_local_weights():
+            if self._replicas.n_replicas == 1:
+                yield
+                return
+            vector_N = self._payload.pack()
+            saved_P = self._flat.params_P.clone()
+            self._group.mean(vector_N.numpy())
+            self._payload.unpack()
+            try:
+                yield
+            finally:
+                self._flat.params_P.copy_(saved_P)
+
+    @contextmanager
+    def use_local_weights(self) -> Iterator[None]:
+        """Put the model in eval mode with this replica's own weights. Collective.
+
+        Float buffers are averaged over the replica's ranks. All buffers are restored when the block
+        ends.
+        """
+        buffers = {name: buffer.clone() for name, buffer in self._flat.buffers.items()}
+        self._payload.average_buffers()
+        self._flat.module.eval()
+        try:
+            yield
+        finally:
+            self._flat.train()
+            for name, buffer in self._flat.buffers.items():
+                buffer.copy_(buffers[name])
+
+    def replica_statistics(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
+        """Return each metric's min, mean and max over replicas, and the leader's value.
+
+        Collective.
+        """
+        values_MK = self._group.gather(list(results.values()))
+        stats: dict[str, float] = {}
+        for name, values_M in zip(results, values_MK.T, strict=True):
+            stats |= {
+                f"replica_{name}_min": float(values_M.min()),
+                f"replica_{name}_mean": float(values_M.mean()),
+                f"replica_{name}_max": float(values_M.max()),
+            }
+            if leader is not None:
+                stats[f"leader_{name}"] = float(values_M[leader])
+        return stats

@@ -1,0 +1,160 @@
+"""Builds the communicating parts of a run: the gradient exchange and the replicas' sync rules."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from hpctrain.data.replica_probe_set import split_probe_set
+from hpctrain.data.spec import DataSets, Samples, Spec
+from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.models.flat import FlatModel
+from hpctrain.models.loss import per_sample_loss
+from hpctrain.optimiser.base import NoOpOptimiser, Optimiser
+from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.state import shard_bounds
+from hpctrain.sync.config import SyncConfig
+from hpctrain.sync.parameter_payload import ShardedPayloadSource, SyncPayload
+from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, resolve_rule_groups
+from hpctrain.sync.rule import RuleContext
+from hpctrain.sync.rule_chain import NamedRule, RuleChain
+from hpctrain.trainer.device_setup import check_same_gpu_model
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.dense_reducer import make_reducer, register_horovod_process_sets
+from hpctrain.transport.network_hierarchy import Hierarchy
+
+if TYPE_CHECKING:
+    from hpctrain.config.run_config import Run  # importing it would load every package's config
+
+
+def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
+    """Return a function that maps a scope, such as "node", to the group of each rank. Collective.
+
+    Raises:
+        UsageError: The groups do not fit the ranks, or the network switches are unknown.
+    """
+    return partial(
+        Hierarchy.discover(comm, os.environ).groups_for_scope, groups=run.topology.groups
+    )
+
+
+def build_exchange_and_optimizer(
+    run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver
+) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimiser]:
+    """Divide the ranks into replicas, and build the gradient exchange and optimizer. Collective.
+
+    Raises:
+        HpctrainError: The exchange does not fit these ranks.
+    """
+    device = flat.params_P.device
+    replicas = ReplicaLayout.from_assignment(comm, scopes(run.exchange.scope))
+    reducers = partial(
+        make_reducer,
+        comm=replicas.replica_comm,
+        device=device,
+        stall_check_s=run.watchdog.warn_s,
+        abort_s=run.watchdog.abort_s or None,
+    )
+    for regulariser in run.regulariser:
+        if regulariser.draws_on_device:
+            check_same_gpu_model(replicas.replica_comm, device, regulariser.kind)
+    context = ExchangeContext(
+        flat, replicas.replica_comm, reducers, run.optimiser, moved=bool(run.regulariser)
+    )
+    with warn_if_slow("connecting the ranks to exchange gradients"):
+        if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
+            register_horovod_process_sets(comm, groups, run.watchdog.warn_s)
+        exchange = run.exchange.build(context)
+    optimizer = (
+        NoOpOptimiser() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
+    )
+    optimizer.distribute_work(replicas.replica_comm)
+    return replicas.with_compression_groups(comm, exchange.state()), exchange, optimizer
+
+
+def build_sync_rules(
+    configs: Sequence[SyncConfig],
+    scopes: ScopeResolver,
+    replicas: ReplicaLayout,
+    comm: Communicator,
+    flat: FlatModel,
+    optimizer: Optimiser | NoOpOptimiser,
+    make_context: Callable[..., RuleContext],
+    make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
+    shard_source: ShardedPayloadSource | None = None,
+) -> RuleChain:
+    """Build the sync rules of a configured run or a custom training loop. Collective.
+
+    Args:
+        configs: The configuration of each rule, the innermost scope first.
+        scopes: Maps a scope to the group of each rank of `comm`.
+        replicas: The replicas among these ranks.
+        comm: The ranks.
+        flat: The model.
+        optimizer: Its state is mixed or reset if a rule's `momentum` says so.
+        make_context: Creates a `RuleContext` from the replica group, the payload and the probe.
+        make_probe: Creates the function that computes the loss on a number of probe samples.
+        shard_source: Provides the parameters of a sharded model; see `SyncPayload`.
+
+    Raises:
+        ConfigError: A rule's scope splits a replica, or some replicas are never synchronized.
+    """
+    groups = resolve_rule_groups(
+        [config.scope for config in configs], scopes, comm.topology, replicas.replica_of_rank
+    )
+    rules = []
+    for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
+        mixed_state = optimizer.vectors if config.momentum == "mix" else {}
+        reset_state = optimizer.reset if config.momentum == "reset" else None
+        payload = SyncPayload(
+            flat, mixed_state, replicas.replica_comm, config.buffers, reset_state, shard_source
+        )
+        members = ReplicaGroup(comm, replicas.replica_of_rank, group_of, payload.size)
+        count = config.probe_samples_wanted
+        probe = make_probe(count) if make_probe and count else None
+        rule = config.build(make_context(members, payload, probe=probe))
+        rules.append(NamedRule(f"{number}_{config.label}", rule, payload))
+    return RuleChain(rules)
+
+
+def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
+    """Return the training set and the probe set on which a rule compares replicas, if any. Local.
+
+    Raises:
+        ConfigError: No samples would be left to train on.
+    """
+    count = max((rule.probe_samples_wanted for rule in run.sync), default=0)
+    if not count:
+        return data.train, None
+    return split_probe_set(data.train, count, run.seed)
+
+
+def make_probe_forward(
+    flat: FlatModel, spec: Spec, probe: Samples, replica_comm: Communicator, count: int
+) -> Callable[[], tuple[float, int]]:
+    """Return a function that evaluates this rank's share of the first `count` probe samples.
+
+    The function returns the sum of the losses and the number of samples. Local.
+    """
+    start, stop = shard_bounds(count, replica_comm.rank, replica_comm.size)
+    inputs, targets = probe.batch(np.arange(start, stop), epoch=0)
+    device = flat.params_P.device
+    inputs, targets = inputs.to(device), targets.to(device)
+
+    @torch.no_grad()
+    def forward() -> tuple[float, int]:
+        if not len(targets):
+            return 0.0, 0
+        flat.module.eval()
+        loss_B, _ = per_sample_loss(flat.module, spec, inputs, targets)
+        flat.train()
+        return float(loss_B.double().sum()), len(targets)
+
+    return forward

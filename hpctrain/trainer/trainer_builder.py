@@ -1,0 +1,245 @@
+"""Builds the `Trainer` of a configured run, and resumes it from its checkpoint.
+
+The order follows the dependencies: run folder, device, data, model, components, metrics file.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from hpctrain.config.loader import LoadedConfig, load_config
+from hpctrain.config.resume_check import find_run_config, is_run_complete, with_original_classes
+from hpctrain.config.run_config import Run
+from hpctrain.data.node_staging import stage_data
+from hpctrain.data.shared_memory import check_equal_sample_counts
+from hpctrain.data.spec import DataSets
+from hpctrain.errors import warn_user
+from hpctrain.models import CustomModel
+from hpctrain.models.compile_and_recompute import checkpoint_activations, compile_layers
+from hpctrain.models.flat import FlatModel
+from hpctrain.models.loss import check_class_labels
+from hpctrain.models.warm_start import load_initial_weights
+from hpctrain.runs.io_timeout import current_activity, warn_if_slow
+from hpctrain.runs.lock.open_run import open_locked_run
+from hpctrain.trainer.cpu_affinity import find_cpu_affinity
+from hpctrain.trainer.device_setup import apply_numeric_settings, choose_device, set_thread_count
+from hpctrain.trainer.rng_state import RngState
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.trainer.startup_banner import log_run_start
+from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.abort import exit_code_of
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.watchdog import Watchdog
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class StartOptions:
+    """The command-line options of one attempt of a run, which are not part of its configuration."""
+
+    out: Path | None = None
+    """The run folder; None for the next free runs/NAME-NNN."""
+    resume: str = "never"
+    """One of "auto" and "never", or the folder of the run to resume."""
+    walltime_s: float | None = None
+    """Write a checkpoint and stop before this many seconds have passed since the process started.
+    """
+    dry_run: bool = False
+    """Build all components, but lock no folder and write no file."""
+
+
+@dataclass(frozen=True)
+class ProcessGroupInfo:
+    """The communicator of all ranks, with the callbacks that only its transport can provide."""
+
+    comm: Communicator
+    facts: Callable[[], dict[str, str]] = dict
+    """Returns the transport's versions and settings for env.json."""
+    abort: Callable[[int], object] = os._exit
+    """Terminates all ranks with an exit code."""
+    before_abort: Callable[[Callable[[int], None]], object] = lambda call: None
+    """Registers a callback that receives the exit code before an abort."""
+
+
+@contextmanager
+def open_trainer(
+    loaded: LoadedConfig, world: ProcessGroupInfo, options: StartOptions
+) -> Iterator[Trainer]:
+    """Build a trainer that is ready for its first step or resumed from a checkpoint. Collective.
+
+    When an exception passes through, only local resources are released, because the other ranks may
+    never join a collective.
+
+    Raises:
+        HpctrainError: The configuration does not fit the ranks, the data or the run folder. Nothing
+            was overwritten.
+    """
+    comm = world.comm
+    with ExitStack() as cleanup:
+        limits = loaded.run.watchdog
+        watchdog = Watchdog(
+            comm,
+            (),
+            limits.warn_s,
+            limits.abort_s or None,
+            warn_user,
+            world.abort,
+            heartbeat_s=limits.heartbeat_s,
+            startup_phase=current_activity,
+        )
+        cleanup.callback(watchdog.stop_locally)
+        loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog)
+        run = loaded.run
+        watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
+        device = choose_device(run.train.device, comm, share=run.train.share_gpus)
+        cleanup.enter_context(
+            apply_numeric_settings(run.train, device, fixed_shapes=_has_fixed_shapes(run))
+        )
+        set_thread_count(run.train.threads, comm)
+        cores = find_cpu_affinity(comm)
+        data_config = (
+            run.data.with_default_workers(cores.loader_workers)
+            if device.type == "cuda"
+            else run.data
+        )
+        data = load_data(run.model_copy(update={"data": data_config}), comm)
+        rng = RngState(run.seed, comm.rank)
+        flat = build_model(
+            run, data, device, rng, comm, warm_start=run_manager.resume_checkpoint is None
+        )
+        ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
+        trainer, exchange = Trainer(ctx), ctx.exchange
+        watchdog.configure_training(
+            exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
+        )
+        _resume_from_checkpoint(trainer)
+        if comm.rank == 0:
+            log_run_start(trainer, loaded, world.facts(), cores)
+        if run_manager.claimed_run:
+            # This callback lives as long as the process, so it must not refer to tensors.
+            world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
+            run_manager.checkpointer.preallocate(trainer.state_dict())
+        flat.train()
+        try:
+            yield trainer
+        except BaseException as error:
+            ctx.logger.log_exit(ctx.clock, exit_code_of(error))
+            raise
+        watchdog.close()
+        exchange.close()
+        ctx.loader.close()
+        data.close()
+
+
+def build_run_manager(
+    loaded: LoadedConfig,
+    comm: Communicator,
+    options: StartOptions,
+    cleanup: ExitStack,
+    watchdog: Watchdog,
+) -> tuple[LoadedConfig, RunManager]:
+    """Lock the run folder, and return the configuration to use and the run manager. Collective.
+
+    Raises:
+        HpctrainError: The folder is locked or not writable, or holds a run with other settings.
+    """
+    claimed_run = None
+    if not options.dry_run:
+        claimed_run = cleanup.enter_context(
+            open_locked_run(loaded.run.name, options.out, options.resume, comm)
+        )
+        if claimed_run.checkpoint and loaded.source.startswith("embedded"):
+            # No configuration was named, so the resumed run keeps the one in its folder.
+            loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
+        if comm.rank == 0:  # fails before the data are loaded, which can take minutes
+            is_run_complete(claimed_run.folder.path, loaded)
+        if claimed_run.checkpoint:
+            loaded = replace(loaded, run=with_original_classes(loaded.run, claimed_run.folder.path))
+    run_manager = RunManager(
+        comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
+    )
+    return loaded, run_manager
+
+
+def _resume_from_checkpoint(trainer: Trainer) -> None:
+    """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
+    ctx, run_manager, rng = trainer.ctx, trainer.ctx.run_manager, trainer.ctx.rng
+    rng.seed_rank(0)
+    if run_manager.claimed_run:
+        checked = ("model", "average", "optimiser")
+        run_manager.enable_finite_check(
+            trainer.state_dict(), checked, may_recover=ctx.sync_rules.recovers_non_finite
+        )
+    if checkpoint := run_manager.resume_checkpoint:
+        trainer.load_state_dict(
+            run_manager.load_checkpoint(
+                trainer.state_dict(), lazy=("model", "optimiser", "average")
+            )
+        )
+        if checkpoint.size != ctx.comm.size:
+            rng.seed_rank(ctx.clock.samples)
+    metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None
+    trainer.evaluator.early_stopping.restore_from_metrics(metrics, ctx.clock.step, ctx.comm)
+
+
+def load_data(run: Run, comm: Communicator) -> DataSets:
+    """Load the data sets once per node, from its local disk if `data.stage` is set. Collective.
+
+    Raises:
+        ConfigError: A key of [data] does not fit the files.
+        DataError: Data are missing or damaged, or differ between nodes.
+    """
+    with warn_if_slow(f"reading the data: {run.data.format_summary()}"):
+        node = comm.node()
+        source = run.data if isinstance(run.model, CustomModel) else run.data.with_pair_items()
+        source = stage_data(source, node, warn_user if comm.rank == 0 else _log.info)
+        data: DataSets = source.load(node, run.seed)
+        check_equal_sample_counts(data, comm)
+    return data
+
+
+def build_model(
+    run: Run,
+    data: DataSets,
+    device: torch.device,
+    rng: RngState,
+    comm: Communicator,
+    *,
+    warm_start: bool = True,
+) -> FlatModel:
+    """Build the model and broadcast rank 0's initial parameters. Collective.
+
+    `warm_start` is False if a checkpoint will be restored, which makes `model.start` needless.
+
+    Raises:
+        ConfigError: The model does not fit the data, or `model.start` does not fit the model.
+        DataError: `model.start` cannot be read, or the data have only one class.
+    """
+    rng.seed_model()
+    dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
+    module = run.model.build(data.spec)
+    check_class_labels(module, data)
+    flat = FlatModel(module.to(device=device, dtype=dtype), run.exchange.comes_last)
+    if warm_start and run.model.start and comm.rank == 0:
+        warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
+    flat.broadcast(comm)
+    if run.train.recompute:
+        checkpoint_activations(flat.module)
+    if run.train.compile:
+        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and _has_fixed_shapes(run))
+    return flat
+
+
+def _has_fixed_shapes(run: Run) -> bool:
+    """Return True if the run's batches have only a few different shapes. Local."""
+    return not (run.batch.adaptive or getattr(run.data, "collate", None))

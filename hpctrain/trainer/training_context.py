@@ -1,0 +1,290 @@
+"""Builds and holds the components of a configured run on one rank.
+
+The trainer, the step runners and the evaluator share one `TrainingContext`. The configuration
+chooses the components here, so the training loop does not depend on which methods a run uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+
+import numpy as np
+import torch
+
+from hpctrain import torch_compat
+from hpctrain.batch.batch_size_controller import BatchController
+from hpctrain.clock import TrainingClock
+from hpctrain.compress.numba_fallback import report_fallbacks
+from hpctrain.config.run_config import Run
+from hpctrain.config.toml_write import config_to_toml
+from hpctrain.data.loader import Loader
+from hpctrain.data.non_iid_partition import partition_dataset
+from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.spec import DataSets, Samples
+from hpctrain.exchange.residual_clipping import ResidualClipping
+from hpctrain.models.compile_and_recompute import force_eager
+from hpctrain.models.ema import EmaWeights
+from hpctrain.models.flat import FlatModel
+from hpctrain.models.loss import per_sample_loss
+from hpctrain.noise.estimator_choice import choose_noise_estimator
+from hpctrain.noise.full_dataset_diversity import measure_diversity
+from hpctrain.noise.noise_monitor import NoiseMonitor
+from hpctrain.regularise.regularisers import RegulariserChain
+from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
+from hpctrain.runs.metrics.run_logger import RunLogger
+from hpctrain.state import State, Stateful
+from hpctrain.sync.replica_average_for_eval import EvalWeights
+from hpctrain.sync.rule import RuleContext
+from hpctrain.trainer.build_exchange_and_sync import (
+    build_exchange_and_optimizer,
+    build_sync_rules,
+    make_probe_forward,
+    reserve_probe_set,
+    resolve_scopes,
+)
+from hpctrain.trainer.control_plane import ControlPlane
+from hpctrain.trainer.node_hour_budget import NodeHourBudget
+from hpctrain.trainer.rng_state import RngState
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.trainer.step_timer import StepTimer
+from hpctrain.trainer.unused_params import UnusedParameters
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.watchdog import Watchdog
+
+
+class TrainingContext:
+    """The model, optimizer, exchange, loader and other components of one run on this rank.
+
+    The constructor is collective. The order of its statements fixes the order in which
+    communicators are duplicated and random numbers are drawn, so it is part of the results.
+
+    Args:
+        config: The run's configuration.
+        comm: All ranks.
+        data: The training and validation sets.
+        rng: The global random number generators, as checkpoint state.
+        flat: The model, on this rank's device.
+        watchdog: Receives heartbeats from the training loop.
+        run_manager: Owns the run folder, the checkpoints and the stop requests.
+    """
+
+    def __init__(
+        self,
+        config: Run,
+        comm: Communicator,
+        data: DataSets,
+        rng: RngState,
+        flat: FlatModel,
+        watchdog: Watchdog,
+        run_manager: RunManager,
+    ) -> None:
+        self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
+        self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
+        self.device, scopes = flat.params_P.device, resolve_scopes(config, comm)
+        with report_fallbacks(comm):
+            self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
+                config, comm, flat, scopes
+            )
+            self.clipping = ResidualClipping(self.exchange)
+            train, probe = reserve_probe_set(config, data)
+            rule_context = partial(
+                RuleContext, gradient_norm=self._grad_norm, lr_base=config.lr.base, seed=config.seed
+            )
+            inside = self.replicas.replica_comm
+            make_probe = (
+                partial(make_probe_forward, flat, data.spec, probe, inside) if probe else None
+            )
+            self.sync_rules = build_sync_rules(
+                config.sync,
+                scopes,
+                self.replicas,
+                comm,
+                flat,
+                self.optimizer,
+                rule_context,
+                make_probe,
+            )
+        self.clock, sampler = self._build_sampler(train)
+        self.measurement = self._build_noise_measurement()
+        heartbeat = partial(self.heartbeat, "measure")
+        self.batch_controller = BatchController(
+            config.batch,
+            config.lr,
+            ranks=comm.size,
+            replicas=self.replicas.n_replicas,
+            flat=flat,
+            measurement=self.measurement,
+            exact_diversity=lambda: (
+                measure_diversity(flat, data.spec, train, comm, tell=heartbeat).b_s
+            ),
+        )
+        micro_batch, prefetch = config.batch.micro_for(comm.size), config.data.prefetch
+        self.loader = Loader(train, sampler, micro_batch, prefetch, self.device, data.processes)
+        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
+        seed = config.seed + self.replicas.replica_index
+        self.regularizers = RegulariserChain(
+            [(r.label, r.build(flat, seed)) for r in config.regulariser]
+        )
+        self.eval_weights = EvalWeights(flat, self.replicas, comm)
+        self.eval_needs_two_samples = self._batchnorm_rejects_single_sample(
+            data.test, training=False
+        )
+        """True if batch normalisation forbids validation batches of a single sample."""
+        data_config = config.data.model_copy(update=data.found)
+        self.resolved_config = config.model_copy(update={"data": data_config})
+        """The configuration, completed with the values that were inferred from the data."""
+        self.config_toml = config_to_toml(self.resolved_config)
+        """The resolved configuration as TOML, which every checkpoint stores."""
+        self.ema = EmaWeights(flat, config.train.average)
+        self.budget = (
+            NodeHourBudget(config, comm, run_manager.meter) if config.train.budget else None
+        )
+        self.totals = SumStats()
+        """The seconds that this rank has spent in its steps, and the bytes that it has sent."""
+        self.unused_params = UnusedParameters(flat, inside)
+        self.timer = StepTimer(self.device, self.totals)
+        self.metric_names = MetricNameFilter()
+        """Checks the names that `evaluate.metrics` returns, on rank 0."""
+        self.compiles_loss = config.train.compile and self.device.type == "cuda"
+        """True if torch.compile covers the loss. On a CPU it does not, to keep earlier results."""
+
+    @property
+    def logger(self) -> RunLogger:
+        """The writer of the metrics file, the status file and the progress display."""
+        return self.run_manager.logger
+
+    def heartbeat(self, phase: str) -> None:
+        """Report the current step and phase to the stall watchdog. Local."""
+        self.watchdog.mark_progress(self.clock.step, phase)
+
+    def autocast(self) -> AbstractContextManager[None]:
+        """Return a bfloat16 autocast context if the run uses mixed precision. Local."""
+        if self.config.train.precision != "bfloat16":
+            return contextlib.nullcontext()
+        return torch.autocast(self.device.type, torch.bfloat16)
+
+    @contextlib.contextmanager
+    def preserve_rng_and_buffers(self) -> Iterator[None]:
+        """Restore the RNG state, the model's buffers and training mode after the block. Local."""
+        rng_state, module = self.rng.state(), self.flat.module
+        buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
+        try:
+            yield
+        finally:
+            self.flat.train()
+            for name, buffer in module.named_buffers():
+                if name in buffers:  # the block may have registered new ones
+                    buffer.copy_(buffers[name])
+            self.rng.load_state(rng_state)
+
+    def state_dict(self) -> dict[str, State]:
+        """Return the state of every component under its name in a checkpoint. Local."""
+        states = {
+            name: component.state() for name, component in self._stateful_components().items()
+        }
+        for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
+            states[name] = self.replicas.as_per_replica(states[name])
+        return states
+
+    def load_state_dict(self, states: dict[str, State]) -> None:
+        """Restore every component from a checkpoint. Local.
+
+        Raises:
+            ConfigError: The checkpoint is of another model, optimizer or sample order.
+        """
+        for name, component in self._stateful_components().items():
+            component.load_state(states[name])
+        clock = self.clock
+        if clock.total_steps is not None and not (clock.legacy_schedule or clock.asynchronous):
+            # The remaining steps may have another batch size than the earlier ones.
+            steps_left = max(clock.total_steps - clock.step, 0)
+            samples_left = self.loader.count_samples(steps_left, self.config.batch.batch_global)
+            clock.total_samples = clock.samples + samples_left
+
+    def _stateful_components(self) -> dict[str, Stateful]:
+        """Return the checkpointed components in the order in which they are restored."""
+        return {
+            "clock": self.clock,
+            "model": self.flat,
+            **({"average": self.ema} if self.config.train.average else {}),  # needs the model
+            "optimiser": self.optimizer,
+            "order": self.loader,
+            "exchange": self.clipping,  # the exchange's state, and the usual clipping factor
+            "sync": self.sync_rules,
+            "regulariser": self.regularizers,
+            "batch": self.batch_controller,
+            "measurement": self.measurement,
+            "random": self.rng,
+        }
+
+    def _grad_norm(self) -> float:
+        norm = self.optimizer.norm
+        return self.flat.grad_norm() if norm is None else float(norm)
+
+    def _build_sampler(self, train: Samples) -> tuple[TrainingClock, GlobalBatchSampler]:
+        """Return the clock that counts steps and samples, and the global batch sampler. Local."""
+        config, rank, size = self.config, self.comm.rank, self.comm.size
+        clock = TrainingClock.from_config(config.train, len(train), config.batch.batch_global)
+        shards = partition_dataset(config.data, train, size, config.seed)
+        sampler = GlobalBatchSampler(
+            len(train), config.seed, rank, size, shards, self.replicas.replica_ranks
+        )
+        sampler.never_single = self._batchnorm_rejects_single_sample(train, training=True)
+        if config.train.steps:
+            clock.total_samples = sampler.count_samples(
+                config.train.steps, config.batch.batch_global
+            )
+        if self._batchnorm_layers() and config.batch.adaptive:
+            sampler.min_last_batch = 2 * size
+        clock.asynchronous = sampler.asynchronous = config.is_asynchronous
+        return clock, sampler
+
+    def _batchnorm_layers(self) -> list[torch_compat.BatchNormBase]:
+        layers = self.flat.module.modules()
+        return [layer for layer in layers if isinstance(layer, torch_compat.BatchNormBase)]
+
+    def _batchnorm_rejects_single_sample(self, samples: Samples, *, training: bool) -> bool:
+        """Return True if batch normalisation fails on a batch of one sample. Local.
+
+        It fails behind a dense layer or after global pooling, but not on an image with several
+        pixels. So the first sample is tried, which gives the same answer on all ranks. In
+        evaluation mode only layers without running statistics can fail.
+        """
+        if not any(training or layer.running_mean is None for layer in self._batchnorm_layers()):
+            return False
+        # A model that was compiled for a batch of one would be slower for all other batches.
+        with self.preserve_rng_and_buffers(), force_eager(), torch.no_grad():
+            self.flat.train() if training else self.flat.module.eval()
+            try:
+                inputs, targets = samples.batch(np.arange(1), epoch=0)
+                inputs, targets = inputs.to(self.device), targets.to(self.device)
+                per_sample_loss(self.flat.module, self.spec, inputs, targets)
+            except ValueError as error:
+                return torch_compat.SINGLE_SAMPLE_ERROR in str(error)
+            except Exception:  # noqa: BLE001 - it recurs in the first step, with a better message
+                return False
+        return False
+
+    def _build_noise_measurement(self) -> NoiseMonitor:
+        """Build the gradient-noise measurement with the estimator that fits the run. Collective."""
+        config, replicas = self.config, self.replicas.n_replicas
+        estimator = choose_noise_estimator(
+            config.batch.measure,
+            needed=config.needs_gradient_noise,
+            exact=config.has_full_mean_gradient,
+            ranks=self.comm.size,
+            replicas=replicas,
+            asynchronous=config.is_asynchronous,
+        )
+        return NoiseMonitor(
+            estimator,
+            self.comm,
+            self.flat,
+            config.seed,
+            sketch_every=4 if replicas == 1 else 8,
+            throttled=config.batch.measure == "auto" and "epoch" not in config.batch.needs,
+        )

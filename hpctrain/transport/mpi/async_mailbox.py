@@ -1,0 +1,105 @@
+"""Non-blocking message queue over polled two-sided MPI messages.
+
+It needs no one-sided communication, so it works the same with every MPI. `post` starts sending a
+copy, and `poll` returns what has arrived. MPI makes progress only while a rank is inside an MPI
+call; polling once per step is enough.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+import numpy as np
+
+from hpctrain.transport.communicator_base import (
+    CommunicatorBase,
+    as_bytes,
+    check_buffer,
+    time_communication,
+)
+from hpctrain.transport.mpi.load_library import MPI
+from hpctrain.transport.mpi.resource_cleanup import register_resource
+
+_Message = tuple[int, np.ndarray]
+
+
+class MpiMailbox:
+    """MPI implementation of `Mailbox`, a non-blocking message queue between ranks.
+
+    Args:
+        owner: The communicator that created it, which counts its bytes and seconds.
+        comm: An mpi4py communicator that only this mailbox uses.
+    """
+
+    def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm) -> None:
+        self._owner, self._channel = owner, _MessageQueue(comm)
+        register_resource(comm, [self], self._channel.close)
+
+    def post(self, dest: int, payload: np.ndarray) -> None:
+        check_buffer(payload)
+        copy = as_bytes(payload).copy()
+        with time_communication(self._owner.ledger):
+            self._channel.post(dest, copy)
+        self._owner.count_message(dest, payload.nbytes)
+
+    def poll(self) -> list[_Message]:
+        with time_communication(self._owner.ledger):
+            return self._channel.poll()
+
+    def drain(self) -> list[_Message]:
+        with time_communication(self._owner.ledger):
+            return self._channel.drain()
+
+
+class _MessageQueue:
+    """The in-flight messages of a mailbox, kept until all ranks close the queue together."""
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self._comm = comm
+        self._sends: list[tuple[MPI.Request, np.ndarray]] = []
+        self._receives: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
+        self._n_posted = np.zeros(comm.Get_size(), np.int64)
+        self._n_arrived = np.zeros(comm.Get_size(), np.int64)
+
+    def post(self, dest: int, payload: np.ndarray) -> None:
+        self._sends = [send for send in self._sends if not send[0].Test()]
+        self._sends.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
+        self._n_posted[dest] += 1
+
+    def poll(self) -> list[_Message]:
+        self._sends = [send for send in self._sends if not send[0].Test()]
+        return self._receive_available()
+
+    def drain(self) -> list[_Message]:
+        expected = np.empty_like(self._n_posted)
+        self._comm.Alltoall(self._n_posted, expected)
+        messages = self._receive_available()
+        while self._sends or (self._n_arrived < expected).any():
+            messages += self.poll()
+        return messages
+
+    def close(self) -> None:
+        """Discard all unread messages, and free the communicator. Collective."""
+        self.drain()
+        self._comm.Free()
+
+    def _receive_available(self) -> list[_Message]:
+        """Start receiving new messages, and return the completed ones in per-source order."""
+        status = MPI.Status()
+        while (message := self._comm.Improbe(status=status)) is not None:
+            payload = np.empty(status.Get_count(MPI.BYTE), np.uint8)
+            # A large message's data may still be on the way: a blocking receive would wait.
+            request = message.Irecv((payload, MPI.BYTE))
+            self._receives.append((request, status.Get_source(), payload))
+        arrived: list[_Message] = []
+        waiting: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
+        blocked: set[int] = set()
+        for request, source, payload in self._receives:
+            if source not in blocked and request.Test():
+                arrived.append((source, payload))
+                self._n_arrived[source] += 1
+            else:
+                blocked.add(source)
+                waiting.append((request, source, payload))
+        self._receives = waiting
+        return arrived

@@ -1,0 +1,71 @@
+"""Entry point of one rank in the distributed run that `hpctrain verify` records.
+
+Usage: `python -m hpctrain.verify.rank_entrypoint FOLDER STEPS EPOCH SECONDS train.py`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from itertools import pairwise
+from pathlib import Path
+
+from hpctrain.launch import torch_distributed_env
+from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.verify import run_user_script, training_trace
+from hpctrain.verify.torch_monkeypatches import install_patches
+from hpctrain.verify.trace_recorder import ScriptRecorder
+
+_LOSSY_MODULES = (
+    "delayed_allreduce",
+    "int4_allreduce",
+    "powersgd",
+    "quantise",
+    "topk.topk_exchange",
+)
+"""Modules of the gradient exchanges that compress or delay the gradient."""
+_TRACKING_MODULES = (
+    "hpctrain.custom_loop.resume.resume_manager",
+    "hpctrain.callbacks.framework_base",
+)
+"""Modules that are imported only if the script uses `track` or a framework callback."""
+
+
+def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) -> None:
+    """Run the script and record `steps` updates, in epochs of `epoch` updates. Collective."""
+    launch = launch_from_environment()
+    folder.mkdir(exist_ok=True)
+    os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
+    rank, size = launch.rank, launch.size or 1
+
+    def finish() -> None:
+        recorder.trace.lossy |= any(f"hpctrain.exchange.{m}" in sys.modules for m in _LOSSY_MODULES)
+        try:
+            training_trace.save_atomic(recorder.batches, folder / f"batches-{rank}")
+        except Exception as error:  # pickling the script's own classes can raise anything
+            recorder.trace.error = f"its batches cannot be copied: {error}"
+        n_made = len(recorder.update_times_s)
+        is_short = 0 < n_made < steps and not (recorder.trace.error or recorder.trace.unfinished)
+        if is_short:
+            recorder.trace.unfinished = (
+                f"the script ends after {n_made} of {steps} updates: let it train for longer, or "
+                "give a smaller --steps"
+            )
+        if rank == 0:
+            facts = {
+                "is_short": is_short,
+                "is_tracked": any(module in sys.modules for module in _TRACKING_MODULES),
+                "update_s": min((b - a for a, b in pairwise(recorder.update_times_s)), default=0.0),
+                "passes": max(len(recorder.trace.steps[0].losses), 1) if n_made else 1,
+            }
+            (folder / "facts.json").write_text(json.dumps(facts))
+        run_user_script.write_trace_and_exit(recorder.trace, folder, rank, size)
+
+    recorder = ScriptRecorder(steps, epoch, keep_values=rank == 0, end=finish)
+    install_patches(recorder, folder.parent / "saved")
+    run_user_script.run_recorded(argv, recorder, limit_s)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]), sys.argv[5:])

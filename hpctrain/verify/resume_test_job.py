@@ -1,0 +1,245 @@
+"""Entry point of one rank in one job of the resume test of `hpctrain verify`.
+
+Usage: `python -m hpctrain.verify.resume_test_job FOLDER SECONDS train.py`. The script runs as in a real
+job, with its dropout and its worker processes. FOLDER holds the job's plan, and receives each
+rank's trace.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from hpctrain import torch_compat
+from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.launch import torch_distributed_env
+from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.verify import run_user_script, state_snapshot, training_trace
+from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
+from hpctrain.verify.state_snapshot import SnapshotBuilder, StateSnapshot, ValueSummary
+from hpctrain.verify.trace_recorder import optimizer_parameters
+from hpctrain.verify.training_trace import Trace
+from hpctrain.verify.truncate_epochs import shorten_epochs
+
+_MAX_EPOCHS, _MAX_UPDATES = 12, 400
+"""The uninterrupted run ends after this many epochs or updates at the latest."""
+_MIN_TRAINING_S, _MAX_TRAINING_S = 4.0, 20.0
+"""Seconds of training after which it ends: once three epochs are done, and in any case."""
+
+
+@dataclass(frozen=True)
+class JobPlan:
+    """Instructions for one job of the resume test: epoch length, seed, and when to stop."""
+
+    save_dir: Path
+    """The directory to which `torch.save` is redirected."""
+    updates_per_epoch: int
+    """The number of updates to which epochs are shortened; 0 leaves them at full length."""
+    batches_per_update: int
+    """The number of micro-batches per update."""
+    seed: int
+    """The seed for the RNGs that the script does not seed itself."""
+    stop_after: int = 0
+    """The update of this job after which SIGUSR1 is raised; 0 for none."""
+    last_update: int = 0
+    """The update of this job after which the process ends; 0 lets rank 0 decide."""
+
+
+@dataclass
+class UpdateRecord:
+    """The inputs, losses and learning rates of one optimizer step, and the state after it."""
+
+    epoch: float = 0.0
+    line: str = ""
+    inputs: list[ValueSummary] = field(default_factory=list)
+    losses: list[ValueSummary] = field(default_factory=list)
+    learning_rates: list[ValueSummary] = field(default_factory=list)
+    files: list[str] = field(default_factory=list)
+    weights: list[tuple[str, ValueSummary]] = field(default_factory=list)
+    state: StateSnapshot = field(default_factory=dict)
+
+
+@dataclass
+class JobTrace(Trace):
+    """The updates and state snapshots that one rank recorded in one job of the resume test."""
+
+    history: list[UpdateRecord] = field(default_factory=list)
+    at_start: StateSnapshot = field(default_factory=dict)
+    """The script's state just before the first batch, after everything was restored."""
+    at_stop: StateSnapshot | None = None
+    shortened: bool = False
+    half_precision: bool = False
+
+
+class JobRecorder:
+    """Records a job's updates, and stops or exits it as planned. Every method is local."""
+
+    def __init__(self, plan: JobPlan, folder: Path, rank: int, end: Callable[[], None]) -> None:
+        self.trace, self.end, self.last_progress_s = JobTrace(), end, time.monotonic()
+        self.almost_done = False
+        self._plan, self._last_update_file, self._rank = plan, folder / "last", rank
+        self._last_update = plan.last_update
+        self._update = UpdateRecord()
+        self._tracked_objects: dict[str, Any] = {}
+        self._manager: Any = None
+        self._loop_start_s = 0.0
+        """The monotonic time at which the loop requested its first batch; 0 before that."""
+        self._forward_depth = self._step_depth = 0
+
+    def install_patches(self) -> None:
+        """Patch torch and `track` to record updates, shorten epochs and redirect saved files."""
+        from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+
+        monkeypatch(ResumeManager, "__init__", self._wrap_manager_init)
+        monkeypatch(ResumeManager, "on_batch_boundary", self._wrap_batch_boundary)
+        monkeypatch(nn.Module, "__call__", self._wrap_module_call)
+        monkeypatch(Tensor, "backward", self._wrap_backward)
+        register_optimizer_step_pre_hook(self._before_optimizer_step)
+        register_optimizer_step_post_hook(self._after_optimizer_step)
+        redirect_saved_files(self, self._plan.save_dir)
+        if updates := self._plan.updates_per_epoch:
+            shorten_epochs(updates, self._plan.batches_per_update, self._on_epoch_shortened)
+        _seed_unseeded_rngs(self._plan.seed + self._rank)
+
+    def on_file_saved(self, file: str, name: str) -> None:
+        """Record the name of a file that the script saves before the current update."""
+        self._update.files.append(name)
+
+    def on_file_loaded(self, file: str) -> None:
+        """Ignore a file that the script loads; its effect shows in the state snapshots."""
+
+    def _on_epoch_shortened(self) -> None:
+        self.trace.shortened = True
+
+    def _snapshot_state(self) -> SnapshotBuilder:
+        with torch.no_grad():
+            return SnapshotBuilder(state_snapshot.iter_script_variables(), self._tracked_objects)
+
+    def _wrap_manager_init(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
+        """Wrap the resume manager's constructor to capture the objects given to `track`."""
+        _, models, objects, *_ = args
+        if self._manager is not None:
+            self.end()  # a second training; the scratch run folder holds one
+        self._manager, self._tracked_objects = manager, dict(objects)
+        for number, model in enumerate(models):  # a trainer may hold them out of sight
+            self._tracked_objects.setdefault(f"model{number or ''}", model.user_model)
+            self._tracked_objects.setdefault(f"optimizer{number or ''}", model.optimizer)
+        create(manager, *args, **kwargs)
+
+    def _wrap_batch_boundary(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        """Wrap the batch boundary to snapshot the script's state at its start and at a stop."""
+        self.last_progress_s = time.monotonic()
+        try:
+            original(*args, **kwargs)
+        except SystemExit:
+            self.trace.at_stop = self._snapshot_state().snapshot
+            raise
+        if not self._loop_start_s:
+            self._loop_start_s, self._update = time.monotonic(), UpdateRecord()
+            self.trace.at_start = self._snapshot_state().snapshot
+
+    def _wrap_module_call(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
+        if self._forward_depth or torch_compat.backward_pass_id() is not None:
+            return call(module, *args, **kwargs)
+        self.last_progress_s = time.monotonic()
+        if torch.is_grad_enabled() and next(module.parameters(), None) is not None:
+            self.trace.half_precision |= any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
+            tensors = [t for t in iter_leaves((args, kwargs)) if isinstance(t, Tensor)]
+            self._update.inputs += _summarize_values(t for t in tensors if t.grad_fn is None)
+            self._forward_depth += 1
+            try:
+                return call(module, *args, **kwargs)
+            finally:
+                self._forward_depth -= 1
+        return call(module, *args, **kwargs)
+
+    def _wrap_backward(self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        self._update.losses += _summarize_values([loss])
+        return backward(loss, *args, **kwargs)
+
+    def _before_optimizer_step(self, *_: Any) -> None:
+        self._step_depth += 1  # one optimizer may step another
+
+    def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Record the finished update, and raise SIGUSR1 or exit if the plan says so."""
+        self._step_depth -= 1
+        if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
+            return
+        update, self._update, walk = self._update, UpdateRecord(), self._snapshot_state()
+        update.epoch, update.line = self._manager.epoch, training_trace.script_line()
+        update.state = walk.snapshot
+        update.learning_rates = _summarize_values(g.get("lr") for g in optimizer.param_groups)
+        for number, parameter in enumerate(optimizer_parameters(optimizer)):
+            name = walk.parameter_names.get(id(parameter), f"parameter {number}")
+            update.weights += [(name, value) for value in _summarize_values([parameter])]
+            self.trace.half_precision |= parameter.element_size() < 4
+        self.trace.history.append(update)
+        self.last_progress_s, count = time.monotonic(), len(self.trace.history)
+        if count == self._plan.stop_after:
+            signal.raise_signal(signal.SIGUSR1)
+        self._last_update = self._last_update or self._decide_last_update(count, update.epoch)
+        if self._last_update and count >= self._last_update:
+            self.end()
+
+    def _decide_last_update(self, count: int, epoch: float) -> int:
+        """Return the update at which the uninterrupted run ends, or 0 if not yet decided.
+
+        Rank 0 announces it through a file, two updates ahead.
+        """
+        spent_s = time.monotonic() - self._loop_start_s
+        is_long = spent_s > (_MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S) and count >= 4
+        path = self._last_update_file
+        if self._rank == 0 and (is_long or epoch >= _MAX_EPOCHS or count + 2 >= _MAX_UPDATES):
+            training_trace.save_atomic(count + 2, path)
+        return int(training_trace.load_pickled(path)) if path.exists() else 0
+
+
+def _summarize_values(values: Any) -> list[ValueSummary]:
+    return [value for value in map(state_snapshot.summarize_value, values) if value is not None]
+
+
+def _seed_unseeded_rngs(seed: int) -> None:
+    """Seed the RNGs that the script leaves unseeded, so that two launches can be compared."""
+    torch.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
+    seeds = itertools.count(seed << 20)
+    monkeypatch(
+        np.random, "default_rng", lambda f, seed=None: f(next(seeds) if seed is None else seed)
+    )
+
+
+def main(folder: Path, limit_s: float, argv: list[str]) -> None:
+    """Run the script as the plan in `folder` says, then exit the process. Collective."""
+    launch = launch_from_environment()
+    os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
+
+    def end() -> None:
+        run_user_script.write_trace_and_exit(recorder.trace, folder, launch.rank, launch.size or 1)
+
+    recorder = JobRecorder(training_trace.load_pickled(folder / "plan"), folder, launch.rank, end)
+    recorder.install_patches()
+    run_user_script.run_recorded(argv, recorder, limit_s)
+
+
+if __name__ == "__main__":
+    from hpctrain.verify import resume_test_job  # pickles must name this module, not __main__
+
+    resume_test_job.main(Path(sys.argv[1]), float(sys.argv[2]), sys.argv[3:])

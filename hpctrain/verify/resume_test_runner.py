@@ -1,0 +1,84 @@
+"""Test a tracked script's resume: run it uninterrupted, then as a chain of stopped jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
+from hpctrain.doctor.check_result import Finding
+from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.verify import training_trace
+from hpctrain.verify.compare_resume import compare_resumed_run, report_resume_not_tested
+from hpctrain.verify.resume_test_job import JobPlan, JobTrace, UpdateRecord
+
+JobLauncher = Callable[[Path, dict[str, str]], str]
+"""Runs the job in a directory with these environment variables, and returns its last output."""
+
+
+def run_resume_test(
+    launch: JobLauncher, folder: Path, ranks: int, update_s: float, passes: int
+) -> list[Finding]:
+    """Run the script with and without stops, and report the first difference. Local.
+
+    Args:
+        launch: Starts the ranks of one job.
+        folder: The scratch directory for everything that the jobs write.
+        ranks: The number of ranks.
+        update_s: The duration of one update, which decides how long epochs are.
+        passes: The number of micro-batches per update.
+    """
+
+    def run(name: str, chain: str, plan: JobPlan) -> list[JobTrace]:
+        (folder / name).mkdir()
+        training_trace.save_atomic(plan, folder / name / "plan")
+        # A later job gets other hashes, as it would on a cluster: sets have another order.
+        variables = {RUN_DIR_VAR: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
+        output = launch(folder / name, variables)
+        files = [folder / name / f"rank-{rank}" for rank in range(ranks)]
+        missing = JobTrace(error="it ended early", raised=[(float("inf"), output)])
+        return [training_trace.load_pickled(file) if file.exists() else missing for file in files]
+
+    epoch = 32 if update_s < 0.15 else max(8 if update_s < 0.8 else 4, 2 * ranks)
+    plan = JobPlan(folder / "saved-straight", epoch, passes, seed=1000)
+    baseline = run("straight", "straight", plan)
+    if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
+        plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
+        baseline = run("whole", "whole", plan)
+    total = min(len(job.history) for job in baseline)
+    if any(job.error for job in baseline) or total < 2:
+        return [report_resume_not_tested(baseline)]
+    jobs: list[list[JobTrace]] = []
+    for stop in [*choose_stop_points(baseline[0].history[:total]), 0]:
+        done = sum(len(job[0].history) for job in jobs)
+        plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
+        plan = replace(plan, stop_after=max(stop - done, 0), last_update=total - done)
+        jobs.append(run(f"job-{len(jobs)}", "stopped", plan))
+        findings = compare_resumed_run(baseline, jobs)
+        has_failed = findings and findings[-1].level in ("warning", "fault")
+        if has_failed or jobs[-1][0].at_stop is None:
+            break
+    warned = [
+        Finding("run's warning", "note", text, values={"category": category})
+        for category, text in read_warnings(folder / "run-stopped")
+    ]
+    return [*warned, *findings]
+
+
+def choose_stop_points(updates: Sequence[UpdateRecord]) -> list[int]:
+    """Choose the updates after which the resume test stops its jobs. Local.
+
+    The first lies inside the second epoch, or in the middle of a run without one. A run of four
+    epochs or more is stopped again in its last epoch but one, for state that begins late.
+    """
+    epochs: dict[int, list[int]] = {}
+    for number, update in enumerate(updates[:-1], start=1):
+        epochs.setdefault(-int(-update.epoch // 1), []).append(number)
+    if 2 not in epochs:
+        return [min(len(updates) // 2 | 1, len(updates) - 1)]
+    chosen = [epochs[2]]
+    if (late := max(epochs) - 1) > 2 and late in epochs:
+        chosen.append(epochs[late])
+    # After a prime number of updates, so that "every n-th batch" is out of step if it restarts.
+    return [numbers[6 if len(numbers) > 8 else 2 if len(numbers) > 3 else 0] for numbers in chosen]

@@ -1,0 +1,179 @@
+"""Run a script on several ranks and in a single process, and report the differences."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from subprocess import DEVNULL
+from typing import Any
+
+import hpctrain
+from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VAR, WALLTIME_VAR
+from hpctrain.doctor.check_result import Finding, max_severity
+from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
+from hpctrain.launch.local_launch import local_mpirun_command
+
+_EXIT_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class VerifyReport:
+    """The findings of `hpctrain verify` for one script, up to the first difference."""
+
+    command: str
+    ranks: int
+    findings: tuple[Finding, ...]
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code: 0 if the runs agree, 65 if they differ, 69 if they cannot be compared."""
+        codes = {"fault": EXIT_DATA, "warning": EXIT_BACKEND}
+        return codes.get(max_severity(self.findings), EXIT_COMPLETE)
+
+    def to_json(self) -> str:
+        """Return the report as JSON with stable keys, for use in CI."""
+        head = {"format": 1, "hpctrain": hpctrain.__version__, "exit_code": self.exit_code}
+        return json.dumps(head | asdict(self), indent=1)
+
+
+def verify_script(
+    argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
+) -> VerifyReport:
+    """Compare a script on several ranks with a single process, and test its resume. Local.
+
+    Args:
+        argv: The command that starts the script, without a launcher.
+        ranks: The number of ranks. With 1, only the resume is tested.
+        steps: The number of updates to compare.
+        limit_s: Seconds without progress after which the script counts as hung.
+        again: Extra arguments that make the script resume from its own checkpoint.
+
+    Raises:
+        UsageError: The command is not a Python script.
+        BackendError: MPI cannot start here.
+    """
+    python, script = _split_python_command(argv)
+    environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
+    environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
+    for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
+        environment.pop(name, None)
+    with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as name:
+        folder = Path(name)
+        launch, launcher_env = local_mpirun_command(ranks)
+
+        def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
+            command = [*launch, *python, "-m", f"hpctrain.verify.{module}", str(where)]
+            command += map(str, args)
+            traces = [where / f"rank-{rank}" for rank in range(ranks)]
+            # The user's environment wins, as for the hash seed, except for the run directory.
+            overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
+            return _run_and_capture(command, variables | overrides, folder, traces)
+
+        def record(where: str, updates: int, epoch: int, *args: str) -> str:
+            arguments = [updates, epoch, limit_s, *script, *args]
+            variables = {RUN_DIR_VAR: str(folder / "run")}
+            return run_on_ranks("rank_entrypoint", folder / where, arguments, variables)
+
+        output = record("once", steps, max(steps - 2, 1))
+        if _read_script_facts(folder).get("is_short"):  # a single epoch must give all updates
+            for subfolder in ("once", "run", "saved"):
+                shutil.rmtree(folder / subfolder, ignore_errors=True)
+            output = record("once", steps, steps)
+        facts = _read_script_facts(folder)
+        findings = [] if facts.get("is_tracked") else [_report_untracked_script(output)]
+        if ranks > 1:
+            if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
+                record("again", 2, 2, *again)
+            replay = [*python, "-m", "hpctrain.verify.single_process_baseline", name]
+            replay += [str(ranks), str(limit_s), *script]
+            replay_output = _run_and_capture(replay, environment, folder, [folder / "found.json"])
+            findings = _read_findings(folder, output, replay_output, again=bool(again))
+            if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
+                text = f"the script has no process group, so it cannot run on {ranks} ranks"
+                fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
+                findings = [Finding("followed", "warning", text, fix)]
+                findings += verify_script(argv, 1, steps, limit_s).findings
+        if facts.get("is_tracked"):
+            from hpctrain.verify.resume_test_runner import run_resume_test
+
+            def launch_job(where: Path, variables: dict[str, str]) -> str:
+                return run_on_ranks("resume_test_job", where, [limit_s, *script], variables)
+
+            update_s, passes = facts["update_s"], facts["passes"]
+            findings += run_resume_test(launch_job, folder, ranks, update_s, passes)
+    return VerifyReport(" ".join(argv), ranks, tuple(findings))
+
+
+def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
+    """Read the findings that the single-process replay has written."""
+    if not (folder / "found.json").exists():
+        raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
+    findings = [Finding(**fields) for fields in json.loads((folder / "found.json").read_text())]
+    if findings[-1].check == "followed":
+        findings[-1].values.setdefault("said", output)
+    elif again and max_severity(findings) != "fault" and findings[-1].check != "resume":
+        reason = "with --again the script loads no file that it has saved with torch.save"
+        findings.append(Finding("resume", "note", f"not compared: {reason}"))
+    return findings
+
+
+def _report_untracked_script(output: str) -> Finding:
+    """Return the warning that a script without `track` cannot be verified on one rank."""
+    text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
+    return Finding("followed", "warning", text, values={"said": output})
+
+
+def _read_script_facts(folder: Path) -> dict[str, Any]:
+    """Read what rank 0 has measured about the script; empty if it was killed."""
+    file = folder / "once" / "facts.json"
+    return dict(json.loads(file.read_text())) if file.exists() else {}
+
+
+def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split a command into the Python interpreter's part and the script with its arguments."""
+    program, *rest = argv or [""]
+    if program.endswith(".py"):
+        python, rest = [sys.executable], [*argv]
+    else:
+        # Use the interpreter that has hpctrain, regardless of PATH.
+        python = [sys.executable if program in ("python", "python3") else program]
+        while rest and rest[0].startswith("-") and rest[0] != "-m":
+            python.append(rest.pop(0))
+    if not rest or not Path(python[0]).name.startswith("python"):
+        raise UsageError(
+            f"cannot verify {' '.join(argv) or 'nothing'}: give the script itself, without a "
+            "launcher: hpctrain verify -- python train.py --lr 0.1"
+        )
+    if rest[0] != "-m" and not Path(rest[0]).is_file():
+        raise UsageError(f"{rest[0]}: there is no such script")
+    return python, rest
+
+
+def _run_and_capture(
+    command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
+) -> str:
+    """Run a command and return its last 30 lines of output.
+
+    It is killed if it does not exit soon after it has written the given files.
+    """
+    with open(folder / "output.log", "w+") as log:
+        process = subprocess.Popen(command, env=environment, stdin=DEVNULL, stdout=log, stderr=log)
+        while process.poll() is None and not all(file.exists() for file in written):
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(0.2)
+        try:
+            process.wait(_EXIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:  # mpirun may hang after its ranks have exited
+            process.kill()
+            process.wait(_EXIT_TIMEOUT_S)
+        log.seek(0)
+        return "".join(log.readlines()[-30:])

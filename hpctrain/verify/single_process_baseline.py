@@ -1,0 +1,103 @@
+"""Replay a recorded script in several single processes, and compare them with the ranks.
+
+Usage, without a launcher: `python -m hpctrain.verify.single_process_baseline FOLDER RANKS SECONDS train.py`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
+from hpctrain.doctor.check_result import Finding
+from hpctrain.launch import torch_distributed_env
+from hpctrain.transport.launcher_env import LaunchInfo
+from hpctrain.verify import run_user_script, training_trace
+from hpctrain.verify.check_gradient import TraceSet
+from hpctrain.verify.compare_traces import compare_traces
+from hpctrain.verify.replay_steps import Replayer, merge_as_micro_batches, merge_batches_by_update
+from hpctrain.verify.torch_monkeypatches import install_patches
+from hpctrain.verify.training_trace import Trace
+
+ReplayRanks = dict[str, list[int]]
+"""Maps the name of each replay to the ranks whose data it uses."""
+_ENDED_EARLY = "it ended early"
+
+
+def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
+    """Run the per-rank, full-batch and perturbed replays, and write the findings. Local."""
+    all_ranks = [*range(ranks)]
+    recorded = [_read_trace(folder / "once" / f"rank-{rank}") for rank in all_ranks]
+    resumed = [_read_trace(folder / "again" / f"rank-{rank}") for rank in all_ranks]
+    errors = [f"rank {rank}: {t.error}" for rank, t in enumerate(recorded) if t.error]
+    if not errors and not all(t.steps for t in recorded):
+        errors = ["no optimizer of torch's makes an update"]
+    secondary = ("ended early", "stood still")
+    errors = [error for error in errors if not any(word in error for word in secondary)] or errors
+    findings = [Finding("followed", "warning", "; ".join(errors[:4]))]
+    raised = sorted(t for trace in recorded for t in trace.raised)
+    if raised and all(t.raised for t in recorded if t.error not in ("", _ENDED_EARLY)):
+        text = f"the script itself fails on {ranks} ranks"
+        findings = [Finding("followed", "warning", text, values={"said": raised[0][1]})]
+    if not errors:
+        parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
+        names = parts | {"shaken": [0], "whole": all_ranks}
+        *per_rank, perturbed, full = _fork_replays(folder, names, limit_s, argv)
+        passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
+        if passes[0] == ranks * passes[1]:
+            per_rank, [full] = [], _fork_replays(folder, {"in turn": all_ranks}, limit_s, argv)
+        findings = compare_traces(TraceSet(recorded, per_rank, perturbed, full), resumed)
+    (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
+
+
+def _read_trace(path: Path) -> Trace:
+    loaded: Trace | None = (
+        training_trace.load_pickled(path, map_location="cpu") if path.exists() else None
+    )
+    return loaded or Trace(error=_ENDED_EARLY)
+
+
+def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]) -> list[Trace]:
+    """Fork one process per replay, wait for all of them, and return their traces."""
+    children = []
+    for name, ranks in names.items():
+        if not (child := os.fork()):
+            _run_replay(folder, name, ranks, limit_s, argv)
+        children.append(child)
+    for child in children:
+        os.waitpid(child, 0)
+    return [_read_trace(folder / name) for name in names]
+
+
+def _run_replay(folder: Path, name: str, ranks: list[int], limit_s: float, argv: list[str]) -> None:
+    """Replay the script on these ranks' data in a forked process; does not return."""
+    scratch = folder / f"of {name}"
+    launch = LaunchInfo("none", 0, 1, 0, False)
+    os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, scratch))
+    os.environ[RUN_DIR_VAR] = str(scratch / "run")
+
+    def end() -> None:
+        replayer.trace.passes, replayer.trace.batch_rng_states = [], {}
+        training_trace.save_atomic(replayer.trace, folder / name)
+        run_user_script.exit_immediately()
+
+    def load_batches() -> list[dict[str, list[tuple[int, Any]]]]:
+        by_rank = [
+            training_trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in ranks
+        ]
+        return [merge_batches_by_update(by_rank)] if name == "in turn" else by_rank
+
+    traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *ranks}}
+    parts = [traces[rank] for rank in ranks]
+    parts = [merge_as_micro_batches(parts)] if name == "in turn" else parts
+    replayer = Replayer(parts, load_batches, traces[0], perturb=name == "shaken", end=end)
+    install_patches(replayer, scratch)
+    run_user_script.run_recorded(argv, replayer, limit_s)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:])

@@ -1,0 +1,403 @@
+"""Record a script's batches, gradients and updates on one rank, with shortened epochs.
+
+Each pass over the data ends early, so that the last recorded updates fall into a second epoch.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+import time
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import Subset
+
+from hpctrain import torch_compat
+from hpctrain.custom_loop.grad_sync.loss_reduction_checks import is_sum_over_batch
+from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.shared_rng import GLOBAL_RNGS
+from hpctrain.verify import tensor_fingerprint, training_trace
+from hpctrain.verify.tensor_fingerprint import (
+    GLOBAL_RNG_STATE,
+    full_tensor,
+    hash_nested,
+    sketch_tensor,
+)
+from hpctrain.verify.training_trace import EpochRecord, ForwardPass, StepRecord, Trace, script_line
+
+_MAX_EVAL_BATCHES = 2
+"""The number of batches after which an epoch that trains nothing is cut off."""
+_ARITHMETIC_GRAD_FNS = ("DivBackward", "MulBackward", "AddBackward", "SubBackward", "NegBackward")
+_MAX_EPOCH_SAMPLES = 5_000_000
+"""The maximum number of sample indices that are recorded for one epoch."""
+
+
+class UnsupportedScript(BaseException):
+    """Raised if the script does something that `verify` cannot record or replay.
+
+    It derives from `BaseException`, so that the script does not catch it by accident.
+    """
+
+
+class ScriptRecorder:
+    """Records a script's training events into a trace, as the patched torch reports them.
+
+    Args:
+        steps: The number of updates of the first optimizer after which the process exits.
+        epoch: The number of updates after which an epoch is cut off.
+        keep_values: If True, keep full parameters and gradients for a replay.
+        end: Called after the last update; does not return.
+    """
+
+    def __init__(
+        self, steps: int, epoch: int, *, keep_values: bool, end: Callable[[], None]
+    ) -> None:
+        self.trace = Trace()
+        self.batches: dict[str, list[tuple[int, Any]]] = {}
+        """The training batches by epoch key, each with the number of updates before it."""
+        self.in_forward = False
+        """True while a model's forward pass is running."""
+        self.last_progress_s = time.monotonic()
+        """The monotonic time at which the script last made progress."""
+        self.update_times_s: list[float] = []
+        """The monotonic time of each update of the first optimizer."""
+        self.end = end
+        self._n_steps, self._steps_per_epoch, self._keep_values = steps, epoch, keep_values
+        self._step = StepRecord()
+        self._models: list[nn.Module] = []
+        self._names: dict[int, str] = {}
+        self._before_clip: dict[int, Tensor] = {}
+        self._optimizer_stack: list[Optimizer] = []
+        """The optimizers that are inside `step()`; one may step another."""
+        self._first_optimizer: Optimizer | None = None
+        self._n_updates = 0
+        """The number of updates that the first optimizer has made."""
+        self._current_epoch = EpochRecord("", trains=False, first_step=0)
+        """The epoch that yielded the most recent training batch."""
+        self._rng_hashes: list[str] = []
+        """Hashes of the RNG states at the time when the loop received its batch."""
+        self._pending_batch_sizes: list[int] = []
+        """The sizes of the batches that no backward pass has followed yet; some loops prefetch."""
+
+    # Data.
+
+    def on_loader_len(self, get_length: Callable[[], int]) -> int:
+        """Record and return the length of a data loader."""
+        length = get_length()
+        self.trace.loader_lengths.setdefault(script_line(), []).append(length)
+        return length
+
+    def on_next_indices(self, iterator: Any, draw: Callable[[], Any]) -> Any:
+        """Record and return the sample indices of a loader's next batch.
+
+        Raises:
+            StopIteration: The shortened epoch is over.
+        """
+        epoch = self._epoch_of_iterator(iterator)
+        epoch.ended = True
+        if self._should_end_epoch(iterator, epoch):
+            if epoch.trains and epoch.batches and not epoch.remaining_indices:
+                n_batches = _MAX_EPOCH_SAMPLES // max(len(epoch.batches[0]), 1)
+                rest = islice(torch_compat.remaining_indices(iterator), n_batches)
+                by_batch = (_base_dataset_indices(iterator, batch) or () for batch in rest)
+                epoch.remaining_indices = [index for indices in by_batch for index in indices]
+            raise StopIteration
+        drawn, epoch.ended = draw(), False
+        iterator.n_drawn += 1
+        indices = _base_dataset_indices(iterator, drawn)
+        batches = epoch.batches
+        epoch.batches = None if batches is None or indices is None else [*batches, indices]
+        return drawn
+
+    def _epoch_of_iterator(self, iterator: Any) -> EpochRecord:
+        """Return the epoch record of a loader iterator, creating it at the first call."""
+        if not hasattr(iterator, "epoch"):
+            epoch = EpochRecord(script_line(), torch.is_grad_enabled(), len(self.trace.steps))
+            if epoch.trains:
+                epoch.dataset_hash = _fingerprint_dataset(torch_compat.iterator_dataset(iterator))
+            sampler = torch_compat.index_sampler(iterator)
+            epoch.has_set_epoch = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
+            same = [e for e in self.trace.epochs if e.line == epoch.line]
+            iterator.epoch, iterator.key = epoch, f"{epoch.line} {len(same)}"
+            iterator.n_drawn, iterator.first_update = 0, self._n_updates
+            self.trace.epochs.append(epoch)
+        record: EpochRecord = iterator.epoch
+        return record
+
+    def _should_end_epoch(self, iterator: Any, epoch: EpochRecord) -> bool:
+        n_updates: int = self._n_updates - iterator.first_update
+        if epoch.trains and (n_updates or self._step.losses):
+            return n_updates >= self._steps_per_epoch
+        return bool(iterator.n_drawn >= _MAX_EVAL_BATCHES)
+
+    def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
+        """Fetch a loader's next batch, and record a copy of it with the RNG state."""
+        batch, self.last_progress_s = read(), time.monotonic()
+        if self._epoch_of_iterator(iterator).trains:
+            number, key = len(self.trace.steps), iterator.key
+            self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
+            rng_state = GLOBAL_RNG_STATE.state()
+            self.trace.batch_rng_states.setdefault(key, []).append((number, rng_state))
+            self._rng_hashes, self._current_epoch = (
+                tensor_fingerprint.hash_rng_states(),
+                iterator.epoch,
+            )
+            self._pending_batch_sizes.append(len((iterator.epoch.batches or [[]])[-1]))
+        return batch
+
+    def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Record the arguments of a seeding call, and return those that it should use."""
+        self.trace.seeds.setdefault(function, []).append(args)
+        return args
+
+    def on_file_saved(self, file: str, name: str) -> None:
+        """Record after how many updates the script saved a file."""
+        self.trace.saved_files[file] = len(self.trace.steps)
+
+    def on_file_loaded(self, file: str) -> None:
+        """Record the first of its own saved files that the script loads."""
+        self.trace.loaded_file = self.trace.loaded_file or file
+
+    # Models and losses.
+
+    @torch.no_grad()
+    def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Record a model's inputs, buffers and RNG state; return the arguments to call it with."""
+        step, self.last_progress_s = self._step, time.monotonic()
+        step.lines["forward"] = script_line()
+        if not any(module is model for model in self._models):
+            self._register_model(module)
+        number = next(n for n, model in enumerate(self._models) if model is module)
+        for name, buffer in module.named_buffers():
+            if buffer.is_floating_point():
+                step.buffers.setdefault(f"{number} {name}", sketch_tensor(buffer))
+        tensors = [t for t in iter_leaves((args, kwargs)) if isinstance(t, Tensor)]
+        inputs = [None if t.grad_fn else full_tensor(t).clone() for t in tensors]
+        if any(t is not None for t in inputs):
+            step.inputs.append(hash_nested(inputs))
+        step.n_rows += next((len(t) for t in tensors if t.ndim), 0)
+        rng_state = GLOBAL_RNG_STATE.state()
+        self.trace.passes.append(ForwardPass(len(self.trace.steps), inputs, rng_state))
+        self._rng_hashes = self._rng_hashes or tensor_fingerprint.hash_rng_states()
+        return args, kwargs
+
+    def _register_model(self, module: nn.Module) -> None:
+        """Record a model's tensor names, batch norm layers and initial values at its first call."""
+        self._models.append(module)
+        tensors = dict(module.named_parameters()) | dict(module.named_buffers())
+        self._names = {id(tensor): name for name, tensor in tensors.items()} | self._names
+        norm_cls = torch_compat.BatchNormBase
+        norms = [m for m in module.modules() if isinstance(m, norm_cls) and m.training]
+        self.trace.has_batch_norm |= bool(norms)
+        synced = (isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms)
+        self.trace.has_sync_batch_norm |= any(synced)
+        initial = self._copy_full_tensors(tensors.values())
+        if self._keep_values:
+            self.trace.initial_weights.append(dict(zip(tensors, initial, strict=True)))
+
+    def after_forward(self) -> None:
+        """Record the RNG states from before and after the forward pass that has just ended."""
+        self.in_forward = False
+        after = tensor_fingerprint.hash_rng_states()
+        self._step.rng_hashes.append([*zip(self._rng_hashes, after, strict=False)])
+        self._rng_hashes = []
+
+    def on_dropout(self, drawn: bool) -> None:
+        """Record whether a dropout call would have drawn a random mask."""
+        self._step.has_dropout |= drawn
+
+    def on_backward(self, loss: Tensor) -> None:
+        """Record the loss value and its normalization when the script calls `loss.backward()`."""
+        step, self._current_epoch.had_backward = self._step, True
+        if "clip" in step.lines and self._before_clip:
+            step.lines["clip between"] = step.lines["clip"]
+            step.early_clipped = [*self._before_clip.values()]
+        step.lines["backward"], self._before_clip = script_line(), {}
+        step.losses.append(float(loss.detach().sum()))
+        step.n_loaded += self._pending_batch_sizes.pop(0) if self._pending_batch_sizes else 0
+        step.loss_is_sum |= is_sum_over_batch(loss)
+        step.divisors += _find_loss_divisors(loss.grad_fn)
+
+    @torch.no_grad()
+    def count_loss_targets(self, input: Tensor, target: Tensor, **options: Any) -> None:  # noqa: A002 - torch's
+        """Add the number of targets of a `cross_entropy` or `nll_loss` call to the current step."""
+        if options["reduction"] == "none":
+            return  # the script does its own reduction
+        if target.is_floating_point():
+            self._step.n_targets += input.numel() / input.shape[min(input.ndim - 1, 1)]
+            return
+        counted, weight = target[target != options["ignore_index"]], options["weight"]
+        self._step.n_targets += counted.numel() if weight is None else float(weight[counted].sum())
+
+    # Updates.
+
+    @torch.no_grad()
+    def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
+        """Record the gradients and the threshold, then run the script's clipping call."""
+        self._step.lines["clip"], self._step.threshold = script_line(), threshold
+        self._before_clip |= {id(p): _sketch_gradient(p) for p in parameters}
+        gradients = self._copy_full_tensors(p.grad for p in parameters)
+        if self._keep_values:
+            self.trace.gradients_before_clip.append(gradients)
+        return clip()
+
+    def on_scheduler_step(self) -> None:
+        """Count a step of a learning rate scheduler."""
+        self._step.n_scheduler_steps += 1
+        self._step.uses_accelerate = "accelerate.scheduler" in sys.modules
+
+    def on_plateau_step(self, scheduler: Any, metrics: Any, *_: Any, **__: Any) -> None:
+        """Record the metric that the script passes to `ReduceLROnPlateau.step`."""
+        self._step.lines["schedule"] = script_line()
+        self._step.plateau_metrics.append(float(metrics))
+
+    def before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Record the gradients before an optimizer step, or after its closure if it has one.
+
+        Lightning computes the loss inside `step()`, through such a closure.
+        """
+        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        if closure is None:
+            return self._record_gradients(optimizer)
+        first = iter([closure])
+
+        def run_closure_once() -> Any:
+            if not (compute := next(first, None)):
+                raise UnsupportedScript("its optimizer evaluates the loss several times per update")
+            loss = compute()
+            self._record_gradients(optimizer)
+            return loss
+
+        return args[:1], {"closure": run_closure_once}
+
+    @torch.no_grad()
+    def _record_gradients(self, optimizer: Optimizer) -> None:
+        """Record the parameters, gradients, optimizer state and learning rates before an update.
+
+        If optimizers are nested, the gradients that the innermost one sees are the ones that count.
+        """
+        self._optimizer_stack.append(optimizer)
+        optimizer = self._optimizer_stack[0]
+        step, parameters = self._step, optimizer_parameters(optimizer)
+        if not step.losses and self.trace.steps:  # another optimizer after the same backward pass
+            last = self.trace.steps[-1]
+            step.lines, step.losses = dict(last.lines), list(last.losses)
+            step.rng_hashes, step.divisors = list(last.rng_hashes), list(last.divisors)
+            step.n_targets, step.n_rows, step.n_loaded = last.n_targets, last.n_rows, last.n_loaded
+            step.loss_is_sum, step.has_dropout = last.loss_is_sum, last.has_dropout
+        step.lines["step"] = script_line()
+        step.optimizer_averages = hasattr(optimizer, "synchronize")
+        step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
+        step.before = [sketch_tensor(p) for p in parameters]
+        step.applied = [_sketch_gradient(p) for p in parameters]
+        step.clipped = [id(p) in self._before_clip for p in parameters]
+        pairs = zip(parameters, step.applied, strict=True)
+        step.gradient = [self._before_clip.get(id(p), applied) for p, applied in pairs]
+        step.state = [
+            sketch_tensor(value)
+            for p in parameters
+            for value in optimizer.state.get(p, {}).values()
+            if isinstance(value, Tensor) and value.numel() > 1
+        ]
+        step.lr = [float(group["lr"]) for group in optimizer.param_groups if "lr" in group]
+        self.trace.eps = max(torch.finfo(p.dtype).eps for p in parameters)
+        settings = [copy.deepcopy(group_hyperparameters(group)) for group in optimizer.param_groups]
+        gradients = self._copy_full_tensors(p.grad for p in parameters)
+        self._update = training_trace.OptimizerUpdate(settings, gradients, [])
+
+    @torch.no_grad()
+    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Record the updated parameters, and exit the process after the last planned update."""
+        self._optimizer_stack.pop()
+        if self._optimizer_stack:
+            return
+        parameters, self.last_progress_s = optimizer_parameters(optimizer), time.monotonic()
+        self._step.after = [sketch_tensor(p) for p in parameters]
+        self._update.after.extend(self._copy_full_tensors(parameters))
+        if self._keep_values:
+            self.trace.updates.append(self._update)
+        self.trace.steps.append(self._step)
+        self._step = StepRecord(len(self.trace.steps))
+        self._first_optimizer = self._first_optimizer or optimizer
+        if optimizer is self._first_optimizer:
+            self._n_updates += 1
+            self.update_times_s.append(time.monotonic())
+        if self._remaining_updates() <= 0:
+            self.end()
+
+    def _copy_full_tensors(self, tensors: Iterable[Tensor | None]) -> list[Any]:
+        """Return unsharded tensors, cloned if values are kept. Collective if they are sharded."""
+        full = [None if t is None else full_tensor(t) for t in tensors]
+        return [t.clone() if self._keep_values and t is not None else t for t in full]
+
+    def _remaining_updates(self) -> int:
+        """Return the number of updates that are still to be recorded."""
+        return self._n_steps - self._n_updates
+
+    @property
+    def almost_done(self) -> bool:
+        """True in the last two updates, when an error may be due to the shortened epoch."""
+        return bool(self.trace.steps) and self._remaining_updates() <= 2
+
+
+def optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all of an optimizer's groups as one list. Local."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def group_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of an optimizer's parameter group other than `params`. Local."""
+    return {name: value for name, value in group.items() if name != "params"}
+
+
+def _find_loss_divisors(node: Any, depth: int = 0) -> list[float]:
+    """Return the constants that divide a loss or its terms, read from its autograd graph."""
+    name = type(node).__name__
+    if depth > 8 or not name.startswith(_ARITHMETIC_GRAD_FNS):
+        return []
+    inputs = [child for child, _ in node.next_functions]
+    divisors = [number for child in inputs for number in _find_loss_divisors(child, depth + 1)]
+    if name.startswith("Div") and not any(inputs[1:]):
+        divisor = torch.as_tensor(torch_compat.saved_divisor(node))
+        divisors += [float(divisor)] if divisor.numel() == 1 else []
+    return divisors
+
+
+def _sketch_gradient(parameter: Tensor) -> Tensor:
+    return sketch_tensor(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
+
+
+def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
+    """Return a batch's indices in the dataset below all `Subset`s; None if not integers."""
+    try:
+        indices = [int(index) for index in (batch if isinstance(batch, list | tuple) else [batch])]
+    except (TypeError, ValueError):
+        return None
+    dataset = torch_compat.iterator_dataset(iterator)
+    while isinstance(dataset, Subset):
+        indices, dataset = [int(dataset.indices[index]) for index in indices], dataset.dataset
+    return indices
+
+
+def _fingerprint_dataset(dataset: Any) -> str:
+    """Return a dataset's length and a hash of three samples, with seeded random transforms.
+
+    Any `Subset`s are unwrapped first. Returns "" if the dataset cannot be indexed.
+    """
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    before, samples = GLOBAL_RNGS.state(), list[Any]()
+    try:
+        for index in (0, len(dataset) // 2, len(dataset) - 1):
+            GLOBAL_RNGS.seed(index)
+            samples.append(dataset[index])
+        return f"{len(dataset)} {hash_nested(samples)}"
+    except Exception:  # a dataset without random access can raise anything
+        return ""
+    finally:
+        GLOBAL_RNGS.load_state(before)

@@ -1,0 +1,71 @@
+"""Shorten the epochs of the resume test, with a matching `len(loader)`.
+
+Schedulers, Lightning and the Hugging Face Trainer compute their position from the loader's length,
+so an epoch that merely ended early would resume at another position than a real one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from hpctrain.verify.redirect_torch_save import monkeypatch
+
+_BATCH_LIMIT_ATTRIBUTE = "_hpctrain_batches"
+_MAX_DRAINED_BATCHES = 100_000
+"""Batches of indices drawn after the cut, so that a sampler's end-of-epoch code still runs."""
+
+
+def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) -> None:
+    """Limit the epoch length of all data loaders that are created from now on. Local.
+
+    Iterable datasets keep their length, and so do loaders and samplers that save their own
+    position.
+
+    Args:
+        updates: The number of updates per epoch.
+        passes: The number of micro-batches per update. An incomplete last update is kept.
+        on_shortened: Called for each loader that is shortened.
+    """
+    patched: set[type] = set()
+
+    def wrap_init(create: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        create(loader, *args, **kwargs)
+        sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        parts = (loader, sampler, getattr(sampler, "sampler", None))
+        is_stateful = any(hasattr(part, "load_state_dict") for part in parts)
+        if isinstance(loader.dataset, IterableDataset) or is_stateful:
+            return
+        try:
+            length, attributes = len(sampler), vars(sampler)
+        except (TypeError, NotImplementedError):  # endless, or a plain list
+            return
+        if length > (batches := updates * passes + length % passes):
+            if type(sampler) not in patched:
+                patched.add(type(sampler))
+                _patch_sampler_class(type(sampler))
+            attributes[_BATCH_LIMIT_ATTRIBUTE] = batches
+            on_shortened()
+
+    monkeypatch(DataLoader, "__init__", wrap_init)
+
+
+def _patch_sampler_class(cls: type) -> None:
+    """Make a sampler class honor the batch limit that is set on its instances.
+
+    The class itself is patched, since libraries recognize samplers by their exact type.
+    """
+
+    def limit(sampler: Any) -> int:
+        return int(vars(sampler).get(_BATCH_LIMIT_ATTRIBUTE, 0)) if type(sampler) is cls else 0
+
+    def cut(indices: Iterator[Any], batches: int) -> Iterator[Any]:
+        yield from islice(indices, batches)
+        deque(islice(indices, _MAX_DRAINED_BATCHES), maxlen=0)
+
+    monkeypatch(cls, "__len__", lambda f, s: min(f(s), limit(s) or f(s)))
+    monkeypatch(cls, "__iter__", lambda f, s: cut(f(s), limit(s)) if limit(s) else f(s))
