@@ -63,6 +63,7 @@ _MOVED = {
     "hpctrain.batch.table": "hpctrain.batch.config",
     "hpctrain.census": "hpctrain.noise.full_dataset_diversity",
     "hpctrain.doctor.facts": "hpctrain.doctor.system_info",
+    "hpctrain.exchange.delayed": "hpctrain.exchange.delayed_allreduce",
     "hpctrain.exchange.parts": "hpctrain.exchange.compressed_base",
     "hpctrain.exchange.ready": "hpctrain.exchange.bucket_hooks",
     "hpctrain.exchange.table": "hpctrain.exchange.config",

@@ -287,8 +287,8 @@ def test_other_ranks_are_silent(tmp_path, capsys):
 def test_metrics_file_needs_no_torch():
     code = (
         "import sys; from hpctrain.trainer import stop_request; "
-        "from hpctrain.runs import run_folder, status_text, environment, progress_display; "
-        "from hpctrain.runs import console, log_files; "
+        "from hpctrain.runs import run_folder, status_text, environment_info, progress_display; "
+        "from hpctrain.runs import terminal_output, log_files; "
         "from hpctrain.runs.metrics import metrics_file, tensorboard; "
         "from hpctrain.runs.checkpoint import manifest; "
         "bad = {'torch', 'mpi4py', 'horovod'} & set(sys.modules); sys.exit(str(bad) if bad else 0)"
