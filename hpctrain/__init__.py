@@ -101,7 +101,10 @@ def __dir__() -> list[str]:
 
 
 class _MovedModuleFinder(MetaPathFinder, Loader):
-    """Import hook that returns a moved module under its old path, as the same module object."""
+    """Import hook that keeps the import paths of earlier hpctrain releases working.
+
+    Importing an old path returns the same module object as importing the new one.
+    """
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None

@@ -6,7 +6,7 @@ import sys
 
 
 def main() -> None:
-    """Run the command line and exit with its documented code."""
+    """Run the `hpctrain` command-line program and exit with its documented exit code."""
     from hpctrain.trainer.stop_request import catch_early_sigusr1
 
     catch_early_sigusr1()

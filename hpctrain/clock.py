@@ -15,7 +15,10 @@ UNBOUNDED_SAMPLES = 2**62
 
 
 class TrainingProgress(Protocol):
-    """Read-only view of training progress, as reported in metrics.jsonl and status.json."""
+    """Read-only view of how far training has come: steps, samples, epochs and completed fraction.
+
+    These are the values reported in metrics.jsonl and status.json.
+    """
 
     @property
     def step(self) -> int: ...
@@ -25,7 +28,7 @@ class TrainingProgress(Protocol):
     def epoch(self) -> float: ...
     @property
     def progress(self) -> float:
-        """The completed fraction of the run, from 0 to 1."""
+        """The fraction of training that is complete, from 0 to 1."""
 
     @property
     def done(self) -> bool: ...
@@ -77,7 +80,7 @@ class TrainingClock:
 
     @classmethod
     def from_config(cls, train: Train, samples_per_epoch: int, batch_global: int) -> TrainingClock:
-        """Create the clock for the run length that the [train] section specifies. Local.
+        """Create the step and sample counters for the training length set in [train]. Local.
 
         `batch_global` converts a length in steps to samples for the learning-rate schedule. The
         last batch of an epoch holds only the remaining samples.
@@ -101,14 +104,14 @@ class TrainingClock:
 
     @property
     def done(self) -> bool:
-        """True once the run has reached its total number of steps or samples."""
+        """True once training has reached its total number of steps or samples."""
         if self.total_steps is not None:
             return self.step >= self.total_steps
         return self.samples >= self.total_samples
 
     @property
     def progress(self) -> float:
-        """The completed fraction of the run, from 0 to 1."""
+        """The fraction of training that is complete, from 0 to 1."""
         if self.budget_used is not None:
             return min(1.0, self.budget_used)
         if self.total_steps is not None:
@@ -130,7 +133,7 @@ class TrainingClock:
         return ProgressSnapshot(self.step, self.samples, self.epoch, self.progress, self.done)
 
     def advance(self, batch_global: int, batch_local: int) -> None:
-        """Count one finished optimizer step with the given global and local batch sizes. Local."""
+        """Add one finished optimizer step and its batch to the step and sample counters. Local."""
         self.local_step += 1
         self.local_samples += batch_local
         if not self.asynchronous:
@@ -138,7 +141,11 @@ class TrainingClock:
             self.samples += batch_global
 
     def update_from_totals(self, steps_done: float, samples_done: float, size: int) -> None:
-        """Set `step` and `samples` from their sums over ranks, in asynchronous training. Local."""
+        """Update the global step and sample counts from their sums over all ranks. Local.
+
+        This applies only to asynchronous training, in which ranks take unequal numbers of steps.
+        `step` becomes the mean over ranks.
+        """
         if self.asynchronous:
             self.step = int(steps_done) // size
             self.samples = self.samples_before + int(samples_done)
@@ -181,7 +188,11 @@ class TrainingClock:
 
 
 class IntervalTrigger:
-    """Fires whenever a counter passes a multiple of a period. A period of 0 or None never fires."""
+    """Decides when a periodic action, such as logging or checkpointing, is due.
+
+    It fires whenever a counter (steps or epochs, for example) passes a multiple of the period. A
+    period of 0 or None never fires.
+    """
 
     def __init__(self, period: float | None) -> None:
         self._period = period or 0.0
@@ -189,7 +200,9 @@ class IntervalTrigger:
         """The number of multiples passed so far. It is stored in checkpoints."""
 
     def should_fire(self, value: float) -> bool:
-        """Return True if `value` has passed a new multiple of the period since the last call.
+        """Return True if a periodic action, such as logging, is due at the counter `value`.
+
+        It is due if `value` has passed a new multiple of the period since the last call.
 
         Local.
         """
@@ -198,9 +211,10 @@ class IntervalTrigger:
         return fires
 
     def resume(self, fired: int, value: float) -> None:
-        """Restore the trigger at counter `value` from a checkpoint's `fired` count. Local.
+        """Restore how many periods have already fired, when resuming from a checkpoint. Local.
 
-        The earlier attempt may have used another period. An event that was due then stays due.
+        `fired` is the saved count and `value` the counter's current value. The period may have been
+        different before the restart; an action that was due then stays due.
         """
         self.fired = min(fired, self._count_periods(value))
 

@@ -116,7 +116,7 @@ class Train(Table):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Train:
-        """Check that exactly one run length is set, and that threads and precision are valid."""
+        """Check that exactly one training length is set, and validate `threads` and `precision`."""
         lengths = ("epochs", "samples", "steps", "budget")
         set_keys = [k for k in lengths if getattr(self, k) is not None]
         if len(set_keys) != 1:
@@ -204,14 +204,20 @@ class KindConfig(Table):
     @model_validator(mode="before")
     @classmethod
     def _set_default_kind(cls, values: Any) -> Any:
-        """Default the `kind` of a user-defined class to its import path, "module:Class"."""
+        """Fill in a missing `kind` key with the import path of a user-defined config class.
+
+        The path has the form "module:Class". Built-in classes keep their own default.
+        """
         if isinstance(values, dict) and _is_custom(cls):
             return {"kind": f"{cls.__module__}:{cls.__qualname__}"} | values
         return values
 
     @property
     def label(self) -> str:
-        """The implementation's name (`kind` without a module), for metrics and checkpoints."""
+        """The short name of the selected implementation, as used in metrics and checkpoints.
+
+        It is the section's `kind` without the "module:" prefix.
+        """
         return self.kind.rpartition(":")[2]
 
 
@@ -231,7 +237,7 @@ _CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regulariser")
 
 
 def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> Callable[..., Any]:
-    """Import the function that a `kind` names, and check that it accepts these arguments. Local.
+    """Import a user's function named in the configuration, and check its signature. Local.
 
     Modules are searched on Python's path and then in the working directory, unless that is a
     world-writable folder such as /tmp.
@@ -264,7 +270,7 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
 
 
 def _import_object(setting: str, kind: str) -> Any:
-    """Import and return the user-defined function or class that a `kind` names. Local.
+    """Import a user's function or class from its "package.module:name" path. Local.
 
     Raises:
         ConfigError: The module or attribute is missing, or belongs to the standard library.
@@ -398,7 +404,11 @@ class KindUnion:
     def _load_custom_class(
         self, value: Mapping[str, Any], kind: str, base: type[Table], function: type[Table] | None
     ) -> type[Table]:
-        """Import a user-defined configuration class, or return `function` if `kind` names none."""
+        """Import the user-defined config class that a section's `kind` names as "module:Class".
+
+        If `kind` names something else, such as a plain function, the result is `function`: the
+        built-in config class that calls a user's function, if the union has one.
+        """
         setting = f'{self.table}.kind = "{kind}"'
         try:
             target = _import_object(setting, kind)
@@ -414,7 +424,10 @@ class KindUnion:
 
 
 def _schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
-    """Return a class's pydantic schema with the `ref` under which the JSON schema defines it."""
+    """Return a config class's pydantic core schema, with a `ref` entry added.
+
+    The generated JSON schema defines the class under that reference.
+    """
     table.model_rebuild()
     schema: Any = dict(table.__pydantic_core_schema__)
     ref = {"ref": f"{table.__module__}.{table.__qualname__}:{id(table)}"}
@@ -424,7 +437,10 @@ def _schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
 
 
 def _diagnose_custom_class(target: Any, base: type[Table]) -> str:
-    """Return why an object is not a valid user-defined subclass of `base`, or "" if it is valid."""
+    """Explain why an imported object cannot serve as a user-defined config class.
+
+    It must be a concrete subclass of `base` without its own `kind` field. Returns "" if it is.
+    """
     if not inspect.isclass(target) or not issubclass(target, base):
         actual = "another class" if inspect.isclass(target) else f"a {type(target).__name__}"
         package = base.__module__.removesuffix(".config")
@@ -440,24 +456,33 @@ def _diagnose_custom_class(target: Any, base: type[Table]) -> str:
 
 
 def _is_custom(table: type[Table]) -> bool:
-    """Return True for a custom configuration class or its base, whose default `kind` is ""."""
+    """Return True if a config class is user-defined, or is the base that users derive from.
+
+    Unlike built-in classes, these have "" as the default of their `kind` field.
+    """
     return bool(table.model_fields["kind"].default == "")
 
 
 def _wraps_function(table: type[Table]) -> bool:
-    """Return True if the `kind` of this configuration class names a user-defined function."""
+    """Return True if a config class stands for a user's function, named as "module:function".
+
+    Such a class has no default for its `kind` field, which holds the import path.
+    """
     return table.model_fields["kind"].is_required()
 
 
 def find_custom_class(kind: object) -> type[Table] | None:
-    """Return the configuration class that a `kind` names, if its module is imported. Local."""
+    """Look up a user-defined config class by its "module:Class" path, without importing. Local.
+
+    Returns None if the module is not imported yet or has no such config class.
+    """
     module, _, name = str(kind).partition(":")
     target = getattr(sys.modules.get(module), name, None) if name else None
     return target if inspect.isclass(target) and issubclass(target, Table) else None
 
 
 def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str]:
-    """Find the functions named in a configuration that come from outside the run's folders. Local.
+    """Find the functions that a configuration would import from outside the user's folders. Local.
 
     Nothing is imported.
 
@@ -489,7 +514,10 @@ def _find_values(tree: Any, path: Sequence[str]) -> Iterator[Any]:
 
 
 def _kind_key(table: str) -> str:
-    """Return "SECTION.kind" for a section's name, and a dotted key unchanged."""
+    """Return the dotted configuration key that selects a section's implementation.
+
+    The section name "model" gives "model.kind"; a key that already has a dot is returned unchanged.
+    """
     return table if "." in table else f"{table}.kind"
 
 
@@ -530,7 +558,10 @@ def _is_stdlib_object(owner: Any) -> bool:
 
 
 def _stdlib_error(setting: str) -> ConfigError:
-    """Build the error for a `kind` that names something in Python's standard library."""
+    """Build the error for a configuration that names code from Python's standard library.
+
+    Such code, `os:system` for example, is not allowed as a user-defined function or class.
+    """
     return ConfigError(
         f"{setting}: functions of Python's standard library are not allowed. Name your own, in "
         "a file not named like a standard module, or one from a package such as torchvision"

@@ -76,13 +76,13 @@ class WorkerLost(DataError):
 
 
 class BackendError(HpctrainError):
-    """A library, launcher or device that the run needs is unavailable or incompatible."""
+    """Raised when a required library, MPI launcher or device is unavailable or incompatible."""
 
     exit_code = EXIT_BACKEND
 
 
 class WriteError(HpctrainError):
-    """The run folder cannot be written (full disk, no permission)."""
+    """Raised when the training output folder cannot be written (full disk, no permission)."""
 
     exit_code = EXIT_CANNOT_WRITE
 
@@ -126,9 +126,9 @@ def check_format(version: object, supported: int, path: Path) -> None:
 
 
 def _read_writer_version(path: Path) -> str | None:
-    """Return the hpctrain version that last ran in the run folder around `path`, if known.
+    """Return the version of hpctrain that wrote the file `path`, or None if it is unknown. Local.
 
-    Local.
+    The version is read from the env.json of the training output folder that contains the file.
     """
     for folder in path.parents[:3]:
         try:

@@ -69,7 +69,10 @@ def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
 
 @dataclass(frozen=True)
 class StridedRange:
-    """A set of indices of a flat vector: `block` out of every `stride`, within [start, stop)."""
+    """A regular pattern of indices into a flat vector, like a strided slice of blocks.
+
+    It contains the first `block` indices out of every `stride`, within [start, stop).
+    """
 
     start: int
     stop: int
@@ -92,13 +95,14 @@ class StridedRange:
 
 @dataclass(frozen=True)
 class PieceLayout:
-    """Maps this rank's tensor to ranges of a flat vector that a group of ranks holds together.
+    """Describes which index ranges of a large flat vector this rank's checkpointed tensor holds.
 
-    The group is a compression group, and the vector is typically its error-feedback residual.
-    Pieces may overlap: the vector is the sum of all pieces over the group's ranks. If the number of
-    groups changes, the resize rule decides what a new group gets: with "sum" the sum of old groups,
-    with "keep" (all groups hold the same values) one old group's vector, and with "mean" the mean
-    over all. The field names are keys in checkpoint files.
+    The vector is spread over a group of ranks that compress their gradient together, and is
+    typically their error-feedback residual (the part of the gradient not sent yet). Pieces may
+    overlap: the vector is the sum of all pieces over the group's ranks. If the number of groups
+    changes, the resize rule decides what a new group gets: with "sum" the sum of old groups, with
+    "keep" (all groups hold the same values) one old group's vector, and with "mean" the mean over
+    all. The field names are keys in checkpoint files.
     """
 
     party: int
@@ -113,7 +117,11 @@ class PieceLayout:
 
 @dataclass(frozen=True)
 class Placed:
-    """A checkpointed tensor with its distribution over ranks and its rule for resharding."""
+    """A tensor to be checkpointed, annotated with how it is distributed over the ranks.
+
+    `placement` says whether it is replicated, sharded or different per rank, and `resize` how it is
+    restored if training resumes at another world size.
+    """
 
     tensor: torch.Tensor
     placement: Placement = "replicated"
@@ -137,15 +145,16 @@ class Placed:
 
     @property
     def shape(self) -> torch.Size:
-        """The tensor's shape, which is available without reading a lazily loaded tensor."""
+        """The tensor's shape. For a lazily loaded tensor, this does not read the data from disk."""
         return self.tensor.shape
 
 
 @dataclass
 class State:
-    """One component's named tensors and counters in a checkpoint.
+    """The checkpoint contents of one training component, such as the model or the optimizer.
 
-    Counters are equal on all ranks.
+    Like a `state_dict`, it holds named tensors and named scalars (`counters`). The scalars are
+    equal on all ranks.
     """
 
     tensors: dict[str, Placed] = field(default_factory=dict)
@@ -153,7 +162,10 @@ class State:
 
     @classmethod
     def nested(cls, parts: Mapping[str, State]) -> State:
-        """Merge several states into one, prefixing each name with its key: "PART.NAME". Local."""
+        """Merge the checkpoint states of several sub-components into one. Local.
+
+        Each tensor and counter name is prefixed with its key in `parts`, as "PART.NAME".
+        """
         merged = cls()
         for name, part in parts.items():
             merged.tensors |= {f"{name}.{n}": placed for n, placed in part.tensors.items()}
@@ -161,7 +173,11 @@ class State:
         return merged
 
     def times(self, factor: float) -> State:
-        """Return a copy with the unsent residuals (`pieces` tensors) scaled by `factor`. Local."""
+        """Return a copy of this state with its error-feedback residuals scaled by `factor`. Local.
+
+        The residuals of gradient compression are the tensors with placement "pieces". All other
+        tensors are cloned unchanged.
+        """
         tensors = {
             name: replace(
                 placed, tensor=placed.tensor * factor if placed.pieces else placed.tensor.clone()
@@ -171,7 +187,9 @@ class State:
         return State(tensors, dict(self.counters))
 
     def below(self, part: str) -> State:
-        """Extract the sub-state with the name prefix `part`, the inverse of `nested`. Local.
+        """Return the tensors and counters named "`part`.NAME", with that prefix removed. Local.
+
+        This extracts one sub-component's checkpoint state, and is the inverse of `nested`.
 
         The result is empty if no name has that prefix.
         """

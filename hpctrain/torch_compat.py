@@ -30,7 +30,7 @@ saved_divisor = attrgetter("_saved_other")
 
 
 def backward_pass_id() -> int | None:
-    """Return the id of the backward pass that is calling, or None outside of one."""
+    """Return autograd's id of the backward pass that is running, or None outside of backward."""
     task = torch._C._current_graph_task_id()
     return None if task == -1 else task
 
@@ -46,7 +46,10 @@ def queue_backward_callback(callback: Callable[[], None]) -> None:
 
 
 def backward_roots(frame: FrameType) -> tuple[Tensor, ...] | None:
-    """Return the tensors that `backward()` was called on, if `frame` is the engine's entry."""
+    """Return the tensors that `backward()` was called on (usually the loss), from a stack frame.
+
+    Returns None unless `frame` belongs to the function by which torch enters the autograd engine.
+    """
     is_entry = frame.f_code.co_name == "_engine_run_backward"
     return tuple(frame.f_locals.get("t_outputs", ())) if is_entry else None
 
@@ -57,7 +60,7 @@ def is_sum_reduction(node: Any) -> bool:
 
 
 def node_output_shape(node: Any) -> tuple[int, ...]:
-    """Return the shape of an autograd node's forward output, or () where torch hides it."""
+    """Return the shape of an autograd node's forward output, or () if torch does not expose it."""
     metadata = getattr(node, "_input_metadata", None)
     return tuple(metadata[0].shape) if metadata else ()
 
@@ -96,7 +99,7 @@ def check_batchnorm_input(layer: BatchNormBase, inputs: Tensor) -> None:
 
 
 def share_buffers(source: nn.Module, target: nn.Module) -> None:
-    """Make `target` use the buffers of `source`, including those that are registered later."""
+    """Make the module `target` share the buffers of `source`, including those registered later."""
     target._buffers = source._buffers
     target._non_persistent_buffers_set = source._non_persistent_buffers_set
 
@@ -147,12 +150,18 @@ GRAD_SCALER_FILE = "grad_scaler.py"
 
 
 def has_step_hooks(optimizer: object) -> bool:
-    """Return True if `torch.optim.Optimizer.__init__` has run, so that hooks can be registered."""
+    """Return True if step hooks can be registered on the optimizer.
+
+    That is the case once `torch.optim.Optimizer.__init__` has run on it.
+    """
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
 def can_skip_step_on_device(optimizer: object) -> bool:
-    """Return True for a fused optimizer, which skips its step where `found_inf` is set."""
+    """Return True if the optimizer can skip a step with inf gradients without a host sync.
+
+    Fused optimizers can: they check the `found_inf` tensor that GradScaler sets on the device.
+    """
     return getattr(optimizer, "_step_supports_amp_scaling", False)
 
 
@@ -162,7 +171,10 @@ def has_lr_scheduler(optimizer: Any) -> bool:
 
 
 def mark_stepped(optimizer: Any) -> None:
-    """Keep schedulers from warning that they step before their optimizer."""
+    """Mark the optimizer as having stepped, to silence a warning of learning-rate schedulers.
+
+    They otherwise warn that `lr_scheduler.step()` was called before `optimizer.step()`.
+    """
     optimizer._opt_called = True
 
 
@@ -211,7 +223,10 @@ def is_ignored_by_ddp(parameter: Tensor) -> bool:
 
 
 def rebuilt_ddp_buckets(ddp: Any) -> list[Any] | None:
-    """Return DDP's gradient buckets, or None before it has rebuilt them after its first step."""
+    """Return DDP's gradient buckets in their final layout, or None if that is not known yet.
+
+    DDP rebuilds its buckets once, after its first step.
+    """
     return ddp.reducer._get_zeros_like_grad_buckets() if ddp._has_rebuilt_buckets else None
 
 
@@ -221,6 +236,9 @@ def rebuild_ddp_buckets(ddp: Any) -> None:
 
 
 def process_group_timeouts(group: Any) -> set[timedelta]:
-    """Return the timeouts of a process group's backends; one of another package may have none."""
+    """Return the timeouts of a torch.distributed process group's backends.
+
+    Third-party backends that expose no timeout are skipped.
+    """
     backends = [group._get_backend(device) for device in group._device_types]
     return {backend.options._timeout for backend in backends if hasattr(backend, "options")}

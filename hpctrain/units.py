@@ -22,7 +22,10 @@ _WALLTIME_FORMATS = (
 
 
 def choose_size_unit(n_bytes: float) -> tuple[str, int]:
-    """Return the largest decimal unit that does not exceed `n_bytes`, and its size. Local, pure."""
+    """Choose the unit (B, kB, MB, GB or TB) in which to display a byte count. Local, pure.
+
+    Returns the largest decimal unit that does not exceed `n_bytes`, and its size in bytes.
+    """
     return _choose_unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
 
 
@@ -76,7 +79,7 @@ def parse_duration_arg(argument: str, value: None) -> None: ...
 @overload
 def parse_duration_arg(argument: str, value: str | float) -> float: ...
 def parse_duration_arg(argument: str, value: str | float | None) -> float | None:
-    """Convert a function's argument, such as 600 or "10m", to seconds; None stays None. Local.
+    """Parse a duration argument, such as 600 or "10m", to seconds; None stays None. Local.
 
     Args:
         argument: The call for the message, with "..." for the value: "track(every=...)".

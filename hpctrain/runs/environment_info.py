@@ -27,7 +27,9 @@ _ARGV = tuple(sys.argv)
 
 
 def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the content of env.json, with null for whatever cannot be determined. Local, rank 0.
+    """Collect the software versions, hosts, git state and command line for env.json. Local, rank 0.
+
+    Whatever cannot be determined is null.
 
     Only a few harmless environment variables are included, since others may hold passwords. So may
     the command line, which is why only the file's owner can read it.
@@ -58,7 +60,7 @@ def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]
 
 
 def read_data_entry(path: Path) -> Any:
-    """Return the description of the data files in an env.json, or None if there is none. Local."""
+    """Return the description of the training data files recorded in an env.json, or None. Local."""
     try:
         return json.loads(read_bounded(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):

@@ -61,7 +61,7 @@ def _read_format_version(path: Path, name: str) -> object:
 
 
 def check_file_format(path: Path, name: str) -> None:
-    """Raise an error if a newer hpctrain wrote this file of a run folder. Local.
+    """Raise an error if an output file has a format version too new for this hpctrain. Local.
 
     Args:
         path: The file, which may be missing.
@@ -74,7 +74,7 @@ def check_file_format(path: Path, name: str) -> None:
 
 
 def check_run_formats(folder: Path) -> None:
-    """Raise an error if a newer hpctrain has written to the run folder. Local.
+    """Raise an error if a training output folder has files from a newer hpctrain. Local.
 
     Call it before changing anything in the folder.
 

@@ -18,7 +18,9 @@ _MAX_DEPTH = 3
 
 
 def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list[Path]:
-    """Return the folders below `root` that contain one of the `markers` files, sorted. Local.
+    """Search below `root` for the output folders of training runs, and return them sorted. Local.
+
+    A folder counts as one if it contains one of the `markers` files.
 
     The search does not descend into a folder that matches.
     """
@@ -37,7 +39,9 @@ def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list
 
 
 def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
-    """Expand paths and glob patterns to the run folders that have a readable metrics file. Local.
+    """Expand paths and glob patterns to the output folders of training runs. Local.
+
+    Only folders with a readable metrics file count as runs.
 
     Args:
         patterns: Run folders, folders of runs, and patterns such as "runs/*".
@@ -79,7 +83,10 @@ def _is_readable(file: Path) -> bool:
 
 
 def suggest_runs(path: Path) -> str:
-    """Return a hint for error messages: the newest runs in `path`, its parent or ./runs. Local."""
+    """List existing training runs near a mistyped path, as a hint for an error message. Local.
+
+    It names the newest run folders in `path`, its parent or ./runs.
+    """
     folders = dict.fromkeys([path, path.parent, Path("runs")])
     files = [p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")]
     newest = sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)
@@ -88,7 +95,9 @@ def suggest_runs(path: Path) -> str:
 
 
 def unique_run_names(runs: Sequence[Path]) -> list[str]:
-    """Return each run's folder name, with as many parent folders as make it unique. Local.
+    """Return a short, unique display name for each training run's folder. Local.
+
+    It is the folder's name, preceded by as many parent folders as make it unique.
 
     Args:
         runs: Distinct run folders.

@@ -22,7 +22,7 @@ _CONFIG_FILE = "config.json"
 
 
 def has_pretrained_files(run_folder: Path) -> bool:
-    """Return whether the run trains a Hugging Face model. Local."""
+    """Return True if a training output folder holds the config of a Hugging Face model. Local."""
     return (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
 
 

@@ -10,7 +10,7 @@ from hpctrain.runs.size_limited_read import read_bounded
 
 
 def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
-    """Remove the settings that release 0.1.0 wrote as defaults but that are none today. Local.
+    """Remove outdated default values from a config.toml written by hpctrain 0.1.0. Local.
 
     That release wrote every default into a run's config.toml, `dense_backend = "horovod"` among
     them. Its files hold no comment, and the env.json beside them names it.
@@ -30,7 +30,7 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
 
 
 def _is_from_release(path: Path, release: str) -> bool:
-    """Return True if the env.json next to `path` names the given hpctrain release."""
+    """Return True if the given hpctrain release wrote a file, going by the env.json beside it."""
     try:
         environment = json.loads(read_bounded(path.with_name("env.json")))
         return bool(environment["versions"]["hpctrain"] == release)

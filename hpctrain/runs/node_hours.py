@@ -38,7 +38,7 @@ _FINAL_WRITE_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True)
 class AttemptUsage:
-    """The nodes and wall time used by one attempt of a run.
+    """The node count and wall time of one launch of a training run, for node-hour accounting.
 
     The fields are node_hours.json's keys.
     """
@@ -55,7 +55,10 @@ class AttemptUsage:
 
 
 def sum_node_seconds(attempts: Iterable[AttemptUsage]) -> float:
-    """Return the node-seconds of all attempts, counting overlaps within a job once. Local, pure."""
+    """Return the total node-seconds (nodes times wall time) of a training run's launches.
+
+    Launches that overlap within one batch job are counted once. Local, pure.
+    """
     total_s, ended_s = 0.0, dict[str, float]()
     for usage in sorted(attempts, key=lambda usage: usage.began_s):
         counted_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
@@ -65,7 +68,9 @@ def sum_node_seconds(attempts: Iterable[AttemptUsage]) -> float:
 
 
 def read_node_seconds(run: Path) -> float:
-    """Return the node-seconds that the jobs of a run have used, or 0 if none has started. Local.
+    """Return the node-seconds (nodes times wall time) that a training run has used so far. Local.
+
+    The result covers all of its jobs, and is 0 if none has started.
 
     Attempts made with releases that did no accounting are not included.
 
@@ -120,7 +125,7 @@ class NodeHourMeter:
         self._thread.join(_FINAL_WRITE_TIMEOUT_S)
 
     def total_node_seconds(self) -> float:
-        """Return the node-seconds that all jobs of the run have used until now. Local."""
+        """Return the nodes times seconds used so far by all jobs of this training run. Local."""
         attempts = _read_attempts(self._run) | {self._file: self._current_usage()}
         return sum_node_seconds(attempts.values())
 
@@ -142,7 +147,10 @@ class NodeHourMeter:
 
 
 def _read_attempts(run: Path) -> dict[Path, AttemptUsage]:
-    """Read the node_hours.json of every attempt, by path. Damaged files are skipped."""
+    """Read the node count and wall time of every launch of a training run, by file path.
+
+    Each launch has its own node_hours.json. Damaged files are skipped.
+    """
     attempts = {}
     for file in (run / LEASES_DIR).glob(f"[0-9]*/{_USAGE_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):

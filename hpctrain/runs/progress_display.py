@@ -23,7 +23,7 @@ from hpctrain.units import format_hms, format_size
 
 @dataclass(frozen=True)
 class RunSummary:
-    """The results, timings and traffic totals that are printed at the end of a run."""
+    """The final metrics, timings and bytes sent that are printed when training ends."""
 
     results: dict[str, float]
     """The last evaluation's metrics: loss, accuracy or rmse, and user-defined ones."""
@@ -101,7 +101,11 @@ class ProgressDisplay:
                 self._console.print(line, soft_wrap=True)
 
     def show_metrics(self, line: Line) -> None:
-        """Display a line of metrics.jsonl: a step's at the next `update`, others at once. Local."""
+        """Show a metrics record on the console. Local.
+
+        A training step's metrics appear with the next progress update. Evaluations, checkpoints and
+        messages are printed at once.
+        """
         if line["kind"] == "step":
             self._line = line
         else:
@@ -211,7 +215,11 @@ def format_event(line: Line) -> str:
 
 
 def _evaluation_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
-    """Return summary rows for each metric: the averaged model's value and the replicas' range."""
+    """Return the rows of the end-of-training summary table that show the validation metrics.
+
+    If the model replicas were also evaluated separately, as in local SGD, their range follows the
+    value of the averaged model.
+    """
     rows = []
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
         rows.append((f"held-out {name}", format_metric(name, results[name])))

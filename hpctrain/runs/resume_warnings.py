@@ -33,7 +33,10 @@ CATEGORIES = (
 
 
 class ResumeWarnings:
-    """Prints each warning once per run and keeps it for `hpctrain status`. Every method is local.
+    """Warns the user about state of a training script that would be lost on resume.
+
+    Each warning is printed once per training run and saved for `hpctrain status`. Every method is
+    local.
 
     Args:
         ignored: The categories that the user has switched off, or True for all of them.
@@ -57,7 +60,10 @@ class ResumeWarnings:
         self._reported: list[tuple[str, str]] = []
 
     def load_previous(self, folder: Path) -> None:
-        """Load the warnings of earlier attempts from the run folder, whose lease this job holds."""
+        """Load the warnings printed before this restart, so that they are not repeated.
+
+        They are read from the training output folder, which this job must have locked.
+        """
         if self._rank == 0:
             earlier = read_warnings(folder)
             self._folder = folder
@@ -66,7 +72,10 @@ class ResumeWarnings:
                 self._write_file()
 
     def warn(self, category: str, text: str) -> None:
-        """Print a warning, unless it is ignored or a repeat. Call `load_previous` first.
+        """Warn that something will differ after resuming from a checkpoint.
+
+        Nothing is printed if the category is ignored or the warning is a repeat. Call
+        `load_previous` first.
 
         Args:
             category: One of `CATEGORIES`.
@@ -91,7 +100,10 @@ class ResumeWarnings:
 
 
 def read_warnings(folder: Path) -> list[tuple[str, str]]:
-    """Return a run's warnings as (category, text); none if the file cannot be read. Local."""
+    """Return the saved warnings about state that a training script would lose on resume. Local.
+
+    Each is a (category, text) pair. The list is empty if warnings.json cannot be read.
+    """
     try:
         entries = json.loads(read_bounded(folder / WARNINGS_FILE))["warnings"]
         return [(str(entry["category"]), str(entry["text"])) for entry in entries]

@@ -41,7 +41,7 @@ FinalState = Literal["stopped", "complete", "failed"]
 
 @dataclass
 class RunFolder:
-    """The paths inside a run folder, with methods that write its configuration and status files.
+    """The output folder of a training run: gives its paths, and writes its config and status files.
 
     `attempt` counts the launches of this run from 1, and names temporary checkpoint folders.
     """
@@ -197,7 +197,11 @@ class RunFolder:
 
 
 def _is_root_cause(exit_code: int, status: RunStatus) -> bool:
-    """Return True if a rank's own failure explains the lost process that status.json reports."""
+    """Return True if this rank's error should replace the failure recorded in status.json.
+
+    It should if the file only says that a process was lost and this rank has a more specific exit
+    code, which explains that loss.
+    """
     return status.exit_code == EXIT_PROCESS_LOST != exit_code
 
 
@@ -215,10 +219,7 @@ def log_path(path: Path, rank: int) -> Path:
 
 
 def make_write_error(path: Path, error: OSError) -> WriteError:
-    """Build the `WriteError`, with advice, for a path in the run folder that is unwritable.
-
-    Local.
-    """
+    """Turn an OSError from writing to the output folder into a `WriteError` with advice. Local."""
     where = error.filename or path
     return WriteError(
         f"cannot write {where}: {describe_error(error)}. Free space, correct the permissions, or "

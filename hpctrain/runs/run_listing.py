@@ -31,7 +31,9 @@ _Row = tuple[float, tuple[str, ...]]
 
 
 def format_run_table(root: Path) -> str:
-    """Format a table of the runs below a folder and of queued new runs, newest first. Local.
+    """Format the table of training runs that `hpctrain status` prints for a folder. Local.
+
+    It lists the runs below the folder and new runs whose job is still queued, newest first.
 
     The state "silent" marks a run on another host whose status is stale. Returns "" if the folder
     is itself a run or contains none.
@@ -57,7 +59,10 @@ def _align_row(cells: Sequence[str], widths: Sequence[int]) -> str:
 
 
 def _build_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:
-    """Return the time of a run's last update and its table cells, or None if it is not a run."""
+    """Build one training run's row of the `hpctrain status` table, with its last update time.
+
+    Returns None if the folder does not hold a run.
+    """
     try:
         status = read_status(run)
     except HpctrainError:  # a newer hpctrain wrote it
@@ -76,7 +81,11 @@ def _build_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:
 
 
 def _infer_run_state(status: RunStatus, job: QueuedJob | None) -> str:
-    """Return the state to display, which is "killed" or "silent" if "running" is out of date."""
+    """Work out which state to show for a training run, whose status.json may be out of date.
+
+    If the file says "running", the result is "killed" when the process is gone, and "silent" when
+    it cannot be checked and has not updated the file for long.
+    """
     alive = is_running(status)
     if status.state != "running" or alive:
         return status.state
@@ -102,7 +111,10 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
 
 
 def _queued_run_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]) -> list[_Row]:
-    """Return rows for queued jobs that will start a new run here (they have a NAME.job folder)."""
+    """Return rows of the `hpctrain status` table for queued batch jobs that have not started.
+
+    Only jobs that will start a new training run in `root` count; they have a NAME.job folder there.
+    """
     started = {run.name for run in runs}
     waiting = {j.name: j.id for j in queue if j.state == "waiting" and j.name not in started}
     return [

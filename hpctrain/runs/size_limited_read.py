@@ -28,7 +28,7 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         pipe: Accept a pipe too. A pipe without a writer reads as empty.
 
     Raises:
-        RefusedFile: The path names a device, a socket or a pipe that is not accepted.
+        RejectedFileError: The path names a device, a socket or a pipe that is not accepted.
         OSError: The file is missing or cannot be read.
     """
     mode = os.stat(path).st_mode
@@ -45,7 +45,7 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
     """Yield the remaining lines of an open file. Local.
 
     Raises:
-        RefusedFile: A line is too long.
+        RejectedFileError: A line is too long.
     """
     while line := file.readline(MAX_JSON_BYTES + 1):
         check_line_length(file, len(line))
@@ -65,7 +65,7 @@ def read_bounded(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = Fa
     """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_regular_file`.
 
     Raises:
-        RefusedFile: The file is larger, is not a regular file, or is an empty pipe.
+        RejectedFileError: The file is larger, is not a regular file, or is an empty pipe.
         OSError: The file is missing or cannot be read.
     """
     content = bytearray()

@@ -92,7 +92,10 @@ def _explain_exit_code(path: Path, exit_code: int) -> str:
 
 
 def _last_log_message(path: Path, rank: int) -> str:
-    """Return the last line of a rank's log, without time and level. It explains an early exit."""
+    """Return the last message in a rank's log file, to show why training exited early.
+
+    The timestamp and the log level are removed.
+    """
     try:
         message = _LOG_PREFIX.sub("", tail_log(path, rank, lines=1))
         return f"rank {rank}: {message}" if rank else message
@@ -169,7 +172,11 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
 
 
 def _find_starting_owner(path: Path) -> LockOwner | None:
-    """Return the run's lock owner if it has not written status.json yet, as while data loads."""
+    """Return the process that has locked a training output folder but is still starting up.
+
+    Such a process has not written status.json yet, for example because it is loading data. Returns
+    None if there is none.
+    """
     owner, status = find_lock_owner(path), read_status(path)
     if owner and status and (status.host, status.pid) == (owner.host, owner.pid):
         return None
@@ -218,12 +225,17 @@ def _format_state(path: Path, status: RunStatus) -> str:
 
 
 def is_custom_loop_run(path: Path) -> bool:
-    """Return True if the run belongs to a custom training loop, which writes no config.toml."""
+    """Return True if an output folder was written by a user's own training loop.
+
+    Unlike the built-in trainer, such a loop writes no config.toml.
+    """
     return (path / "env.json").exists() and not (path / "config.toml").exists()
 
 
 def _progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
-    """Return the row with the run's step, epoch and samples, from the newer of two sources.
+    """Format the line of `hpctrain status` that shows the current step, epoch and sample count.
+
+    They come from status.json or metrics.jsonl, whichever is newer.
 
     The last line of metrics.jsonl can be ahead of status.json, which is written only every few
     seconds and not when a run is killed.
@@ -241,7 +253,10 @@ def _progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
 
 
 def _metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[str, str]]:
-    """Return rows for the latest training and validation metrics, traffic and changed settings."""
+    """Format the lines of `hpctrain status` with the latest training and validation metrics.
+
+    Lines for the bytes sent per step and for settings changed on resume follow.
+    """
     rows = []
     for line, name in ((step, "training"), (read_last_line(metrics_path, "eval"), "evaluation")):
         if line:
@@ -279,7 +294,9 @@ def _format_metrics(line: Line) -> list[str]:
 def read_last_line(
     path: Path, kind: str, up_to: float = math.inf, *, word: str = ""
 ) -> Line | None:
-    """Return the last line of the given kind in metrics.jsonl, or None if there is none. Local.
+    """Return the newest record of a kind, such as "step" or "eval", in metrics.jsonl. Local.
+
+    Returns None if there is none.
 
     The last 64 MiB are searched, because evaluations can be far apart.
 

@@ -37,7 +37,7 @@ _WIDTH, _HEIGHT = 120, 25
 
 @dataclass(frozen=True)
 class Terminal:
-    """The terminal that shows this process's output."""
+    """The device path, width and height of the terminal that shows this process's output."""
 
     path: str
     width: int
@@ -58,9 +58,9 @@ class _EscapingConsole(Console):
 def choose_display(
     mode: Literal["auto"] | DisplayMode, terminal: Terminal | None, environment: Mapping[str, str]
 ) -> DisplayMode:
-    """Resolve `record.progress = "auto"` to a live bar if interactive, else to plain lines.
+    """Decide whether training progress is shown as a live bar, as plain lines or not at all.
 
-    Local.
+    The mode "auto" gives a bar on an interactive terminal and plain lines otherwise. Local.
     """
     if mode != "auto":
         return mode
@@ -157,7 +157,10 @@ def _read_process_name(process: Path) -> str:
 
 
 def _launcher_tags_output(launcher: Path) -> bool:
-    """Return True if the launcher has an option such as --tag-output, or if that is unknown."""
+    """Return True if mpirun was started with an option such as --tag-output that alters output.
+
+    Such options break a live progress bar. Also True if its command line cannot be read.
+    """
     try:
         arguments = (launcher / "cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:

@@ -11,10 +11,16 @@ _FORMULA_START = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
 
 
 def escape_line(text: object) -> str:
-    """Return text with line breaks, tabs and control characters as symbols, such as ^J. Local."""
+    """Escape line breaks, tabs and control characters, so that text prints on one line. Local.
+
+    They are shown as symbols, such as ^J for a line break.
+    """
     return escape_controls(str(text)).replace("\n", "^J").replace("\t", "^I")
 
 
 def escape_csv_cell(text: str) -> str:
-    """Return a CSV cell that a spreadsheet does not evaluate: `'=1+1` for `=1+1`. Local."""
+    """Escape a CSV cell so that a spreadsheet does not run it as a formula. Local.
+
+    For example, `=1+1` becomes `'=1+1`.
+    """
     return _FORMULA_START.sub(r"\1'", escape_line(text))

@@ -86,7 +86,7 @@ def _create_exclusive(path: Path, mode: int = 0o666) -> int:
 def reopen_if_replaced(
     path: Path, descriptor: int, before: Callable[[], None] = lambda: None
 ) -> int:
-    """Return a descriptor that appends to `path`, reopening it if it was replaced. Local.
+    """Return a file descriptor for appending to `path`, reopened if the file was replaced. Local.
 
     If the user removed the file while the run writes it, it is recreated with its full content.
 

@@ -26,7 +26,11 @@ _MAX_ERRNO = 1 << 8
 
 
 class BackgroundTasks:
-    """Runs one rank's background tasks in turn, and encodes their progress for an all-reduce."""
+    """Runs a rank's checkpoint I/O tasks in a background thread, one at a time.
+
+    Completion and failure are encoded as two floats, so that a max all-reduce tells every rank
+    whether all have finished or one has failed.
+    """
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
@@ -39,7 +43,11 @@ class BackgroundTasks:
         self._failure_code = 0
 
     def start_task(self, name: str, work: Callable[[], None] | None) -> None:
-        """Start the next task in a thread. `work` is None if this rank has no part in it. Local."""
+        """Start the next checkpoint I/O task in a background thread. Local.
+
+        All ranks call this, to keep their task numbers equal. A rank with nothing to do passes None
+        as `work`.
+        """
         self.task_id += 1
         self._thread = None
         if work is None:
@@ -56,7 +64,7 @@ class BackgroundTasks:
             self._run_task(name, work)
 
     def join(self) -> None:
-        """Block until this rank's part of the current task has finished. Local.
+        """Block until this rank's background checkpoint task has finished. Local.
 
         Raises:
             WriteError: The task has not finished within the I/O timeout.
@@ -65,21 +73,26 @@ class BackgroundTasks:
             wait_for_io(make_thread_waiter(self._thread), self._thread.name)
 
     def progress_values(self) -> tuple[float, float]:
-        """Return this rank's encoded (progress, failure) values for a max all-reduce. Local.
+        """Encode this rank's last finished and last failed task as two floats. Local.
 
-        Progress is negated, so that the maximum is that of the slowest rank.
+        The caller all-reduces them with max, so that all ranks learn the state of the background
+        work. The first value is negated, so that its maximum is that of the slowest rank.
         """
         done = self._last_finished  # read first: a task records its failure before its end
         return float(-done), float(self._failure_code)
 
     def all_ranks_finished(self, progress: float) -> bool:
-        """Return True if the all-reduced progress shows the task finished on every rank. Local."""
+        """Return True if every rank has finished the current background task. Local.
+
+        `progress` is the max all-reduce of the ranks' negated numbers of their last finished task.
+        """
         return -int(progress) >= self.task_id
 
     def describe_failure(self, failed: float) -> str:
-        """Decode the all-reduced failure value to "rank N: reason", or "" if no rank failed. Local.
+        """Return "rank N: reason" if the current background task failed on a rank, else "". Local.
 
-        Only a failure of the current task counts.
+        `failed` is the max all-reduce of the ranks' failure codes, which encode task, errno and
+        rank.
         """
         rest, rank = divmod(int(failed), _MAX_RANKS)
         task_id, number = divmod(rest, _MAX_ERRNO)
@@ -90,7 +103,11 @@ class BackgroundTasks:
         return f"rank {rank}: {os.strerror(number) if number else 'see its log'}"
 
     def failure_errno(self, failed: float) -> int:
-        """Decode the all-reduced failure value to the current task's errno, or 0 if none. Local."""
+        """Return the errno with which the current background task failed on a rank, or 0. Local.
+
+        `failed` is the max all-reduce of the ranks' failure codes, which encode task, errno and
+        rank.
+        """
         task_id, number = divmod(int(failed) // _MAX_RANKS, _MAX_ERRNO)
         return number if task_id == self.task_id else 0
 

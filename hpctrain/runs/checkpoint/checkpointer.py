@@ -132,19 +132,24 @@ class Checkpointer:
         self._bytes = 0
 
     def preallocate(self, parts: dict[str, State]) -> None:
-        """Allocate the snapshot's host memory now, so the first checkpoint stalls less. Local."""
+        """Allocate the host buffers for checkpoints now, so the first save stalls less. Local."""
         self._snapshot_memory.take_snapshot(0, parts)
 
     def progress_values(self) -> list[float]:
-        """Return this rank's checkpoint progress as floats for a max all-reduce. Local.
+        """Encode the status of this rank's background checkpoint write as three floats. Local.
 
-        The last value is rank 0's request for a checkpoint when the time interval has passed.
+        The training loop all-reduces them with max, which tells every rank whether all writes have
+        finished or one has failed. The last value is rank 0's request for a new checkpoint when the
+        time interval has passed.
         """
         due = self.rank == 0 and time.monotonic() - self._last_save_s >= self._every_s
         return [*self._tasks.progress_values(), float(self._n_started + 1) if due else 0.0]
 
     def advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
-        """Advance the checkpoint state machine with the all-reduced `progress_values`. Local.
+        """Move a background checkpoint to its next phase once all ranks are ready for it. Local.
+
+        Written files are committed, or discarded if a rank failed. `reduced` is the max all-reduce
+        of every rank's write status.
 
         All ranks get the same result in the same step.
 
@@ -177,7 +182,9 @@ class Checkpointer:
     def save(
         self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
     ) -> float:
-        """Copy the components' states to host memory and start writing them to disk. Local.
+        """Start an asynchronous checkpoint: copy the state to host memory, write in a thread.
+
+        Local.
 
         All ranks must call it in the same step. The arguments are those of
         `SnapshotMemory.take_snapshot`. Returns the seconds for which training was blocked.
@@ -214,7 +221,7 @@ class Checkpointer:
         return outcome
 
     def should_save_final(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
-        """Return True if a run that ends after `step` needs a final checkpoint. Local.
+        """Return True if a final checkpoint must be written when training ends at `step`. Local.
 
         It does if it `stopped` early, if `at_end` is set, if the previous checkpoint failed, or if
         one is still postponed. Call it again afterwards: a checkpoint that hit a full disk is
@@ -293,7 +300,11 @@ class Checkpointer:
         write_snapshot(snapshot, self._temp_folder)
 
     def _commit_checkpoint(self) -> None:
-        """Check all ranks' files, write the manifest, publish the checkpoint and prune. Rank 0."""
+        """Finalize a checkpoint on rank 0, after all ranks have written their files.
+
+        This checks the file sizes, writes the manifest, renames the temporary folder to its final
+        name and deletes old checkpoints.
+        """
         files: dict[str, Any] = {}
         for rank in range(self.size):
             path = self._temp_folder / f"{manifest.rank_stem(rank)}.json"

@@ -58,7 +58,7 @@ _CHUNK_BYTES = 1 << 22
 
 @dataclass(frozen=True)
 class RejectedCheckpoint:
-    """The name of a checkpoint that failed verification, and the reason."""
+    """A damaged checkpoint that was skipped on resume: its folder name and what is wrong."""
 
     name: str
     reason: str
@@ -66,7 +66,10 @@ class RejectedCheckpoint:
 
 @dataclass(frozen=True)
 class VerifiedCheckpoint:
-    """A checkpoint whose files match its manifest, with the newer ones that failed verification."""
+    """The path, step and world size of a checkpoint whose file sizes and hashes have been checked.
+
+    `rejected` lists the newer checkpoints that were skipped because they are damaged.
+    """
 
     path: Path
     step: int
@@ -175,7 +178,10 @@ def find_latest(folder: Path) -> VerifiedCheckpoint | None:
 
 
 def find_at_path(path: Path) -> VerifiedCheckpoint:
-    """Return the verified checkpoint at a user-given path: a step's folder, or a run's newest.
+    """Find and verify the checkpoint that a user-given path refers to.
+
+    The path is either a checkpoint folder, or a training output folder whose newest valid
+    checkpoint is used.
 
     Local.
 
@@ -196,7 +202,7 @@ def find_at_path(path: Path) -> VerifiedCheckpoint:
 
 
 def remove_leftovers(folder: Path) -> None:
-    """Delete the half-written and half-deleted checkpoints of dead attempts. Local, rank 0.
+    """Delete half-written and half-deleted checkpoints left by killed jobs. Local, rank 0.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """

@@ -14,7 +14,9 @@ _CHECKED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class NonFiniteCheck:
-    """Finds unintended inf or NaN in model and optimizer tensors. Every method is local.
+    """Finds unintended inf or NaN in model and optimizer tensors before they are checkpointed.
+
+    Every method is local.
 
     Some values are not finite on purpose. Buffers, such as attention masks, may hold inf at any
     time, except for the running variance of a normalization layer. Any tensor may keep the inf that
@@ -34,7 +36,11 @@ class NonFiniteCheck:
         }
 
     def find_non_finite(self, tensors: Mapping[str, Tensor]) -> str | None:
-        """Return the key ("part/name") of the first tensor with unintended inf or NaN, or None."""
+        """Return the key of the first tensor that contains unexpected inf or NaN, or None.
+
+        Keys have the form "component/name". Values that are non-finite on purpose, such as those of
+        an attention mask, are ignored.
+        """
         for key, tensor in tensors.items():
             part, _, name = key.partition("/")
             if part not in self._parts or not (kind := _classify_non_finite(tensor)):

@@ -36,7 +36,7 @@ class ConsistencySpec:
 
 
 class ConsistencyCheck:
-    """Compares checksums of the replicated tensors across ranks, for one checkpoint.
+    """Checks by checksums whether the tensors being checkpointed are identical on all ranks.
 
     Create it before the snapshot is copied, and call `finish` afterwards. Meanwhile, a thread
     computes the checksums of the tensors in host memory.
@@ -63,9 +63,10 @@ class ConsistencyCheck:
             self._thread.start()
 
     def finish(self) -> dict[str, State]:
-        """Compare checksums with rank 0's; return this rank's differing state to save.
+        """Compare this rank's tensor checksums with rank 0's, and return what differs. Collective.
 
-        Collective.
+        A checkpoint stores identical tensors once, from rank 0. This rank must also save the
+        returned tensors and counters.
         """
         if self._thread.is_alive():
             wait_for_io(make_thread_waiter(self._thread), "computing the checksums of a checkpoint")
@@ -94,7 +95,7 @@ class ConsistencyCheck:
         return additions
 
     def _report_mismatches(self, part: str, differing: Mapping[int, list[str]]) -> str:
-        """Report tensors that must be identical but differ. Collective.
+        """Report checkpoint tensors that should be identical on all ranks but are not. Collective.
 
         Returns the name of the first differing tensor that is a shard, or "".
         """

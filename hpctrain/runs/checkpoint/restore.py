@@ -39,7 +39,9 @@ def load_states(
     initial: dict[str, State] | None = None,
     lazy: Collection[str] = (),
 ) -> dict[str, State]:
-    """Load the state of every component for `rank` of `size` ranks. Local: each rank reads files.
+    """Load this rank's training state (model, optimizer and so on) from a checkpoint.
+
+    Local: each rank reads the files itself.
 
     At the world size that wrote the checkpoint, every tensor is restored bitwise identical. At
     another one, each tensor follows its resize rule (hpctrain/state.py). Sums and means over the
@@ -91,7 +93,11 @@ def load_states(
 
 
 def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
-    """Raise `ConfigError` if a component's per-rank state cannot move to another world size."""
+    """Raise `ConfigError` if the checkpoint cannot be resumed at a different world size.
+
+    That is so if a component saved per-rank state that cannot be redistributed, as with FSDP1 or
+    ZeRO.
+    """
     for part, state in parts.items():
         if name := state.counters.get(PER_RANK):
             raise ConfigError(
@@ -103,7 +109,9 @@ def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now:
 
 
 def _apply_local_state(state: State) -> State:
-    """Replace rank 0's tensors and counters with this rank's differing ones, where it saved any.
+    """Override the checkpoint state saved by rank 0 with the values that this rank saved itself.
+
+    A rank saves only the tensors and counters that differ from rank 0's.
 
     `rank_consistency_check.py` describes how they are stored.
     """
@@ -120,7 +128,9 @@ def _apply_local_state(state: State) -> State:
 
 
 def load_counters(folder: Path) -> dict[str, State]:
-    """Load only the counters of every component from a verified checkpoint. Local.
+    """Load a checkpoint's scalar values, such as the step count, without reading tensors. Local.
+
+    The checkpoint must be verified. The result has one `State` per component.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
@@ -130,12 +140,14 @@ def load_counters(folder: Path) -> dict[str, State]:
 
 
 def _decode_counters(content: dict[str, Any]) -> dict[str, Counter]:
-    """Return the counters in a component's entry of state.json."""
+    """Decode the scalar values that a checkpoint's state.json holds for one component."""
     return {name: decode_counter(value) for name, value in content["counters"].items()}
 
 
 def load_component(folder: Path, part: str) -> State:
-    """Load one component from a verified checkpoint as if for a single rank. Local.
+    """Load one component, such as the model, from a checkpoint as full, unsharded tensors. Local.
+
+    The checkpoint must be verified. The result is what a single rank would load.
 
     Replicas that differ are averaged. Nothing else of the checkpoint is read.
 
@@ -167,7 +179,7 @@ def load_component(folder: Path, part: str) -> State:
 
 
 def load_model(folder: Path) -> State:
-    """Load the model that the run evaluated, with its EMA weights if it has any. Local.
+    """Load a checkpoint's model weights for evaluation, using the EMA weights if present. Local.
 
     The several models of a custom training loop are returned as the state of their `nn.ModuleList`.
     `folder` and the errors are those of `load_component`.
@@ -190,7 +202,9 @@ def load_model(folder: Path) -> State:
 
 
 def _strip_wrapper_names(state: State) -> State:
-    """Remove the prefixes of wrappers such as torch.compile, which earlier releases saved.
+    """Remove wrapper prefixes, such as torch.compile's "_orig_mod.", from checkpointed names.
+
+    Earlier releases saved the names with these prefixes.
 
     The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
     """
@@ -205,7 +219,10 @@ def _strip_wrapper_names(state: State) -> State:
 def _load_replicated(
     files: CheckpointReader, part: str, content: dict[str, Any], same_size: bool
 ) -> State:
-    """Load a component's counters and replicated tensors, which rank 0 wrote."""
+    """Load from a checkpoint the scalars and tensors of a component that all ranks share.
+
+    Rank 0 wrote them once for all ranks.
+    """
     state = State(counters=_decode_counters(content))
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
@@ -216,7 +233,10 @@ def _load_replicated(
 def _load_rank_tensors(
     files: CheckpointReader, rank: int, size: int, *, same_replicas: bool
 ) -> dict[str, Placed]:
-    """Load this rank's per-rank, replica and shard tensors at an unchanged world size."""
+    """Load this rank's non-replicated tensors from a checkpoint of the same world size.
+
+    These are the tensors with placement "per_rank", "replica" or "shard".
+    """
     tensors = {}
     for key, entry in files.entries(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
@@ -228,17 +248,23 @@ def _load_rank_tensors(
 
 
 def _count_replicas(replicas: Mapping[str, Counter]) -> int:
-    """Return the number of replicas from the counters of the "replicas" component; 1 if absent."""
+    """Return the number of independently updated model copies (replicas); 1 by default.
+
+    `replicas` holds the checkpoint counters that list the replica of each rank.
+    """
     return len(set(str(replicas.get("of_rank", "0")).split()))
 
 
 def _load_pieces(
     files: CheckpointReader, old_size: int, rank: int, initial: dict[str, State], share: float
 ) -> dict[str, Placed]:
-    """Load this rank's `pieces` tensors, combining the old groups that map to its group.
+    """Load this rank's ranges of checkpointed flat vectors, such as error-feedback residuals.
 
-    `share` is the ratio of new to old replicas. A replica's residual is a pending update of its own
-    parameters, and these start from the mean of the old replicas.
+    Each such vector (placement "pieces") is spread over a group of ranks. If the groups have
+    changed, the saved vectors of the old groups that map to this rank's group are combined.
+
+    `share` is the ratio of new to old model replicas. A replica's residual is a pending update of
+    its own parameters, and these start from the mean of the old replicas.
     """
     result = {}
     for part, state in initial.items():
@@ -259,9 +285,10 @@ def _load_pieces(
 def _assemble_pieces(
     files: CheckpointReader, key: str, old_size: int, rank: int, target: Placed, share: float
 ) -> torch.Tensor | None:
-    """Rebuild a group's flat vector from the old ranks' pieces, and cut out those of `target`.
+    """Reassemble a flat vector from the ranges that ranks saved, and return this rank's ranges.
 
-    Returns None if the checkpoint has no pieces under `key`.
+    `target` specifies the ranges that this rank needs now. Returns None if the checkpoint has no
+    such ranges under `key`.
     """
     pieces = target.pieces
     assert pieces is not None
@@ -315,7 +342,10 @@ def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
 def _reshard_tensors(
     files: CheckpointReader, old_size: int, rank: int, size: int, only: str = "", part: str = ""
 ) -> dict[str, Placed]:
-    """Load this rank's per-rank, replica and shard tensors for a new world size, by resize rule.
+    """Load this rank's non-replicated tensors from a checkpoint of a different world size.
+
+    Each per-rank, replica or shard tensor is re-split, summed or averaged, as its `resize` field
+    specifies.
 
     `only` restricts the result to one placement, and `part` to one component.
     """
@@ -340,7 +370,10 @@ def _reshard_tensors(
 def _resplit_shards(
     files: CheckpointReader, key: str, entries: dict[int, Any], rank: int, size: int
 ) -> torch.Tensor:
-    """Return this rank's shard of a flat vector, read from the old shards that overlap it."""
+    """Read this rank's shard of a flat vector from a checkpoint of a different world size.
+
+    It is concatenated from the saved shards that overlap it.
+    """
     lengths = {old: int(entry["shape"][0]) for old, entry in entries.items()}
     start, end = shard_bounds(sum(lengths.values()), rank, size)
     pieces = []
@@ -359,7 +392,11 @@ def _resplit_shards(
 def _reduce_old_ranks(
     files: CheckpointReader, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
 ) -> torch.Tensor:
-    """Return a tensor's mean over the old ranks, or its sum over those that map to this rank."""
+    """Combine the per-rank values of a checkpointed tensor for a new world size.
+
+    The result is either the mean over all ranks that saved it, or the sum over those whose rank
+    modulo the new world size is this rank.
+    """
     entry = next(iter(entries.values()))
     shapes = {(tuple(other["shape"]), other["dtype"]) for other in entries.values()}
     mean = entry["resize"] == "mean"

@@ -57,13 +57,13 @@ class Snapshot:
 
     @property
     def nbytes(self) -> int:
-        """The total size in bytes of the tensors that this rank writes."""
+        """The total size in bytes of the tensors that this rank writes to the checkpoint."""
         tensors = [*self.replicated.values(), *self.local.values()]
         return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
 class SnapshotMemory:
-    """Copies states into host buffers that are reused from one checkpoint to the next.
+    """Reusable host buffers into which a rank copies its tensors for asynchronous checkpointing.
 
     This costs the rank one copy of what it writes, for the whole run. Allocating for every
     checkpoint would make the stall many times longer (160 MB on CPU: 0.43 s against 0.008 s, mostly
@@ -78,7 +78,7 @@ class SnapshotMemory:
     def take_snapshot(
         self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
     ) -> Snapshot:
-        """Copy the tensors and counters that this rank writes to host memory. Local.
+        """Copy this rank's checkpoint data to host memory, to be written in the background. Local.
 
         The buffers of the previous snapshot are overwritten.
 
@@ -99,7 +99,10 @@ class SnapshotMemory:
         return snapshot
 
     def _copy_states(self, snapshot: Snapshot, parts: dict[str, State]) -> set[torch.device]:
-        """Copy states into the snapshot, and return the GPUs from which copies are under way."""
+        """Copy the components' tensors and scalars into the host-memory snapshot of a checkpoint.
+
+        GPU copies are non-blocking, so the GPUs that the caller must synchronize are returned.
+        """
         gpus = set()
         for part, state in parts.items():
             if "/" in part:
@@ -135,7 +138,9 @@ class SnapshotMemory:
 
 
 def check_placement(key: str, placed: Placed) -> None:
-    """Raise an error if a tensor's resize rule cannot be applied at another world size. Local.
+    """Check that a checkpoint tensor could be restored at another world size as declared. Local.
+
+    For example, a shard must be 1-D, and a tensor to be summed over ranks needs a suitable dtype.
 
     Raises:
         ValueError: The message names the tensor and what is allowed.
@@ -199,7 +204,10 @@ def write_tensors(
 
 
 def _encode_state_json(snapshot: Snapshot) -> bytes:
-    """Serialize state.json, with the lowest format version that can represent the snapshot."""
+    """Serialize a checkpoint's state.json: step, world size, scalars and tensor metadata.
+
+    The lowest format version that can represent the content is used.
+    """
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
         encoded = {name: encode_counter(f"{part}/{name}", v) for name, v in counters.items()}
@@ -220,7 +228,7 @@ def _entry_to_dict(entry: TensorEntry) -> dict[str, Any]:
 
 
 def encode_counter(key: str, value: Counter) -> Any:
-    """Convert a counter to a JSON value that round-trips, including its type, inf and NaN. Local.
+    """Convert a checkpoint scalar to a JSON value that preserves its type, inf and NaN. Local.
 
     Raises:
         ValueError: The value is not an int, float, str, bool or None.
@@ -234,5 +242,5 @@ def encode_counter(key: str, value: Counter) -> Any:
 
 
 def decode_counter(value: Any) -> Counter:
-    """Convert a counter's JSON value back to Python, restoring inf and NaN. Local."""
+    """Convert a checkpoint scalar from JSON back to Python, restoring inf and NaN. Local."""
     return float(value["float"]) if isinstance(value, dict) else value

@@ -57,7 +57,10 @@ class CheckpointReader:
         self._open_files: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
 
     def entries(self, rank: int) -> dict[str, Any]:
-        """Return the metadata of the tensors that a rank wrote, by "part/name"."""
+        """Return the shape, dtype and other metadata of each tensor that a rank checkpointed.
+
+        The keys have the form "component/name".
+        """
         if rank not in self._entries_by_rank:
             index = read_index(self.folder / f"{manifest.rank_stem(rank)}.json")
             self._entries_by_rank[rank] = index["tensors"]
@@ -70,7 +73,11 @@ class CheckpointReader:
     def load_placed(
         self, rank: int | None, key: str, entry: dict[str, Any], pieces: PieceLayout | None = None
     ) -> Placed:
-        """Load a tensor with its placement from a rank's file, or the replicated file for None."""
+        """Load a checkpoint tensor together with how it is distributed over the ranks.
+
+        It is read from the file of `rank`, or from the file of replicated tensors if `rank` is
+        None.
+        """
         read = partial(self._read_from_file, rank, key, entry)
         if key.partition("/")[0] in self._lazy:
             return LazyTensor(read, entry, pieces)
@@ -102,7 +109,7 @@ def read_index(path: Path) -> dict[str, Any]:
     """Read a checkpoint's state.json or rank-XXXXX.json, and check its format version. Local.
 
     Raises:
-        NewerFormat: A newer hpctrain wrote it.
+        NewerFormatError: A newer hpctrain wrote it.
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
     supported = manifest.VERSION_EXTENDED if path.name == manifest.STATE_FILE else manifest.VERSION

@@ -37,7 +37,7 @@ LEASES_DIR = "claims"
 
 @dataclass(frozen=True)
 class LeaseTiming:
-    """The heartbeat interval and the timeouts of a run folder's lease."""
+    """The heartbeat interval and timeouts of the lock on a training output folder."""
 
     heartbeat_s: float = 5.0
     """The interval at which the owner renews its lease."""
@@ -59,15 +59,22 @@ Notify = Callable[[str], None]
 
 
 class RunLockedError(UsageError):
-    """Another running job holds the lease on the run folder."""
+    """Raised when another running job has locked the output folder of this training run."""
 
 
 class LeaseLostError(WriteError):
-    """The run folder was removed or taken over by another job, so this job must stop writing."""
+    """Raised when this job has lost its lock on the training output folder and must stop writing.
+
+    The folder was removed, or another job has taken it over.
+    """
 
 
 class Lease:
-    """This job's lock on a run folder, from `acquire_lease`. A thread renews it until `release`."""
+    """A lock on a training output folder, which keeps other jobs from writing there.
+
+    It is a lease: a background thread renews a heartbeat file until `release`, and another job may
+    take over once the heartbeat stops. Create it with `acquire_lease`.
+    """
 
     def __init__(self, run: Path, number: int, timing: LeaseTiming) -> None:
         self.run = run
@@ -85,7 +92,9 @@ class Lease:
         self._thread.start()
 
     def check_held(self) -> None:
-        """Check that this job still holds the lease, renewing it if necessary. Local, any thread.
+        """Raise an error if this job no longer holds the lock on its output folder.
+
+        The lock is renewed first if necessary. Local, any thread.
 
         Call it before writing to the run folder.
 
@@ -131,7 +140,10 @@ class Lease:
             self._released.wait(self._timing.heartbeat_s)
 
     def _renew(self) -> None:
-        """Increment the heartbeat counter, or mark the lease as lost if its file is gone."""
+        """Keep the output folder's lock alive by incrementing the counter in its heartbeat file.
+
+        If the file is gone, the lock is marked as lost.
+        """
         with self._lock:
             if self._lost:
                 return
@@ -158,7 +170,9 @@ def acquire_lease(
     timing: LeaseTiming = DEFAULT_TIMING,
     environment: Mapping[str, str] = os.environ,
 ) -> Lease:
-    """Lock a run folder for this job, waiting for or revoking an earlier lease. Local, rank 0.
+    """Lock a training output folder, so that no other job writes to it. Local, rank 0.
+
+    If another job holds the lock, this waits for it to end, or takes over if it has died.
 
     Args:
         run: The run folder.
@@ -189,7 +203,10 @@ def acquire_lease(
 
 
 def latest_lease_number(run: Path) -> int:
-    """Return the highest lease number in a run folder, or 0 if it was never locked. Local."""
+    """Return the sequence number of the latest lock taken on a training output folder. Local.
+
+    Each job that locks the folder takes the next number, from 1. Returns 0 if it was never locked.
+    """
     try:
         return max(map(int, filter(str.isdigit, os.listdir(run / LEASES_DIR))), default=0)
     except OSError as error:
@@ -199,7 +216,7 @@ def latest_lease_number(run: Path) -> int:
 
 
 def find_lock_owner(run: Path) -> LockOwner | None:
-    """Return the process that holds the run folder's lease, or None if it is free or dead. Local.
+    """Return the live process that has locked a training output folder, or None. Local.
 
     An owner on another host counts as alive, since that cannot be checked from here.
     """
@@ -220,7 +237,10 @@ def _revoke_lease(
     timing: LeaseTiming,
     environment: Mapping[str, str],
 ) -> bool:
-    """Wait until lease `number` may be revoked, and revoke it. Return False if it does not exist.
+    """Take an output folder's lock away from the job that held it, once that job has ended.
+
+    This waits until lock `number` is released or has expired, unless this job is the owner's
+    successor. Returns False if that lock does not exist.
 
     Raises:
         RunLockedError: Its owner is still running.
@@ -247,7 +267,10 @@ def _revoke_lease(
 
 
 def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
-    """Return True if the lease was copied with its run folder and its owner locks the original."""
+    """Return True if the lock files are only a copy, made when the output folder was copied.
+
+    Their owner then locks the original folder, not this one.
+    """
     original = Path(owner.folder, LEASES_DIR, folder.name, "owner.json")
     try:
         # Compare inodes, not paths: the same folder can be mounted in two places.
@@ -260,7 +283,9 @@ def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
 def _wait_for_owner(
     run: Path, folder: Path, owner: LockOwner, notify: Notify, timing: LeaseTiming, wait_s: float
 ) -> None:
-    """Poll a lease's heartbeat until it is released, it expires, or its owner is known to be dead.
+    """Wait until another job's lock on the output folder is released or has expired.
+
+    The lock's heartbeat file is polled. The wait also ends if the owner is known to be dead.
 
     Raises:
         RunLockedError: The owner is still running after `wait_s`.
@@ -302,7 +327,10 @@ def _wait_for_owner(
 
 
 def _try_create_lease(run: Path, number: int, me: LockOwner) -> bool:
-    """Create lease `number` atomically. Return False if another process has created it first."""
+    """Try to lock the output folder by atomically creating the lock directory `number`.
+
+    Returns False if another process has created it first.
+    """
     prepared, folder = run / LEASES_DIR / f".{me.token}", _lease_folder(run, number)
     try:
         prepared.mkdir()

@@ -26,9 +26,9 @@ FILE_GONE_ERRNOS = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
 
 @dataclass(frozen=True)
 class LockOwner:
-    """A process that holds, held or requests a run folder's lock.
+    """Identifies a process (host, pid, batch job) that locks a training output folder.
 
-    The fields are owner.json's keys.
+    It may hold the lock, have held it, or be requesting it. The fields are owner.json's keys.
     """
 
     token: str
@@ -85,7 +85,10 @@ class LockOwner:
         return f"process {self.pid} on {self.host}{job}"
 
     def is_alive(self) -> bool | None:
-        """Return whether the owner's process is alive, or None if this host cannot check. Local."""
+        """Return whether the process that took the lock is alive; None if this host cannot tell.
+
+        Local.
+        """
         if not self.machine or self.pid_start is None:
             return None
         if (self.host, self.machine) != (socket.gethostname(), _get_machine_id()):
@@ -95,7 +98,9 @@ class LockOwner:
     def is_succeeded_by(
         self, other: LockOwner, environment: Mapping[str, str] = os.environ
     ) -> bool:
-        """Return True if `other`, the current process, is this job's restart or successor. Local.
+        """Return True if `other` is a restart or follow-up of the batch job that took the lock.
+
+        `other` is the current process, which may then take over without waiting for expiry. Local.
 
         PBS does not count reruns. But two launches within one PBS job share its first node, where
         the owner's process can be checked; so the same job id on another machine means a rerun.

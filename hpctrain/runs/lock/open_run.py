@@ -24,7 +24,10 @@ from hpctrain.transport.communicator import Communicator
 
 @dataclass(frozen=True)
 class LockedRun:
-    """The locked run folder and the checkpoint to resume from, if any. Identical on all ranks."""
+    """A training output folder that this job has locked, and the checkpoint to resume from, if any.
+
+    Identical on all ranks.
+    """
 
     folder: RunFolder
     note: str
@@ -116,7 +119,10 @@ def _broadcast_checkpoint(
 
 
 def find_parent_run(path: Path) -> Path | None:
-    """Return the run folder that is or contains `path`, or None if it has no config.toml. Local."""
+    """Return the training output folder that is or contains `path`, or None. Local.
+
+    Such a folder is recognized by its config.toml.
+    """
     for folder in (path, *path.resolve().parents[:2]):
         if RunFolder(folder).config.is_file():
             return folder
@@ -127,7 +133,7 @@ def find_parent_run(path: Path) -> Path | None:
 def _select_and_lock(
     name: str, out: Path | None, resume: str, base: Path
 ) -> tuple[FolderChoice, Lease]:
-    """Select the run folder and acquire its lease. Local, rank 0.
+    """Choose the output folder for this launch and lock it against other jobs. Local, rank 0.
 
     The folder is examined again under the lease, since another job may have written until then.
     """
@@ -158,7 +164,7 @@ def _select_and_lock(
 
 
 def _release_and_clean_up(lease: Lease) -> None:
-    """Release the lease, and remove the run folder if the launch failed before writing to it."""
+    """Unlock the training output folder; remove it if the launch failed before writing to it."""
     run, resolved = lease.run, lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)

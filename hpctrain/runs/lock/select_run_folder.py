@@ -21,7 +21,7 @@ RUNS_DIR = Path("runs")
 
 @dataclass(frozen=True)
 class FolderChoice:
-    """The run folder selected for a launch, and whether the run resumes there."""
+    """The output folder chosen for a training launch, and whether it has a checkpoint to resume."""
 
     folder: RunFolder
     resumes: bool
@@ -136,7 +136,10 @@ def _select_resume_path(path: Path, out: Path | None) -> FolderChoice:
 
 
 def _make_folder_choice(path: Path, resumes: bool, note: str) -> FolderChoice:
-    """Build the choice with the next attempt number; reject a running run that has no lease."""
+    """Return `path` as the output folder of this launch, with its restart counter incremented.
+
+    Raises `UsageError` if an older hpctrain release, which takes no lock, is still training there.
+    """
     status = read_status(path)
     if status and _is_running_without_lease(status):
         raise UsageError(
@@ -150,7 +153,10 @@ def _make_folder_choice(path: Path, resumes: bool, note: str) -> FolderChoice:
 
 
 def _is_running_without_lease(status: RunStatus) -> bool:
-    """Return True if status.json shows a running process of a release that took no leases."""
+    """Return True if an older hpctrain release is still training in an output folder.
+
+    Those releases did not lock the folder, so only its status.json shows them.
+    """
     return status.format is None and bool(is_running(status))
 
 
@@ -163,7 +169,10 @@ def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
 
 
 def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
-    """Return the newest numbered run in `base` that can be resumed and is not `busy`. Local."""
+    """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint. Local.
+
+    Folders in `busy`, which other jobs are using, are skipped. Returns None if there is none.
+    """
     for _, path in _list_numbered_runs(name, base):
         status = read_status(path)
         is_excluded = status and (status.state == "complete" or _is_running_without_lease(status))

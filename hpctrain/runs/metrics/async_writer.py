@@ -19,16 +19,24 @@ Submit = Callable[[Task], None]
 
 
 def no_op() -> None:
-    """Do nothing; the lease check of a writer that works without a lease. Local."""
+    """Do nothing. It is the default callback for file writers that have no folder lock to check.
+
+    Local.
+    """
 
 
 def run_inline(work: Task) -> None:
-    """Run a write task immediately; the fallback if there is no `BackgroundWriter`. Local."""
+    """Run a file-writing function right away in the calling thread. Local.
+
+    It is the default where no `BackgroundWriter` thread is used.
+    """
     work()
 
 
 class BackgroundWriter:
-    """Runs write tasks in a background thread, one at a time, in the order of submission.
+    """Runs file writes in a background thread, so that training never waits for the file system.
+
+    Tasks run one at a time, in the order of submission.
 
     A task is a function that writes everything its owner has pending. If it is submitted again
     before it starts, it runs once. So the queue is bounded by the number of such functions, and
@@ -66,7 +74,7 @@ class BackgroundWriter:
         self._raise_if_failed()
 
     def wait_for_tasks(self) -> None:
-        """Block until all tasks submitted so far have run. Local, any thread but the worker.
+        """Block until all queued file writes have run. Local, any thread but the worker.
 
         Raises:
             Exception: The exception of a task.

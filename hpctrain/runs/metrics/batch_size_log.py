@@ -16,7 +16,9 @@ from hpctrain.runs.metrics.jsonl import JsonlWriter
 
 
 class BatchPlanWriter(JsonlWriter):
-    """Appends batch-size decisions to batch_plan.jsonl. A context manager for rank 0 only.
+    """Logs the global batch sizes chosen during training to batch_plan.jsonl.
+
+    A context manager for rank 0 only.
 
     Args:
         path: The file.
@@ -34,7 +36,10 @@ class BatchPlanWriter(JsonlWriter):
         super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 
     def write_decision(self, step: int, samples: int, decision: Decision) -> None:
-        """Append one decision of the batch policy, with the statistics behind it. Local."""
+        """Log a chosen global batch size, with its learning-rate factor and its reason. Local.
+
+        The line also holds the statistics that the choice was based on.
+        """
         line = {"step": step, "samples": samples, "batch_global": decision.batch_global}
         line["format"] = FORMATS["batch_plan.jsonl"]
         self.append(line | {"lr_gain": decision.gain, "reason": decision.reason, **decision.facts})

@@ -132,7 +132,10 @@ class JsonlWriter:
             log.warning("%s", unwritten)  # do not mask the error that ended the run
 
     def _buffer_lines(self, first: list[bytes], *last: bytes) -> None:
-        """Add `first` before and `last` after the buffered lines; drop the oldest if too many."""
+        """Add lines to the in-memory write buffer, dropping the oldest if it overflows.
+
+        `first` goes before the lines already buffered, and `last` after them.
+        """
         with self._lock:
             pending = self._pending
             pending[:0] = first
@@ -143,7 +146,10 @@ class JsonlWriter:
 
 
 def encode_line(line: Line) -> str:
-    """Serialize a line as JSON, with inf and NaN as null and listed under `non_finite`. Local."""
+    """Serialize a log record as one line of JSON. Local.
+
+    JSON has no inf or NaN, so these become null and are listed under the key `non_finite`.
+    """
     replaced: dict[str, str] = {}
     finite = {key: _nullify_non_finite(value, key, replaced) for key, value in line.items()}
     return json.dumps({**finite, "non_finite": replaced} if replaced else finite, allow_nan=False)
@@ -183,7 +189,9 @@ def parse_line(raw: bytes) -> Line | None:
 
 
 def _truncate_after_step(path: Path, step: int, check_lease: Task) -> None:
-    """Remove the lines of steps after `step`, and any damaged lines among them.
+    """Cut a JSON lines log back to `step`, since a resumed run will log the later steps again.
+
+    Damaged lines among the later ones are removed too.
 
     The remaining lines are copied to a new file. A node that was unreachable may still have cached
     writes to the old file; when it returns, they go to a file that nobody reads.

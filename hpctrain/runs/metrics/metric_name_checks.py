@@ -23,7 +23,10 @@ class MetricNameFilter:
         """The first warning for each limit, or "" once `pop_warnings` has returned it."""
 
     def accept_name(self, name: str) -> str | None:
-        """Return the name with control characters as symbols, or None if it exceeds a limit."""
+        """Return a metric name with its control characters escaped, or None to reject it.
+
+        A name is rejected if it is too long, or if there are too many distinct names already.
+        """
         if name in self._accepted:
             return self._accepted[name]
         plain = escape_line(name)
@@ -50,7 +53,10 @@ class MetricNameFilter:
         return any(self._warnings.values())
 
     def pop_warnings(self) -> dict[str, str]:
-        """Return and clear the new warnings about rejected names, at most one per limit."""
+        """Return and clear the new warnings about metric names that were rejected.
+
+        There is at most one for each limit: the length of a name and the number of names.
+        """
         new = {limit: text for limit, text in self._warnings.items() if text}
         self._warnings = dict.fromkeys(self._warnings, "")
         return new

@@ -167,7 +167,9 @@ class MetricsWriter(JsonlWriter):
         self.attempt = attempt
 
     def write(self, kind: LineKind, step: int, **fields: Any) -> Line:
-        """Append a line with the given fields, null for the rest of `FIELDS[kind]`. Local.
+        """Append one record, such as a training step or an evaluation, to metrics.jsonl. Local.
+
+        The fields of `FIELDS[kind]` that are not given are written as null.
 
         Returns:
             The line as a dictionary, the numbers as they were given.

@@ -45,7 +45,9 @@ _ABORT_FLUSH_TIMEOUT_S = 5.0
 
 
 class RunLogger:
-    """Logs a run's steps, evaluations, checkpoints and final status. All methods are local.
+    """Logs training steps, evaluations, checkpoints and the exit status to files and the console.
+
+    All methods are local.
 
     Args:
         progress: The console display, which shows nothing on ranks other than 0.
@@ -101,7 +103,7 @@ class RunLogger:
 
     @property
     def folder(self) -> Path | None:
-        """The run folder's path, relative to the working directory if possible.
+        """The training output folder's path, relative to the working directory if possible.
 
         None in a dry run.
         """
@@ -176,7 +178,7 @@ class RunLogger:
         self.update_status(clock)
 
     def log_custom_step(self, clock: TrainingProgress, **fields: object) -> None:
-        """Write a step line with the given fields to metrics.jsonl, for a custom training loop."""
+        """Log one step's metrics to metrics.jsonl, for a training loop written by the user."""
         self._log_line("step", clock, **fields)
 
     def log_final_step(
@@ -191,7 +193,11 @@ class RunLogger:
             self._write_step(clock, noise)
 
     def _write_step(self, clock: TrainingProgress, noise: NoiseFn) -> None:
-        """Write a step line from the newest all-reduced sums, unless they are already logged."""
+        """Log a training step's loss, accuracy, timings and traffic to metrics.jsonl.
+
+        The values come from the newest all-reduced sums. Nothing is written if these are already
+        logged.
+        """
         sums, self._unlogged_sums = self._unlogged_sums, None
         if self._recorder and sums and sums.samples:
             self._log_line(
@@ -207,7 +213,10 @@ class RunLogger:
     def log_batch_decision(
         self, clock: TrainingProgress, decision: Decision, *, announce: bool
     ) -> None:
-        """Append a batch-size decision to batch_plan.jsonl; with `announce`, also log a note."""
+        """Record a newly chosen global batch size in batch_plan.jsonl.
+
+        With `announce`, the reason for the choice is also logged as a message to the user.
+        """
         if self._plan:
             self._plan.write_decision(clock.step, clock.samples, decision)
         if announce:
@@ -289,7 +298,10 @@ class RunLogger:
         self._progress.print_lines(lines)
 
     def load_totals(self, clock: TrainingProgress) -> None:
-        """Read the time and traffic totals of earlier attempts. Call it before the first step."""
+        """Read the training time and bytes sent before this restart, for the final summary.
+
+        They are summed from metrics.jsonl. Call it before the first step.
+        """
         if self._run_folder and self._rank == 0:
             self._totals = read_totals(self._run_folder.metrics, clock)
 
@@ -301,7 +313,7 @@ class RunLogger:
         source: BytesSource,
         next_steps: Sequence[str],
     ) -> None:
-        """Log and print the whole run's totals of time and traffic, with the final results.
+        """Log and print the end-of-training summary: final metrics, total time and bytes sent.
 
         `attempt` holds this attempt's sums over all ranks.
         """
@@ -357,7 +369,9 @@ class RunLogger:
             thread.join(_ABORT_FLUSH_TIMEOUT_S)
 
     def flush(self) -> None:
-        """Block until everything logged is on disk, and check the run folder's lease. Any thread.
+        """Block until all logs are on disk, and check that the output folder is still locked.
+
+        It may be called from any thread.
 
         The logs must be complete before a checkpoint is committed. So must the best model, since a
         resumed run does not produce it again.
@@ -397,7 +411,7 @@ class RunLogger:
                 lines.close()
 
     def _compute_step_means(self, sums: SumStats) -> dict[str, float | None]:
-        """Return the mean timings, bytes and throughput per step since the last step line."""
+        """Return the mean time, bytes sent and throughput per step since the last logged step."""
         previous, self._logged_sums = self._logged_sums, sums
         steps = (sums.steps_timed - previous.steps_timed) / self._size
         if steps == 0:

@@ -27,9 +27,9 @@ START_FIELDS = ("after_step", "after_samples")
 
 
 def read_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
-    """Sum the timings and bytes in metrics.jsonl over all steps up to `reached`. Local.
+    """Sum the training time and bytes sent in metrics.jsonl, up to the step `reached`. Local.
 
-    Returns the fields of a totals line. The file is read backwards, up to the last such line.
+    Returns the fields of a "totals" line. The file is read backwards, up to the last such line.
     """
     totals = dict.fromkeys((*SUMMED_FIELDS, *START_FIELDS), 0.0)
     end, means = reached.step, None

@@ -22,7 +22,9 @@ _MAX_PENDING_LINES = 50_000
 
 
 class TensorBoardWriter:
-    """Writes each number in a metrics line as the TensorBoard scalar "kind/field". Rank 0 only.
+    """Writes the numeric training and evaluation metrics as TensorBoard scalars. Rank 0 only.
+
+    Tags have the form "kind/field", such as "eval/loss".
 
     If the disk is full, it warns once and stops writing; metrics.jsonl has all the values. torch's
     `SummaryWriter` is not used, because an error in its writer thread would end the job.

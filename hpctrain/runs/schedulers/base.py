@@ -27,7 +27,9 @@ class PendingJob:
     cluster: str = ""
 
     def targets_run(self, run: Path) -> bool:
-        """Return True if the job script's `out=` line names the given run folder. Local.
+        """Return True if this queued batch job will write to the given output folder. Local.
+
+        The folder is read from the `out=` line of its job script.
 
         The script of a job array names no single folder, so it never matches.
         """
@@ -77,7 +79,10 @@ class Scheduler(Protocol):
         """
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
-        """Return the reason and advice if a submitted job can never start, else None. Local."""
+        """Check whether a queued batch job can never start; if so, return why and what to do.
+
+        Returns None otherwise. Local.
+        """
 
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         """Return a job's queue entry as text: id, state, expected start and reason to wait. Local.
@@ -112,12 +117,14 @@ class Scheduler(Protocol):
         """Return the command line that cancels a job, without running it. Local, pure."""
 
     def parse_cluster(self, script: str) -> str:
-        """Return the cluster that a job script's directives select, or "" if none. Local, pure."""
+        """Return the cluster name that a job script's directives request, or "". Local, pure."""
 
     def detect_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
-        """Return the site profile keys that select an MPI launcher, for `hpctrain site new`. Local.
+        """Choose the MPI launcher (such as srun or mpirun) to use on this cluster. Local.
+
+        The result holds settings for the cluster's profile, which `hpctrain site new` writes.
 
         Args:
             mpi: The MPI library's family, or None if it is unknown.
@@ -130,7 +137,9 @@ class Scheduler(Protocol):
     def inspect_site(
         self, environment: Mapping[str, str]
     ) -> tuple[dict[str, object], Iterable[str]]:
-        """Return further site profile keys and a report on the queues, for `hpctrain site new`.
+        """Query the batch scheduler for this cluster's settings and a description of its queues.
+
+        `hpctrain site new` writes the settings to the cluster's profile and prints the description.
 
         Local.
 

@@ -69,7 +69,9 @@ def check_output(*argv: str, limit_s: float = _TIMEOUT_S) -> str:
 
 
 def try_query(*argv: str) -> list[str] | None:
-    """Run a job query with a short timeout; return its output lines, or None on failure. Local.
+    """Run a scheduler query such as squeue or qstat, and return its output lines. Local.
+
+    Returns None if it fails or exceeds a short timeout.
 
     Whitespace within the lines is normalized. An "unknown job" error is not a failure.
     """

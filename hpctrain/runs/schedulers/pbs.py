@@ -117,7 +117,7 @@ class PbsScheduler:
     def detect_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
-        """Select PALS's mpiexec as the MPI launcher on a Cray, and mpirun elsewhere."""
+        """Select the MPI launcher: mpiexec if it is HPE Cray's (PALS), and mpirun otherwise."""
         if mpi == "mpich" and shutil.which("mpiexec"):
             _, stdout, stderr = run_command("mpiexec", "--version")
             if "pals" in (stdout + stderr).lower():
@@ -148,7 +148,9 @@ def _query_jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
 
 
 def _max_array_size() -> int:
-    """Return the per-user limit of queued jobs behind the routing queues, or 0 if there is none.
+    """Return the largest job array that this PBS server will run, or 0 if there is no limit.
+
+    That is the per-user limit of queued jobs in the queues that routing queues forward to.
 
     A larger job array never leaves the routing queue.
     """

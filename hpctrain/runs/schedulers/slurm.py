@@ -139,7 +139,7 @@ class SlurmScheduler:
 
 
 def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
-    """Return the value of `srun --mpi` that ranks of this MPI family need to start. Local.
+    """Return the `srun --mpi` plugin, such as "pmix", that launches Open MPI or MPICH ranks. Local.
 
     Returns:
         "" for the site's default; None where srun cannot start them.
@@ -207,7 +207,10 @@ def _list_clusters() -> list[str]:
 
 
 def _describe_site(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield report lines on the site's partitions, limits, GPUs, clusters, accounts and QOS."""
+    """Yield lines that describe a SLURM cluster: partitions, limits, GPUs, accounts and QOS.
+
+    Other clusters that share its accounting database are named too.
+    """
     yield "Partitions (--queue; * is the default): time limit, nodes, cores, memory, GPUs"
     yield from (f"  {_format_partition(row)}" for row in rows[:_MAX_ROWS])
     if len(rows) > _MAX_ROWS:
