@@ -1,4 +1,4 @@
-"""Run every doctor check that needs only the collected facts of all ranks. Runs on rank 0."""
+"""Run, on rank 0, the diagnostic checks that need only the ranks' system information."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from hpctrain.transport.topology import Topology, format_ranks
 
 
 def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
-    """Run all checks on the collected facts, and return the findings in report order. Local.
+    """Check the software, CPUs, GPUs and containers of all ranks for problems. Local.
+
+    The checks use the system information that was already collected, and their results are returned
+    in the order in which they are printed.
 
     Args:
         ranks: The facts of all ranks, in rank order.
@@ -47,7 +50,10 @@ def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
 
 
 def report_unknown_facts(ranks: Sequence[Facts]) -> Iterable[Finding]:
-    """Yield a note for each fact that could not be determined, with the affected ranks."""
+    """Yield a note for each piece of system information that could not be collected.
+
+    The note gives the error, and the ranks on which it occurred.
+    """
     failures: dict[tuple[str, str], list[int]] = {}
     for rank in ranks:
         for fact, error in rank.unknown.items():

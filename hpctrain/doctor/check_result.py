@@ -15,7 +15,10 @@ or it will be slow.
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one diagnostic check, shown as one line of the report."""
+    """The result of one diagnostic check: its severity, a message and a suggested fix.
+
+    It is printed as one entry in the report of a command such as `hpctrain doctor`.
+    """
 
     check: str
     """Stable name of the check, the key in --json."""
@@ -28,7 +31,7 @@ class Finding:
 
 
 def max_severity(findings: Iterable[Finding]) -> Severity:
-    """Return the highest severity among the findings, or "ok" if there are none. Local."""
+    """Return the worst severity among diagnostic results, or "ok" if there are none. Local."""
     return max((finding.level for finding in findings), key=SEVERITIES.index, default="ok")
 
 

@@ -75,7 +75,7 @@ def _probe_clock(comm: Communicator, peer: int) -> ClockOffset:
 
 
 def _reply_with_time(comm: Communicator) -> None:
-    """Answer each of rank 0's clock probes with this node's current time."""
+    """Answer rank 0's requests with this node's current time, so it can measure clock skew."""
     request = np.zeros(1)
     for _ in range(_ROUNDS):
         comm.irecv(request, 0).wait()

@@ -1,7 +1,7 @@
-"""Collect one rank's environment facts for `hpctrain doctor`, without any communication.
+"""Collect one rank's system information for `hpctrain doctor`, without any communication.
 
-A fact that cannot be determined is recorded as unknown and does not stop the command. Collect them
-before MPI is initialized, because this runs child processes (git, squeue, the import probe).
+An item that cannot be determined is recorded as unknown and does not stop the command. Collect it
+before MPI is initialized, because this runs child processes (git, squeue, the import test).
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ _IMAGE_LABELS = Path("/.singularity.d/labels.json")
 def collect_facts(
     launch: LaunchInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
 ) -> Facts:
-    """Collect the versions, hardware and limits of this rank, without initializing MPI. Local.
+    """Collect this rank's software versions, hardware and resource limits for diagnostics.
+
+    MPI is not initialized. Local.
 
     Args:
         launch: Rank and world size according to the launcher.
@@ -113,7 +115,7 @@ def collect_facts(
 
 
 def add_mpi_facts(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
-    """Return a copy of a rank's facts with the details of the initialized MPI library. Local.
+    """Return a copy of a rank's system information, with details of the running MPI. Local.
 
     Args:
         facts: The facts collected before MPI was initialized.

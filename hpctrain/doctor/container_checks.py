@@ -20,7 +20,7 @@ _SINGLE_COPY_ENVS = (
 
 
 def check_container(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Check that all ranks run in the same image, and that it matches the loaded MPI library."""
+    """Check that all ranks run in the same container image, built for the loaded MPI library."""
     outside = [rank.rank for rank in ranks if rank.container is None]
     if len(outside) == len(ranks):
         yield Finding("container", "ok", "none", values={"kind": None})
@@ -51,7 +51,10 @@ def check_container(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def check_user_namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Check that the ranks of a node share a user namespace, as cross-memory attach requires."""
+    """Check that the containerized ranks of a node share one Linux user namespace.
+
+    MPI needs that to copy messages directly between processes (cross-memory attach).
+    """
     hosts = []
     for members in topology.ranks_by_node:
         spaces = {ranks[rank].user_namespace for rank in members} - {None}

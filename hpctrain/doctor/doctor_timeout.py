@@ -15,7 +15,9 @@ _NONZERO_RANK_DELAY_S = 5.0
 
 
 class DoctorTimeout:
-    """Timer that prints the current stage and aborts all ranks if doctor takes too long.
+    """Timer that aborts all ranks if the cluster diagnostics (`hpctrain doctor`) hang.
+
+    Before that, it prints which test was running.
 
     It runs on every rank, and expires first on rank 0.
 
@@ -37,12 +39,12 @@ class DoctorTimeout:
         self._timer.start()
 
     def cancel(self) -> None:
-        """Cancel the timer, because the diagnostics have finished. Local."""
+        """Cancel the timer that would abort the job, once the diagnostics are done. Local."""
         self._timer.cancel()
 
     @contextmanager
     def guard_mpi_init(self) -> Iterator[None]:
-        """Return a context manager that applies the timeout to MPI_Init. Local.
+        """Return a context manager that ends the process if MPI_Init hangs inside it. Local.
 
         No Python thread runs during MPI_Init, not even the timer. So a process that hangs there is
         ended by faulthandler, with exit code 1 and a stack trace.

@@ -167,7 +167,10 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
 
 
 def _check_gpu_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Report the slowest GPU all-reduce of each scope, and note if NCCL uses TCP between nodes."""
+    """Report the lowest GPU all-reduce bandwidth measured within nodes and between nodes.
+
+    Adds a hint if NCCL has fallen back to TCP between nodes.
+    """
     network, parts = speeds[0].network, []
     for scope, title in _TITLES.items():
         in_scope = [gpu for gpu in speeds if scope in gpu.bus_gb_per_s]

@@ -25,7 +25,9 @@ _MAX_ERROR_CHARS = 300
 
 
 def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
-    """Import each of `stages` ("torch", "horovod", "mpi", "numba") in one child process. Local.
+    """Test in a child process whether libraries can be imported without a crash or hang. Local.
+
+    `stages` names them: "torch", "horovod", "mpi" or "numba".
 
     Call it before MPI is initialized: some fabrics do not survive a later fork.
     """
@@ -54,7 +56,9 @@ def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
 def parse_probe_output(
     stages: Sequence[str], output: str, code: int | None, errors: str
 ) -> ImportProbeResult:
-    """Parse the import probe's output; the first library without a line crashed or hung. Local.
+    """Parse the output of the child process that test-imports libraries such as torch. Local.
+
+    It prints one JSON line per library, so the first library without a line crashed or hung.
 
     Args:
         stages: The libraries that were to be imported.

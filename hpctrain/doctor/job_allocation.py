@@ -52,12 +52,18 @@ def check_time_left(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def _time_left_from_env(end: str) -> tuple[float, str] | None:
-    """Return the seconds until SLURM_JOB_END_TIME and that source, or None if it is not set."""
+    """Return the job's remaining walltime in seconds, computed from SLURM_JOB_END_TIME.
+
+    The variable's name is returned with it, for the report. Returns None if it is not set.
+    """
     return (int(end) - time.time(), "SLURM_JOB_END_TIME") if end.isdigit() else None
 
 
 def _query_time_left(scheduler: str, job: str) -> tuple[float | None, str]:
-    """Query the scheduler for a job's remaining seconds; return them (or None) and the source."""
+    """Ask SLURM or PBS for a job's remaining walltime in seconds.
+
+    Returns the seconds and a phrase that names their source, or None and the error message.
+    """
     try:
         return SCHEDULERS[scheduler].get_time_left_s(job), f"as {scheduler.upper()} says"
     except BackendError as error:

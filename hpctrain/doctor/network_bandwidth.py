@@ -45,7 +45,7 @@ class BandwidthSample:
 
     @property
     def mb_per_s(self) -> float:
-        """Bus bandwidth in 10^6 bytes per second."""
+        """All-reduce bus bandwidth in MB/s (10^6 bytes): 2(P-1)/P x bytes / time for P ranks."""
         return 2 * (self.size - 1) / self.size * self.n_bytes / self.seconds / 1e6
 
 
@@ -78,7 +78,11 @@ def measure_bandwidth(comm: Communicator) -> list[BandwidthSample]:
 def check_bandwidth(
     samples: Sequence[BandwidthSample], ranks: Sequence[Facts]
 ) -> Iterator[Finding]:
-    """Report the all-reduce bandwidth and latency of the slowest group in each scope."""
+    """Report the measured all-reduce bandwidth and latency, and warn if they are poor.
+
+    There is one result each for within a node, between nodes and over all ranks. It shows the
+    slowest group of ranks.
+    """
     for scope, title in _TITLES.items():
         in_scope = [sample for sample in samples if sample.scope == scope]
         if not in_scope:
@@ -135,7 +139,7 @@ def report_mpi_transport(
 
 
 def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
-    """Time all-reduces of every size in `SIZES_BYTES` on one communicator. Collective."""
+    """Benchmark all-reduces of 8 bytes, 1 MiB and 4 MiB on one communicator. Collective."""
     samples = []
     for n_bytes in SIZES_BYTES:
         buffer = np.zeros(n_bytes // 4, np.float32)
@@ -169,7 +173,11 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
 def _assess_bandwidth(
     scope: str, small: BandwidthSample, big: BandwidthSample, ranks: Sequence[Facts]
 ) -> tuple[Severity, str]:
-    """Return the severity and suggested fix for the latency and bandwidth of one scope."""
+    """Decide whether measured all-reduces are too slow, and return a severity and a fix.
+
+    It warns of TCP-like bandwidth between nodes that have a fast interconnect, and of high latency
+    within a node.
+    """
     fabric = next((rank.fabric[0] for rank in ranks if rank.fabric), None)
     if scope == "cross" and fabric and big.mb_per_s < _TCP_MB_S:
         return "warning", (

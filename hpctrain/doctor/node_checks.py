@@ -109,7 +109,10 @@ def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
 
 
 def _has_intel_gpus(rank: Facts) -> bool:
-    """Return whether a rank's GPUs are Intel's, by its device files or else by its torch."""
+    """Return whether a rank's node has Intel GPUs.
+
+    This is decided from the device files in /dev, or from what torch reports if there are none.
+    """
     if rank.gpus and rank.gpus.devices:
         return gpu_assignment.are_intel_devices(rank.gpus.devices)
     return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
@@ -225,7 +228,10 @@ def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def check_tmpdir(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Check that TMPDIR is writable, node-local, large and short enough for MPI and workers."""
+    """Check that the temporary directory (TMPDIR) suits MPI and DataLoader workers.
+
+    It must be writable, on the node's own disk, have free space, and have a short path.
+    """
     by_host = {r.host: r.temporary for r in ranks if r.temporary}
     for host, info in by_host.items():
         if not info.writable:

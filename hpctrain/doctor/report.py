@@ -23,7 +23,10 @@ _FORMAT_VERSION = 1
 
 @dataclass(frozen=True)
 class DoctorReport:
-    """The findings of `hpctrain doctor` and the facts of all ranks, assembled on rank 0."""
+    """The results of all cluster checks of `hpctrain doctor`, to be printed as text or JSON.
+
+    It is assembled on rank 0, and includes the system information of every rank.
+    """
 
     topology: Topology
     facts: tuple[Facts, ...]
@@ -31,11 +34,11 @@ class DoctorReport:
 
     @property
     def exit_code(self) -> int:
-        """The command's exit code: 69 if any finding is a fault, else 0."""
+        """Exit code of `hpctrain doctor`: 69 if a check found a fatal problem, otherwise 0."""
         return EXIT_BACKEND if max_severity(self.findings) == "fault" else EXIT_COMPLETE
 
     def to_json(self) -> str:
-        """Serialize the findings and every rank's facts as JSON. Local."""
+        """Serialize the check results and every rank's system information as JSON. Local."""
         content = {
             "format": _FORMAT_VERSION,
             "hpctrain": hpctrain.__version__,
@@ -49,7 +52,10 @@ class DoctorReport:
         return json.dumps(content, indent=1)
 
     def print_table(self, console: Console) -> None:
-        """Print the findings and a summary line, wrapped to the console's width. Local."""
+        """Print the results of the diagnostic checks as a table, with a summary line. Local.
+
+        Lines are wrapped to the console's width.
+        """
         started = self.facts[0].mpi is not None
         where = self.topology.describe() if started else f"{self.facts[0].host}, MPI not started"
         console.print(Text(f"hpctrain {hpctrain.__version__}: {where}"))
@@ -62,7 +68,10 @@ class DoctorReport:
             console.print(Text(f"\n{tested_platforms.INVITATION}\n{row}"), soft_wrap=True)
 
     def _format_platform_row(self) -> str:
-        """Describe this machine as a row for the table of tested platforms."""
+        """Describe this cluster's hardware and MPI as a row of a Markdown table.
+
+        Users can submit it for the documentation's list of tested platforms.
+        """
         first = self.facts[0]
         leaders = [self.facts[ranks[0]] for ranks in self.topology.ranks_by_node]
         count = sum(len(facts.gpus.devices) for facts in leaders if facts.gpus)
@@ -76,7 +85,10 @@ class DoctorReport:
 
 
 def print_findings(findings: Sequence[Finding], console: Console) -> None:
-    """Print each finding with its suggested fix below, wrapped to the console's width. Local."""
+    """Print the result of each diagnostic check, with its suggested fix below it. Local.
+
+    Lines are wrapped to the console's width.
+    """
     width = max((len(finding.check) for finding in findings), default=0)
     level_width = max(len(level) for level in SEVERITIES)
     indent = " " * (level_width + width + 4)

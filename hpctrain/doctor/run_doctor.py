@@ -31,7 +31,10 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class MpiContext:
-    """The world communicator, library details and abort guard of an initialized MPI."""
+    """What initializing MPI provides: the world communicator and details of the MPI library.
+
+    It also holds the exception handler that aborts all ranks if one fails.
+    """
 
     comm: Communicator
     facts: Mapping[str, str]
@@ -66,7 +69,9 @@ def init_mpi(launch: LaunchInfo) -> MpiContext:
 def diagnose_single_process(
     facts: Facts, out: Path, problem: BackendError | None = None
 ) -> DoctorReport:
-    """Run the checks that need no MPI, and return the report of this one process. Local.
+    """Check this process's software, hardware and storage without MPI, and return a report.
+
+    Local.
 
     Args:
         facts: This process's facts.
@@ -90,7 +95,7 @@ def diagnose_all_ranks(
     out: Path,
     on_stage: Callable[[str], None] = lambda stage: None,
 ) -> DoctorReport | None:
-    """Gather all facts, test storage, clocks, network and GPUs, and build the report. Collective.
+    """Check the software, storage, clocks, network and GPUs of all ranks. Collective.
 
     Args:
         facts: This rank's facts, collected before MPI was initialized.
@@ -132,7 +137,9 @@ def diagnose_all_ranks(
 def run_doctor(
     out: Path, show: Callable[[DoctorReport], int], *, with_launcher: bool | None, limit_s: float
 ) -> int:
-    """Run all diagnostics, print the report on one rank, and return the exit code. Collective.
+    """Run `hpctrain doctor`, which checks a cluster's software, nodes, network and storage.
+
+    One rank prints the report. Collective.
 
     All ranks return the same exit code.
 

@@ -16,7 +16,10 @@ _BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradie
 
 
 def detect_mpi_family(library: str) -> str | None:
-    """Return "openmpi" or "mpich" for a library's version string or file name, else None. Local."""
+    """Return whether an MPI library is Open MPI ("openmpi") or MPICH-based ("mpich"). Local.
+
+    `library` is its version string or file name. Returns None if it is not recognized.
+    """
     if "Open MPI" in library or "libmpi.so.40" in library:
         return "openmpi"
     markers = ("MPICH", "Intel(R) MPI", "CRAY", "MVAPICH", "ParaStation", "libmpi.so.12")
@@ -166,13 +169,13 @@ def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def _import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
-    """Return a message for each rank on which the import probe failed to load `library`."""
+    """Return an error message for each rank on which a test import of `library` failed."""
     errors = [(r, r.probe.problems.get(library)) for r in ranks if r.probe]
     return [f"rank {r.rank} on {r.host}: {error}" for r, error in errors if error is not None]
 
 
 def _format_mismatch(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
-    """Describe which ranks have which value, the rarest first. Local.
+    """Describe how a version or CPU model differs between ranks, rarest value first. Local.
 
     Example: "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6".
     """

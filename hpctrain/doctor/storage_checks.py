@@ -26,7 +26,10 @@ _OUT_HINT = "--out FOLDER names another place, e.g. on the scratch file system"
 
 @dataclass(frozen=True)
 class StorageFacts:
-    """The results of test writes to the file system that holds the run directories."""
+    """Results of test writes to the file system that will hold checkpoints and logs.
+
+    They cover its type, free space and write times, and whether all nodes see the written file.
+    """
 
     folder: str
     """The existing directory that was tested."""
@@ -44,7 +47,9 @@ class StorageFacts:
 
 
 def probe_storage(out: Path, comm: Communicator | None) -> StorageFacts | None:
-    """Time test writes on rank 0, and check that every node can see the file. Collective.
+    """Test the file system for checkpoints: time writes, and check that all nodes see them.
+
+    Rank 0 writes a test file, and one rank of each node looks for it. Collective.
 
     Args:
         out: The parent directory of run directories. If it does not exist, its nearest existing
@@ -73,7 +78,10 @@ def probe_storage(out: Path, comm: Communicator | None) -> StorageFacts | None:
 
 
 def check_storage(storage: StorageFacts) -> Iterator[Finding]:
-    """Check that the file system is writable, shared, persistent, large and fast enough."""
+    """Check that the file system for checkpoints and logs is fit for training.
+
+    It must be writable, shared by all nodes and persistent, and have enough space and speed.
+    """
     values = asdict(storage)
     if storage.problem:
         text = f"{storage.folder}: {storage.problem}"
@@ -105,7 +113,11 @@ def check_storage(storage: StorageFacts) -> Iterator[Finding]:
 
 
 def _write_test_file(out: Path) -> tuple[StorageFacts, Path | None]:
-    """Time durable writes, and return the results and the file left for other nodes. Local."""
+    """Measure how long it takes to write, fsync and rename a small and a large file. Local.
+
+    Returns the measurements and the path of the file, which is kept so that other nodes can check
+    that they see it. The path is None if writing failed.
+    """
     folder = out.absolute()
     while not folder.is_dir() and folder != folder.parent:
         folder = folder.parent
@@ -133,7 +145,10 @@ def _time_durable_write(path: Path, n_bytes: int) -> float:
 
 
 def _wait_for_file(path: Path) -> bool:
-    """Return whether the complete test file appears in time; network file systems lag. Local."""
+    """Wait a few seconds for the test file that rank 0 wrote to be visible on this node. Local.
+
+    Returns whether it appeared at its full size. Network file systems show new files with a delay.
+    """
     deadline_s = time.monotonic() + _VISIBILITY_TIMEOUT_S
     while True:
         try:

@@ -85,7 +85,10 @@ class JobAllocation(Table):
 
 
 class Facts(Table):
-    """The software versions, hardware, limits and MPI details that doctor collects on one rank."""
+    """System information about one rank: software versions, hardware, limits and MPI details.
+
+    The `hpctrain doctor` command collects it on every rank, and checks it for problems.
+    """
 
     rank: int
     """The rank according to the launcher, and according to MPI once that is initialized."""

@@ -21,7 +21,10 @@ _EDGE_NODES = 4
 
 
 def check_topology(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Report the rank groups and the nodes' leaf switches, which only SLURM provides."""
+    """Report the number of per-node rank groups, and the switches that nodes are attached to.
+
+    The network switches are known only under SLURM.
+    """
     if topology.size > 1:
         text = f"{topology.n_nodes}, one per node (hpctrain topology draws them, and others)"
         yield Finding("groups", "ok", text, values={"of_rank": list(topology.node_of)})
@@ -72,7 +75,10 @@ def build_topology_tree(hierarchy: Hierarchy, groups: Sequence[int], *, full: bo
 
 
 def topology_notes(topology: Topology, switches: SwitchPaths) -> list[str]:
-    """Return notes on what the topology tree cannot show, such as unknown switches. Local."""
+    """Return notes to print below the tree of switches, nodes and ranks. Local.
+
+    They explain what is missing from it: the switches are unknown, or only one process was started.
+    """
     if topology.size == 1:
         return ["One process; under the launcher all ranks are drawn: mpirun -n 4 ..."]
     if switches.paths is None and topology.n_nodes > 1:
@@ -83,7 +89,10 @@ def topology_notes(topology: Topology, switches: SwitchPaths) -> list[str]:
 def _add_node_branches(
     tree: Tree, nodes: Sequence[int], hierarchy: Hierarchy, groups: Sequence[int], full: bool
 ) -> None:
-    """Add a branch per node to the tree; of a long list only the first and last, unless `full`."""
+    """Add each compute node, with its ranks and NUMA domains, to a printable tree.
+
+    Of a long list of nodes, only the first and last few are shown, unless `full` is True.
+    """
     topology = hierarchy.topology
     shown = list(nodes)
     n_hidden = 0
@@ -117,7 +126,10 @@ def _ranks_by_numa_domain(node: int, hierarchy: Hierarchy) -> dict[int, list[int
 
 
 def _format_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
-    """Format the groups of some ranks, as "group 0" or "0-1 in group 0; 2 in group 1". Local."""
+    """Describe which group each of these ranks belongs to, as a label for display. Local.
+
+    Examples: "group 0", or "0-1 in group 0; 2 in group 1".
+    """
     by_group: dict[int, list[int]] = {}
     for rank in ranks:
         by_group.setdefault(groups[rank], []).append(rank)

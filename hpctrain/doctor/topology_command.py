@@ -19,14 +19,20 @@ from hpctrain.transport.topology import Topology
 
 @dataclass(frozen=True)
 class TopologyReport:
-    """The switches, nodes and NUMA domains of a launch, and the grouping of its ranks."""
+    """The output of `hpctrain topology`: the switches, nodes and NUMA domains of a job's ranks.
+
+    It also holds the group that each rank is assigned to.
+    """
 
     hierarchy: Hierarchy
     groups: tuple[int, ...]
     """The group number of each rank."""
 
     def to_json(self) -> str:
-        """Serialize the nodes (ranks, switches, NUMA domains) and the groups as JSON. Local."""
+        """Serialize as JSON each node's ranks, switches and NUMA domains, and the rank groups.
+
+        Local.
+        """
         topology, paths = self.hierarchy.topology, self.hierarchy.switches.paths
         nodes = [
             {
@@ -53,7 +59,9 @@ class TopologyReport:
 def gather_topology(
     comm: Communicator, environment: Mapping[str, str], rule: str
 ) -> TopologyReport:
-    """Gather the hardware hierarchy and group the ranks, identically on all ranks. Collective.
+    """Find the switches, node and NUMA domain of every rank, and divide the ranks into groups.
+
+    The result is identical on all ranks. Collective.
 
     Args:
         comm: All ranks.
@@ -68,14 +76,16 @@ def gather_topology(
 
 
 def single_process_hierarchy() -> Hierarchy:
-    """Return the hardware hierarchy of a single process that has no launcher. Local."""
+    """Return the network switches, node and NUMA domain of a process run without MPI. Local."""
     topology = Topology.from_labels([0], [socket.gethostname()])
     address = SlurmTopologyAddress.from_env(topology.hosts[0], os.environ)
     return Hierarchy(topology, find_switches([address], topology), (current_numa_domain(),))
 
 
 def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> int:
-    """Gather this launch's topology, print it on one rank, and return the exit code. Collective.
+    """Run `hpctrain topology`, which shows how ranks are placed on switches and nodes.
+
+    One rank prints the result, and all return the exit code. Collective.
 
     Args:
         rule: The grouping rule, such as "node".

@@ -88,14 +88,17 @@ class AbortGuard:
         self._lock = threading.Lock()
 
     def install(self) -> None:
-        """Install the hooks for uncaught exceptions of the main thread and all others. Local."""
+        """Set `sys.excepthook` and `threading.excepthook` to end all ranks on an error. Local."""
         sys.excepthook = self._on_exception
         threading.excepthook = self._on_thread_exception
 
     def abort(
         self, code: int, message: str | None = None, delay_s: float | None = None
     ) -> NoReturn:
-        """Print `message` with this rank's label, flush, and abort all ranks with `code`. Local.
+        """Print an error message, and terminate all ranks with the exit code `code`. Local.
+
+        Each line of the message is prefixed with this rank's label, and all output is flushed
+        first.
 
         Args:
             code: The exit code.
@@ -112,7 +115,10 @@ class AbortGuard:
         raise SystemExit(code or errors.EXIT_INTERNAL)
 
     def _print_and_flush(self, message: str | None, code: int) -> None:
-        """Print the final message, run the `before_abort` callbacks, and flush all output."""
+        """Print the error message and flush all output, just before the process ends.
+
+        The `before_abort` callbacks are run in between, since MPI_Abort skips atexit handlers.
+        """
         if message:
             lines = message.rstrip("\n").split("\n")
             labelled = "\n".join(f"[{self._label}] {line}" for line in lines)
@@ -166,7 +172,10 @@ class AbortGuard:
         self.abort(code, text)
 
     def _exit_or_abort(self, error: BaseException) -> NoReturn:
-        """Exit normally if all ranks raised the same user error; otherwise abort all ranks."""
+        """End the job after an uncaught exception, by a normal exit or by aborting all ranks.
+
+        The exit is normal only if all ranks raised the same usage, configuration or data error.
+        """
         if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
             message = _format_error(error) if self._rank == 0 else None
             self._print_and_flush(message, error.exit_code)

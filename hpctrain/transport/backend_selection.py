@@ -21,7 +21,7 @@ def choose_backend(
     device: torch.device,
     wire_dtype: WireDtype,
 ) -> tuple[Backend, str]:
-    """Select the dense all-reduce backend, identically on all ranks.
+    """Select the library that all-reduces uncompressed gradients, identically on all ranks.
 
     "auto" selects NCCL if every rank has a full GPU to itself; otherwise, on CPUs, Horovod if it is
     installed and can reduce these gradients over these ranks; otherwise MPI. Collective (one

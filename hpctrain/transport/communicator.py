@@ -1,4 +1,4 @@
-"""Protocols for communication between ranks, and a counter of bytes and seconds.
+"""Protocols for communication between ranks, and a counter of the bytes and time it takes.
 
 `Communicator` (MPI, threads) moves numpy buffers between ranks. `DenseReducer` (MPI, Horovod, NCCL,
 threads) all-reduces gradient buckets while the backward pass still runs. `GpuCollectives` (NCCL)
@@ -37,8 +37,9 @@ formula of the algorithm that a library runs; link: read from the network interf
 class TrafficCounter:
     """Counter of the bytes that this rank sent and the seconds it spent communicating.
 
-    A communicator shares its counter with all that are split from it. `source` is the least certain
-    source of anything added so far: "formula" overrides "counted".
+    A communicator shares its counter with all that are split from it. `source` tells how the bytes
+    were obtained: "counted" if all were counted at send calls, and "formula" once any were
+    estimated from the algorithm of a collective.
     """
 
     bytes_sent_intra: int = 0
@@ -49,7 +50,7 @@ class TrafficCounter:
     def add(
         self, *, intra: int = 0, inter: int = 0, seconds: float = 0.0, source: BytesSource
     ) -> None:
-        """Add intra-node bytes, inter-node bytes and seconds to the totals. Local."""
+        """Add bytes sent within the node, bytes sent to other nodes, and time spent. Local."""
         self.bytes_sent_intra += intra
         self.bytes_sent_inter += inter
         self.seconds += seconds
@@ -58,13 +59,16 @@ class TrafficCounter:
 
 
 class Handle(Protocol):
-    """Handle of a non-blocking operation, whose buffers must not be touched until it completes."""
+    """Handle of a non-blocking communication call, like an MPI request.
+
+    The call's buffers must not be touched until it completes.
+    """
 
     def test(self) -> bool:
-        """Return whether the operation has completed, without blocking. Local."""
+        """Return whether the non-blocking call has completed, like MPI_Test. Local."""
 
     def wait(self) -> None:
-        """Block until the operation has completed. Local."""
+        """Block until the non-blocking call has completed, like MPI_Wait. Local."""
 
 
 class SharedWindow(Protocol):
@@ -74,7 +78,7 @@ class SharedWindow(Protocol):
     """uint8 arrays, one per rank of the communicator, aliasing the same physical memory."""
 
     def fence(self) -> None:
-        """Synchronize the ranks, making all earlier writes visible to all of them. Collective."""
+        """Act as a barrier that makes earlier shared-memory writes visible to all. Collective."""
 
     def close(self) -> None:
         """Free the shared memory; the slices must not be used afterwards. Collective."""
@@ -83,20 +87,23 @@ class SharedWindow(Protocol):
 class Mailbox(Protocol):
     """Non-blocking message queue between ranks that needs no matching receive calls.
 
-    Asynchronous synchronization methods use it. Messages from one source arrive in the order in
-    which they were posted.
+    Asynchronous training methods, such as the parameter server, use it. Messages from one source
+    arrive in the order in which they were sent.
     """
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         """Send a copy of `payload` to rank `dest` without blocking; it arrives as uint8. Local."""
 
     def poll(self) -> list[tuple[int, np.ndarray]]:
-        """Return (source rank, uint8 payload) of each arrived message, without blocking. Local."""
+        """Return the messages that have arrived since the last call, without blocking. Local.
+
+        Each message is a pair of the source rank and the payload as a uint8 array.
+        """
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
-        """Wait for and return all messages posted to this rank before any rank called `drain`.
+        """Wait for all messages that are still on their way to this rank, and return them.
 
-        Collective.
+        That covers every message that was posted before any rank made this call. Collective.
         """
 
 
@@ -139,23 +146,24 @@ class Communicator(Protocol):
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         """Sum `buffer` over all ranks in place, leaving each rank only its shard of the sum.
 
-        Shards are those of `state.shard_bounds`. The rest of the buffer is undefined afterwards.
+        A rank's shard is the contiguous slice that `state.shard_bounds` assigns to it. The rest of
+        the buffer is undefined afterwards.
         """
 
     def allgather(self, buffer: np.ndarray) -> None:
         """All-gather in place: copy each rank's shard of `buffer` to all other ranks.
 
-        Shards are those of `state.shard_bounds`.
+        A rank's shard is the contiguous slice that `state.shard_bounds` assigns to it.
         """
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         """Return the byte strings of all ranks in rank order; their lengths may differ, or be 0."""
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
-        """Broadcast `buffer` from rank `root` in place, crossing each node's link only once.
+        """Broadcast `buffer` in place from rank `root` to all other ranks.
 
-        Segments are pipelined along a chain of one rank per node, and from that rank along a chain
-        within its node.
+        The buffer is pipelined in segments along a chain of one rank per node, and from that rank
+        along a chain within its node. So it crosses each node's network link only once.
         """
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
@@ -188,7 +196,7 @@ class Communicator(Protocol):
         """
 
     def duplicate(self) -> Communicator:
-        """Return a new communicator of the same ranks, whose operations are independent of this."""
+        """Return an independent communicator of the same ranks, like MPI_Comm_dup."""
 
     def node(self) -> Communicator:
         """Return the communicator of the ranks on this node. Collective once, then cached."""
@@ -212,9 +220,10 @@ class Communicator(Protocol):
 
 
 class DenseReducer(Protocol):
-    """All-reduces gradient buckets (as sums), overlapped with the backward pass.
+    """Interface of a backend that sums uncompressed gradient buckets over the ranks.
 
-    Buckets are numbered 0..n-1, and every rank starts every bucket once per step in that order.
+    As in DDP, the all-reduces overlap with the backward pass. Buckets are numbered 0..n-1, and
+    every rank starts every bucket once per step in that order.
     """
 
     name: str
@@ -224,39 +233,53 @@ class DenseReducer(Protocol):
 
     @property
     def current(self) -> int:
-        """Index of the bucket being waited for, or -1. The watchdog thread reads it."""
+        """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none.
+
+        The watchdog thread reads it to report where a hung job is stuck.
+        """
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
-        """Start the in-place all-reduce of a bucket, a contiguous 1-D tensor. Collective.
+        """Start the in-place all-reduce of a gradient bucket, a contiguous 1-D tensor.
 
-        Returns immediately; the tensor must not be touched before `finish`.
+        Returns immediately; the tensor must not be touched before `wait_for_all_buckets`.
+        Collective.
         """
 
     def finish(self) -> None:
-        """Wait until the all-reduce of every started bucket has completed. Collective."""
+        """Wait until the all-reduces of all started gradient buckets are done. Collective."""
 
     def close(self) -> None:
-        """Stop the reducer's threads and free its resources. Collective."""
+        """Stop the all-reduce backend's threads and free its resources. Collective."""
 
 
 class ReduceScatterReducer(DenseReducer, Protocol):
-    """A `DenseReducer` that reduce-scatters, so that each rank gets only its shard of a sum.
+    """Interface of a backend that reduce-scatters gradient buckets, for a sharded optimizer.
 
-    Shards are those of `state.shard_bounds`.
+    Each rank gets only its shard of the sum: the contiguous slice that `state.shard_bounds` assigns
+    to it.
     """
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
-        """All-gather each vector in place, from the shards that the ranks hold. Collective."""
+        """Fill each vector in place with the shards that the other ranks hold. Collective.
+
+        This distributes the parameters after each rank has updated its own shard.
+        """
 
 
 class GpuReducer(DenseReducer, Protocol):
-    """A `DenseReducer` of GPU tensors that also provides collectives for custom reductions."""
+    """Interface of a backend, such as NCCL, that all-reduces gradient buckets on the GPU.
+
+    It also provides the collectives from which compressed all-reduces are built.
+    """
 
     averages: bool
     """True if the all-reduce averages instead of summing. Initially False."""
 
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
-        """Open the connections that these buckets will need, without changing them. Collective."""
+        """Open the connections needed to all-reduce these buckets, ahead of training.
+
+        The buckets are not changed. Collective.
+        """
 
     def make_collectives(self, groups: Sequence[Sequence[int]]) -> GpuCollectives:
         """Create the process groups for collectives within and across groups of ranks.
@@ -266,10 +289,11 @@ class GpuReducer(DenseReducer, Protocol):
 
 
 class GpuCollectives(Protocol):
-    """Two-level GPU collectives: within a group of ranks, and across groups by local rank.
+    """GPU collectives for a hierarchical reduction over equally large groups of ranks.
 
-    All ranks pass tensors of the same shape. Every call is collective and is made inside
-    `side_stream()`, so the host does not wait for it.
+    Each one runs either within a group (such as a node), or across the groups among ranks of the
+    same local rank. All ranks pass tensors of the same shape. Every call is collective and is made
+    inside `use_comm_stream()`, so the host does not wait for it.
     """
 
     group_index: int
@@ -291,10 +315,19 @@ class GpuCollectives(Protocol):
         """Make the current stream wait for all work enqueued on the communication stream."""
 
     def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:
-        """Sum a vector within the group and return this rank's shard: (group_size * n,) -> (n,)."""
+        """Sum a vector over the ranks of this rank's group, and return this rank's shard.
+
+        The input has shape (group_size * n,), and the result (n,).
+        """
 
     def all_to_all(self, send_PN: torch.Tensor) -> torch.Tensor:
-        """Exchange rows across groups: row p is sent to, and received from, group p."""
+        """Run an all-to-all among the ranks that have the same local rank, one in each group.
+
+        Row p of the input is sent to group p, and row p of the result was received from it.
+        """
 
     def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        """All-gather rows in order, within the group if `inside`, and otherwise across groups."""
+        """All-gather a matrix, and return the rows of all participating ranks in rank order.
+
+        The ranks of this rank's group take part if `inside`, and otherwise one rank of each group.
+        """

@@ -43,7 +43,7 @@ def check_buffer(buffer: np.ndarray) -> None:
 
 
 def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
-    """Check that MPI libraries support this reduction and dtype, and compute it correctly. Local.
+    """Check that MPI libraries can correctly reduce this array's dtype with `op`. Local.
 
     Raises:
         TypeError: the dtype is not in `REDUCIBLE_DTYPES`.
@@ -86,7 +86,7 @@ def as_bytes(buffer: np.ndarray) -> np.ndarray:
 
 @contextmanager
 def time_communication(ledger: TrafficCounter) -> Iterator[None]:
-    """Add the wall time of the `with` block to a traffic counter's seconds. Local."""
+    """Measure the wall time of a `with` block, and count it as communication time. Local."""
     started_s = time.perf_counter()
     try:
         yield
@@ -95,7 +95,10 @@ def time_communication(ledger: TrafficCounter) -> Iterator[None]:
 
 
 class CommunicatorBase(ABC):
-    """Base class that builds broadcasts, JSON collectives and sub-communicators on primitives.
+    """Base class of the MPI communicator and of the thread-based one that simulates it.
+
+    It implements broadcasts, collectives of JSON values and per-node communicators on top of a few
+    primitives.
 
     A subclass provides `send_segment` and `recv_segment`: point-to-point messages that are
     counted but not timed, and that cannot be confused with the caller's `isend` and `irecv`.
@@ -110,11 +113,11 @@ class CommunicatorBase(ABC):
 
     @abstractmethod
     def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
-        """Start a non-blocking send of one uint8 segment of a broadcast. Local."""
+        """Start a non-blocking send of one uint8 chunk of a pipelined broadcast. Local."""
 
     @abstractmethod
     def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
-        """Start a non-blocking receive of one uint8 segment of a broadcast. Local."""
+        """Start a non-blocking receive of one uint8 chunk of a pipelined broadcast. Local."""
 
     @abstractmethod
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
@@ -125,7 +128,11 @@ class CommunicatorBase(ABC):
         """Split into one communicator per `color`, ordered by (key, rank). Collective."""
 
     def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Communicator:
-        """Split by each rank's group number in `groups`, ordered by `order` or rank. Collective."""
+        """Split into one communicator per group of ranks, and return this rank's. Collective.
+
+        `groups` holds each rank's group number. Within a group, ranks are sorted by `order`, or by
+        rank if that is None.
+        """
         comm = self.split(groups[self.rank], self.rank if order is None else order[self.rank])
         assert comm is not None
         return comm
@@ -135,7 +142,10 @@ class CommunicatorBase(ABC):
         return self.split_by([0] * self.size)
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
-        """Broadcast `buffer` in place in pipelined segments, and count the bytes. Collective."""
+        """Broadcast `buffer` in place from rank `root`, as a pipeline of chunks. Collective.
+
+        The bytes sent are added to the traffic counter.
+        """
         check_buffer(buffer)
         if not 0 <= root < self.size or segment_bytes < 1:
             raise ValueError(
@@ -146,9 +156,9 @@ class CommunicatorBase(ABC):
             self._pipeline_broadcast(as_bytes(buffer), root, segment_bytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
-        """Broadcast a byte string: first its length (8 counted bytes), then its data.
+        """Broadcast a byte string of any length from rank `root`, and return it. Collective.
 
-        Collective.
+        Its length is sent first, which adds 8 bytes to the traffic count.
         """
         if not 0 <= root < self.size or (payload is None) == (self.rank == root):
             raise ValueError(
@@ -182,18 +192,25 @@ class CommunicatorBase(ABC):
         return self._node
 
     def cross(self) -> Communicator:
-        """Return the communicator of the ranks with this local rank. Collective the first time."""
+        """Return the communicator of the ranks with this rank's local rank, one per node.
+
+        Collective the first time, and cached afterwards.
+        """
         if self._cross is None:
             self._cross = self.split_by(self.topology.local_ranks)
         return self._cross
 
     def count_message(self, dest: int, nbytes: int) -> None:
-        """Add a point-to-point message for rank `dest` to the traffic counter. Local."""
+        """Add the size of a message sent to rank `dest` to the traffic statistics. Local."""
         intra, inter = self.topology.p2p_bytes(self.rank, dest, nbytes)
         self.ledger.add(intra=intra, inter=inter, source="counted")
 
     def _count_bytes(self, sent: tuple[int, int]) -> None:
-        """Add the (intra-node, inter-node) bytes of a collective, computed by formula."""
+        """Add the bytes that this rank sends in a collective to the traffic statistics.
+
+        `sent` is (intra-node, inter-node), estimated from the formula of the collective's
+        algorithm.
+        """
         self.ledger.add(intra=sent[0], inter=sent[1], source="formula")
 
     def _check_single_node(self) -> None:
@@ -205,7 +222,10 @@ class CommunicatorBase(ABC):
             )
 
     def _pipeline_broadcast(self, data: np.ndarray, root: int, segment_bytes: int) -> None:
-        """Receive each segment from the previous rank of the broadcast chain, and forward it."""
+        """Broadcast `data` in chunks along a chain of ranks that starts at `root`.
+
+        Each rank receives a chunk from its predecessor and forwards it while later ones arrive.
+        """
         source, destinations = self.topology.broadcast_route(self.rank, root)
         segments = [data[at : at + segment_bytes] for at in range(0, data.size, segment_bytes)]
         receiving: deque[Handle] = deque()

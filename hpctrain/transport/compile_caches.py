@@ -28,7 +28,9 @@ _HOME_CACHES = {
 
 
 def use_private_cache_dirs(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Point the libraries' cache variables at a directory that only this user can open. Local.
+    """Move the compile caches of torch and others to a directory private to this user. Local.
+
+    This sets environment variables such as TORCHINDUCTOR_CACHE_DIR.
 
     Variables that are already set are kept. Call it before anything is compiled.
     """

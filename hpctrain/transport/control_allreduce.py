@@ -20,8 +20,8 @@ from hpctrain.transport.communicator import Communicator, Handle
 class SumStats:
     """Per-step statistics that are summed over ranks: losses, sample counts, timings and bytes.
 
-    Holds one rank's contribution, or the totals when returned by `ControlMessage.wait`. The order
-    of the fields is their order in the message.
+    Holds one rank's contribution before the all-reduce, or the totals after it. The order of the
+    fields is their order in the all-reduced vector.
     """
 
     loss: float = 0.0
@@ -62,9 +62,10 @@ class SumStats:
 
 @dataclass
 class MaxStats:
-    """Per-step control values that are max-reduced over ranks, such as a stop request.
+    """Values that are max-reduced over the ranks at each step, such as a request to stop.
 
-    Holds one rank's contribution, or the maxima when returned by `ControlMessage.wait`.
+    They let all ranks take the same decision to stop or to checkpoint. Holds one rank's
+    contribution before the all-reduce, or the maxima after it.
     """
 
     stop_code: float = 0.0
@@ -78,7 +79,7 @@ class MaxStats:
 
 
 class ControlMessage:
-    """Non-blocking all-reduce of the per-step statistics and control flags of all ranks.
+    """Small non-blocking all-reduces that share each step's loss, timings and stop flags.
 
     Sums and maxima are separate all-reduces. They may be started together or at different times,
     but in the same order on all ranks.
@@ -94,36 +95,48 @@ class ControlMessage:
         self._handles: dict[str, Handle] = {}
 
     def start(self, sums: SumStats, maxima: MaxStats) -> None:
-        """Start the non-blocking all-reduces of this rank's sums and maxima. Collective."""
+        """Start both the sum all-reduce of step statistics and the max all-reduce of flags.
+
+        Neither blocks. Collective.
+        """
         self.start_sums(sums)
         self.start_maxima(maxima)
 
     def start_sums(self, sums: SumStats) -> None:
-        """Start the non-blocking sum all-reduce of this rank's statistics. Collective."""
+        """Start a non-blocking all-reduce that sums losses, counts and timings. Collective."""
         self._sums[:] = list(vars(sums).values())
         self._handles["sums"] = self._comm.iallreduce(self._sums)
 
     def start_maxima(self, maxima: MaxStats) -> None:
-        """Start the non-blocking max all-reduce of this rank's control values. Collective."""
+        """Start a non-blocking max all-reduce of the stop and checkpoint flags. Collective."""
         self._maxima[:] = [maxima.stop_code, *maxima.saves, maxima.seconds, maxima.pending]
         self._handles["maxima"] = self._comm.iallreduce(self._maxima, "max")
 
     def wait(self) -> tuple[SumStats, MaxStats]:
-        """Wait for both all-reduces, and return the sums and maxima over all ranks. Collective."""
+        """Wait for the all-reduces of step statistics and of stop flags. Collective.
+
+        Returns the statistics summed over all ranks, and the maxima of the flags.
+        """
         sums, maxima = self.wait_sums(), self.wait_maxima()
         assert sums is not None, "wait() without start()"
         assert maxima is not None
         return sums, maxima
 
     def wait_sums(self) -> SumStats | None:
-        """Wait for the sum all-reduce and return it, or None if none is in flight. Collective."""
+        """Wait for the all-reduce of losses, counts and timings, and return their sums.
+
+        Returns None if no such all-reduce was started. Collective.
+        """
         if "sums" not in self._handles:
             return None
         self._handles.pop("sums").wait()
         return SumStats(*self._sums.tolist())
 
     def wait_maxima(self) -> MaxStats | None:
-        """Wait for the max all-reduce and return it, or None if none is in flight. Collective."""
+        """Wait for the all-reduce of the stop and checkpoint flags, and return their maxima.
+
+        Returns None if no such all-reduce was started. Collective.
+        """
         if "maxima" not in self._handles:
             return None
         self._handles.pop("maxima").wait()

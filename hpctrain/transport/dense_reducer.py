@@ -25,7 +25,9 @@ def make_reducer(
     *,
     scatter: bool = False,
 ) -> DenseReducer | None:
-    """Create the gradient reducer of the configured backend, or None for one rank. Collective.
+    """Create the object that all-reduces gradient buckets with MPI, NCCL or Horovod.
+
+    Returns None if there is only one rank. Collective.
 
     Args:
         backend: The library that all-reduces the buckets.
@@ -86,7 +88,10 @@ def register_horovod_process_sets(
 
 
 def reducer_metrics(reducer: DenseReducer | None) -> dict[str, float]:
-    """Return the metrics.jsonl fields that describe a reducer's last step. Local."""
+    """Return the number of Horovod all-reduces in the last step, as a metric to log. Local.
+
+    The result is empty for other backends.
+    """
     completed = getattr(reducer, "completed", 0)
     return {"horovod_allreduces": completed} if completed else {}
 

@@ -17,17 +17,22 @@ from hpctrain.transport.pinned_memory import empty_host_buffer
 
 
 class StagedBucket(Protocol):
-    """A gradient bucket that is available in host memory for an all-reduce."""
+    """A gradient bucket that is in host memory, or being copied there, for a CPU all-reduce."""
 
     def all_reduce(self, allreduce: BucketAllreduce) -> None:
-        """All-reduce the host copy of the bucket. Blocks; may run in another thread. Collective."""
+        """All-reduce the CPU copy of a gradient bucket, and start copying the result back.
+
+        It blocks, and may be called from a background thread. Collective.
+        """
 
     def wait_on_stream(self) -> None:
-        """Make the calling thread's stream wait until the result is back in the bucket. Local."""
+        """Make the current CUDA stream wait until the reduced bucket is back on the GPU. Local."""
 
 
 class HostStager:
-    """Copies gradient buckets to host memory, reusing its pinned buffers between steps.
+    """Copies gradient buckets from the GPU to pinned host memory, for MPI to all-reduce them.
+
+    The pinned buffers are reused between steps.
 
     Args:
         wire_dtype: The dtype that is sent. CUDA buckets are cast on the GPU before the copy.
@@ -39,7 +44,10 @@ class HostStager:
         self._stream: torch.cuda.Stream | None = None
 
     def stage(self, index: int, bucket: torch.Tensor) -> StagedBucket:
-        """Start copying a bucket to the host. Call it in the thread that produced it. Local."""
+        """Start an asynchronous copy of a gradient bucket from the GPU to host memory. Local.
+
+        Call it in the thread that computed the bucket. A CPU bucket is not copied.
+        """
         if bucket.device.type == "cpu":
             return _CpuBucket(bucket)
         if self._stream is None:
@@ -54,7 +62,7 @@ class HostStager:
 
 
 class _CpuBucket:
-    """A `StagedBucket` that is already in host memory and needs no copies."""
+    """A gradient bucket that is already on the CPU, and so is all-reduced without any copies."""
 
     def __init__(self, bucket: torch.Tensor) -> None:
         self._bucket = bucket
@@ -67,7 +75,10 @@ class _CpuBucket:
 
 
 class _CudaBucket:
-    """A `StagedBucket` that is copied between the GPU and pinned memory on a side stream."""
+    """A gradient bucket on the GPU that is all-reduced through a copy in pinned host memory.
+
+    Both copies, to the host and back, run on a separate CUDA stream.
+    """
 
     def __init__(
         self,

@@ -35,7 +35,7 @@ def tensor_bytes(tensor: torch.Tensor) -> np.ndarray:
 
 
 def describe_algorithm(comm: Communicator, wire_dtype: WireDtype) -> str:
-    """Return a human-readable name of the all-reduce algorithm for a wire dtype. Local."""
+    """Describe, for the log, the all-reduce algorithm for gradients sent in this dtype. Local."""
     if wire_dtype == "native":
         return comm.algorithm
     return f"{wire_dtype} bytes: all-to-all, float32 sum in rank order, ring all-gather"
@@ -44,7 +44,10 @@ def describe_algorithm(comm: Communicator, wire_dtype: WireDtype) -> str:
 def cast_bucket(
     buffers: dict[int, torch.Tensor], index: int, bucket: torch.Tensor, dtype: torch.dtype
 ) -> torch.Tensor:
-    """Copy a bucket into a buffer of `dtype`, which `buffers[index]` keeps for reuse. Local."""
+    """Cast a gradient bucket to the dtype in which it is sent, and return the copy. Local.
+
+    The copy's memory is kept in `buffers[index]` and reused in later steps.
+    """
     wire = buffers.get(index)
     if wire is None or wire.shape != bucket.shape or wire.device != bucket.device:
         wire = buffers[index] = torch.empty_like(bucket, dtype=dtype)
@@ -52,7 +55,10 @@ def cast_bucket(
 
 
 class BucketOrderChecker:
-    """Checks that gradient buckets are reducible and are started once per step in index order.
+    """Checks that gradient buckets are all-reduced in index order, and once per step.
+
+    Otherwise the ranks would add up different buckets. Each must also be a contiguous 1-D
+    floating-point tensor.
 
     Args:
         names: One name per bucket.
@@ -86,7 +92,9 @@ class BucketOrderChecker:
 
 
 class BucketAllreduce:
-    """In-place all-reduce of CPU buckets, with bitwise identical results on all ranks.
+    """In-place all-reduce of gradient buckets on the CPU, optionally sent in half precision.
+
+    The results are bitwise identical on all ranks.
 
     Args:
         comm: A communicator whose all-reduces and tags 0 and 1 only this object uses.
@@ -130,7 +138,7 @@ class BucketAllreduce:
             bucket.copy_(half)
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
-        """All-gather contiguous 1-D tensors in place, from each rank's shard. Collective.
+        """Fill each contiguous 1-D tensor in place with the other ranks' shards. Collective.
 
         GPU tensors are staged in host memory, with one host synchronization for all of them.
         """

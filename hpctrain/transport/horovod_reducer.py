@@ -40,7 +40,10 @@ _CPU = torch.device("cpu")
 
 
 class _Runtime:
-    """Process-wide state of the Horovod runtime. Ranks are world ranks."""
+    """Process-wide record of the ranks and process sets on which Horovod is running.
+
+    All rank numbers are those of the world communicator.
+    """
 
     ranks: tuple[int, ...] = ()
     """The ranks on which hpctrain started it; empty if hpctrain did not."""
@@ -128,7 +131,7 @@ class HorovodReducer:
 
     @property
     def current(self) -> int:
-        """Index of the bucket whose all-reduce is being waited for, or -1."""
+        """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none."""
         return self._current if self._mpi_fallback is None else self._mpi_fallback.current
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
@@ -260,7 +263,7 @@ def _find_process_set(hvd: ModuleType, ranks: tuple[int, ...]) -> Any:
 
 
 def _world_comm() -> Communicator:
-    """Return the communicator of all ranks. Local, since MPI runs already."""
+    """Return the MPI world communicator. Local, since MPI is already initialized."""
     from hpctrain.transport import mpi
 
     return mpi.start()

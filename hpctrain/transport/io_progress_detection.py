@@ -24,7 +24,10 @@ _IGNORED_THREADS: set[str] = set()
 
 @contextmanager
 def ignore_new_threads() -> Iterator[None]:
-    """Exclude threads started in this block from activity detection, as Horovod's spins. Local."""
+    """Keep threads started in this `with` block from counting as progress of the process.
+
+    Horovod's background thread, for example, is always busy and would hide a hang. Local.
+    """
     tasks = Path("/proc/self/task")
     before = set(os.listdir(tasks)) if tasks.is_dir() else set()
     yield
@@ -45,7 +48,10 @@ class _ProcCounters(NamedTuple):
 
 
 class ActivityMonitor:
-    """Detects whether this process or its descendants are reading or computing. Local."""
+    """Tells a slow startup from a hung one by the I/O and CPU counters in /proc. Local.
+
+    It detects whether this process or its descendants are reading or computing.
+    """
 
     def __init__(self) -> None:
         self._before, self._at_s = _read_counters(), time.monotonic()

@@ -57,7 +57,10 @@ RUN_ID_PREFIX = "hpctrain-"
 
 @dataclass(frozen=True)
 class LaunchInfo:
-    """Rank and world size of this process according to its launcher; rank 0 of 1 without one."""
+    """Rank and world size of this process according to its launcher, such as mpirun or srun.
+
+    Without a launcher, the process is rank 0 of 1.
+    """
 
     family: LauncherFamily
     rank: int

@@ -73,7 +73,7 @@ class MpiReducer:
 
     @property
     def current(self) -> int:
-        """Index of the first bucket that is being all-reduced, or -1."""
+        """Index of the first gradient bucket whose all-reduce is running, or -1 if none."""
         workers = [self._main, *self._workers]
         return min((worker.current for worker in workers if worker.current >= 0), default=-1)
 
@@ -121,7 +121,7 @@ class MpiReducer:
         return done == queued or any(worker.error for worker in self._workers)
 
     def _merge_byte_counts(self, worker: _ReducerWorker) -> None:
-        """Move a worker's byte counts into the traffic counter of the main communicator."""
+        """Move the count of bytes that a worker thread sent into the rank's traffic totals."""
         counter = worker.ledger
         self._ledger.add(
             intra=counter.bytes_sent_intra, inter=counter.bytes_sent_inter, source=counter.source
@@ -130,9 +130,10 @@ class MpiReducer:
 
 
 class _ReducerWorker:
-    """A worker that all-reduces queued buckets on its own communicator. Collective to create.
+    """Worker that all-reduces gradient buckets from a queue, on its own MPI communicator.
 
-    It notifies `progress` whenever a bucket has completed or failed.
+    It notifies the condition variable `progress` whenever a bucket has completed or failed.
+    Creating one is collective.
     """
 
     def __init__(
@@ -163,7 +164,7 @@ class _ReducerWorker:
             self._thread = None
 
     def reduce_bucket(self, index: int, staged: StagedBucket) -> None:
-        """All-reduce one staged bucket in the calling thread. Collective."""
+        """All-reduce one gradient bucket, through host memory, in this thread. Collective."""
         self.current = index
         staged.all_reduce(self.allreduce)
         self.current = -1

@@ -29,7 +29,10 @@ def detected_network() -> str:
 
 
 def format_network_suffix(n_nodes: int) -> str:
-    """Return ", between nodes over NETWORK", or "" for one node or an unknown network. Local."""
+    """Return a phrase for log messages that names the network NCCL uses between nodes. Local.
+
+    It is ", between nodes over NETWORK", or "" for a single node or an unknown network.
+    """
     return f", between nodes over {_network}" if _network and n_nodes > 1 else ""
 
 

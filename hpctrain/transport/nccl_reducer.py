@@ -96,7 +96,7 @@ class NcclReducer:
 
     @property
     def current(self) -> int:
-        """Index of the first bucket whose all-reduce has not completed, or -1."""
+        """Index of the first gradient bucket whose all-reduce is unfinished, or -1 if none."""
         if self._device is not None:
             # A new thread defaults to GPU 0, where querying the work would create a context.
             torch.cuda.set_device(self._device)
@@ -116,7 +116,9 @@ class NcclReducer:
         self._count_bytes(wire, phases=1 if self._uses_reduce_scatter(wire) else 2)
 
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
-        """All-reduce zeros of each bucket's size, so that no later `start` blocks. Collective.
+        """Open NCCL's connections before training, by all-reducing zeros of each bucket's size.
+
+        Starting an all-reduce during the backward pass then never blocks. Collective.
 
         NCCL selects its algorithm by size, dtype and operation. Since release 2.22 it connects an
         algorithm at its first use, and blocks until all ranks have arrived.
@@ -147,7 +149,11 @@ class NcclReducer:
                 self._count_bytes(vector, phases=1)
 
     def make_collectives(self, groups: Sequence[Sequence[int]]) -> NcclCollectives:
-        """Create process groups within and across equally large groups of ranks. Collective."""
+        """Create the process groups for a hierarchical reduction over groups of ranks.
+
+        There is one within each of the equally large `groups`, and one across them for each local
+        rank. Collective.
+        """
         return NcclCollectives(self._comm.rank, groups, self._timeout_s)
 
     def close(self) -> None:
@@ -187,7 +193,10 @@ class NcclReducer:
         torch.cat([part[: stop - start] for part, (start, stop) in parts], out=vector)
 
     def _count_bytes(self, buffer: torch.Tensor, phases: int) -> None:
-        """Count the bytes of a ring reduce-scatter or all-gather (1 phase) or all-reduce (2)."""
+        """Add the bytes that this rank sends in a ring collective to the traffic statistics.
+
+        `phases` is 1 for a reduce-scatter or an all-gather, and 2 for an all-reduce.
+        """
         nbytes = buffer.numel() * buffer.element_size()
         ring = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
         intra, inter = (sent * phases // 2 for sent in ring)
@@ -195,7 +204,7 @@ class NcclReducer:
 
 
 class NcclCollectives:
-    """Two-level GPU collectives, within and across groups of ranks, with torch.distributed.
+    """NCCL collectives for a hierarchical reduction: within groups of ranks, and across them.
 
     Implements `GpuCollectives`. torch.distributed must be initialized. Creating one is collective
     over all ranks.
@@ -294,7 +303,10 @@ def _warm_up_group(group: dist.ProcessGroup | None) -> None:
 
 @dataclass
 class _DefaultGroupState:
-    """Reference count and store of a default process group that several reducers share."""
+    """Reference count and TCP store of torch.distributed's default process group.
+
+    Several models may share that group, which is destroyed when the last one releases it.
+    """
 
     name: str
     store: TCPStore
@@ -322,7 +334,10 @@ def process_group_status(comm: Communicator) -> str:
 def _acquire_process_group(
     backend: str, comm: Communicator, timeout_s: float
 ) -> dist.ProcessGroup | None:
-    """Return a process group of these ranks that no other model uses. Collective."""
+    """Return a new torch.distributed process group for one model's gradients. Collective.
+
+    The first call initializes torch.distributed and returns its default group.
+    """
     group: dist.ProcessGroup | None
     if dist.is_initialized():
         group = dist.new_group(timeout=timedelta(seconds=timeout_s))
@@ -337,7 +352,10 @@ def _acquire_process_group(
 
 
 def _release_process_group(group: dist.ProcessGroup | None) -> None:
-    """Release a reducer's process group; the last release ends torch.distributed. Collective."""
+    """Release the process group that a model used for its gradients. Collective.
+
+    Releasing the last one shuts torch.distributed down.
+    """
     default = dist.group.WORLD
     state = _DEFAULT_GROUPS[default]
     state.users -= 1

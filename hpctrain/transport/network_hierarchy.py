@@ -38,13 +38,18 @@ class SlurmTopologyAddress:
 
     @staticmethod
     def from_env(host: str, env: Mapping[str, str]) -> SlurmTopologyAddress:
-        """Read the address from this rank's environment variables. Local."""
+        """Read this rank's network position from SLURM_TOPOLOGY_ADDR and related variables.
+
+        Local.
+        """
         return SlurmTopologyAddress(
             host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, "")
         )
 
     def parse(self) -> tuple[tuple[str, ...], str]:
-        """Return the switch names from the top down and the node name, which may have dots. Local.
+        """Split SLURM's topology address into network switch names and the node name. Local.
+
+        The switches are listed from the top of the tree down. The node name may contain dots.
 
         Raises:
             ValueError: the two variables do not describe a path that ends at this rank's node.
@@ -66,7 +71,10 @@ class SlurmTopologyAddress:
 
 @dataclass(frozen=True)
 class SwitchPaths:
-    """The network switches above every rank, or the reason why they are unknown."""
+    """For each rank, the chain of network switches from the top of the tree to its node.
+
+    If SLURM does not provide them, it holds the reason instead.
+    """
 
     paths: tuple[tuple[str, ...], ...] | None
     """Each rank's switch names from the top down, () without switches; None if unknown."""
@@ -75,7 +83,10 @@ class SwitchPaths:
 
 
 def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology) -> SwitchPaths:
-    """Validate the SLURM topology addresses of all ranks, and return their switch paths. Local.
+    """Return the chain of network switches above each rank's node, according to SLURM. Local.
+
+    The ranks' topology addresses are validated first; if they are inconsistent, the result holds
+    the reason instead.
 
     Args:
         addresses: One address per rank, in rank order.
@@ -106,7 +117,9 @@ def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology)
 
 
 def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
-    """Convert user-defined lists of ranks to a group number per rank. Local.
+    """Convert user-defined groups of ranks to a tuple of each rank's group number. Local.
+
+    For example, [[0, 2], [1]] becomes (0, 1, 0).
 
     Raises:
         UsageError: a group names a rank that does not exist, or a rank is in two or in none.
@@ -133,7 +146,10 @@ def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, 
 
 
 def check_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
-    """Check that a `topology.groups` value could be valid on some machine. Local.
+    """Validate the `topology.groups` setting, which divides the ranks into groups. Local.
+
+    The hardware is not known yet, so this checks only that the value could be valid on some
+    machine.
 
     Raises:
         UsageError: there is no such rule, or the lists do not hold the ranks from 0 on once each.
@@ -155,7 +171,9 @@ class Hierarchy:
 
     @staticmethod
     def discover(comm: Communicator, environment: Mapping[str, str]) -> Hierarchy:
-        """Build the hierarchy from every rank's environment and CPU affinity. Collective.
+        """Find the network switches, node and NUMA domain of every rank. Collective.
+
+        Each rank reads its SLURM variables and CPU affinity, and these are all-gathered.
 
         The result is identical on all ranks.
         """
@@ -169,7 +187,10 @@ class Hierarchy:
 
     @staticmethod
     def from_job_shape(nodes: int, ranks_per_node: int) -> Hierarchy:
-        """Build the hierarchy of a job that has not started, without switches or domains. Local."""
+        """Build the rank layout of a planned job from its node count and ranks per node. Local.
+
+        Its network switches and NUMA domains are unknown, since the job has not started.
+        """
         size = nodes * ranks_per_node
         topology = Topology.from_labels([rank // ranks_per_node for rank in range(size)])
         return Hierarchy(topology, SwitchPaths(None, "the job has not started"), (None,) * size)
@@ -177,9 +198,10 @@ class Hierarchy:
     def groups_for_scope(
         self, scope: str, groups: str | Sequence[Sequence[int]]
     ) -> tuple[int, ...]:
-        """Return each rank's group number in a scope such as "rank", "node" or "group". Local.
+        """Divide the ranks into groups as `scope` says, and return each rank's group number. Local.
 
-        The scope "group" is defined by `groups`, the value of `topology.groups`.
+        "rank" puts every rank in a group of its own, a level such as "node" groups by hardware, and
+        "group" uses `groups`, the value of the `topology.groups` setting.
 
         Raises:
             UsageError: the groups do not fit the ranks, or the level is unknown.

@@ -33,7 +33,9 @@ _ACK = b"+"
 
 
 class NodeHeartbeat:
-    """Detects lost nodes by TCP keepalive connections to rank 0. Collective to create.
+    """Detects crashed or unreachable nodes by TCP keepalive connections to rank 0.
+
+    Creating one is collective.
 
     Args:
         comm: All ranks.
@@ -77,7 +79,7 @@ class NodeHeartbeat:
             threading.Thread(target=self._monitor_peers, name="node watch", daemon=True).start()
 
     def close(self) -> None:
-        """Shut the connections down and stop reporting lost nodes, as this process exits. Local."""
+        """Close the TCP keepalive connections and stop reporting failed nodes, at exit. Local."""
         self._closed = True
         for peer in list(self._peers):
             with contextlib.suppress(OSError):  # the peer has already disconnected
@@ -86,7 +88,10 @@ class NodeHeartbeat:
     def _accept_peers(
         self, server: socket.socket, token: str, count: int, hosts: Sequence[str]
     ) -> None:
-        """Accept `count` connections on rank 0, dropping those that do not send the token."""
+        """On rank 0, accept the TCP keepalive connections of `count` other nodes.
+
+        Clients that do not send the job's secret token are dropped.
+        """
         deadline_s = time.monotonic() + 2 * _CONNECT_TIMEOUT_S  # unrelated clients may connect too
         while len(self._peers) < count:
             server.settimeout(max(deadline_s - time.monotonic(), 0.001))
@@ -116,7 +121,10 @@ class NodeHeartbeat:
         self._peers[peer] = host
 
     def _monitor_peers(self) -> None:
-        """Monitor the connections until all are closed or lost. Runs in a background thread."""
+        """Watch the TCP connections to other nodes for failures, until all are closed or lost.
+
+        Runs in a background thread.
+        """
         with selectors.DefaultSelector() as selector:
             for peer in self._peers:
                 selector.register(peer, selectors.EVENT_READ)
@@ -128,7 +136,10 @@ class NodeHeartbeat:
                         peer.close()
 
     def _is_peer_alive(self, peer: socket.socket) -> bool:
-        """Read from a readable connection and return whether it is open; report a lost node."""
+        """Read from the TCP connection to another node, and return whether it is still open.
+
+        If the node has stopped responding, the `on_loss` callback is called.
+        """
         try:
             return peer.recv(1) == _ACK
         except OSError as error:

@@ -66,9 +66,10 @@ _HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
 
 
 def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
-    """Return a rules file for Open MPI's `coll/tuned` (4.x and 5.0) that selects the ring. Local.
+    """Return the text of an Open MPI rules file that selects the ring for large all-reduces.
 
-    Algorithm 0 leaves a size to the library's decision; 4 is the ring.
+    It is for the `coll/tuned` component of Open MPI 4.x and 5.0, where algorithm 4 is the ring and
+    0 leaves the choice to the library. Local.
     """
     return (
         "1  # one collective\n"
@@ -82,7 +83,10 @@ def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
 
 
 def han_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
-    """Return a rules file for Open MPI 5's `coll/han` that passes large sizes to `tuned`. Local."""
+    """Return the text of a rules file that lets Open MPI 5 use the ring for large all-reduces.
+
+    It makes the hierarchical `coll/han` component pass them on to `coll/tuned`. Local.
+    """
     return (
         "1  # one collective\n"
         "allreduce\n"
@@ -249,7 +253,10 @@ def check_session_dir(environ: Mapping[str, str]) -> None:
 def _shm_dir_params(
     memory: Path, version: str, environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
-    """Return the variables that put shared memory into `memory`, unless the site set them."""
+    """Return environment variables that make Open MPI keep shared-memory files in `memory`.
+
+    Parameters that the site has already set are left out.
+    """
     names = ("btl_sm" if version == "5" else "btl_vader", "osc_sm", "osc_rdma")
     return {
         f"OMPI_MCA_{name}_backing_directory": str(memory)
@@ -276,7 +283,10 @@ def _disable_one_sided_params(
 
 
 def _eager_limit_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
-    """Return the variables that raise the TCP eager limit, unless the site has tuned TCP."""
+    """Return environment variables that raise Open MPI's size limit for eager TCP sends.
+
+    The result is empty if the site has already set these TCP sizes.
+    """
     if _is_set_by_site("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
         return {}
     names = [f"OMPI_MCA_btl_tcp_{name}" for name in ("eager_limit", "max_send_size")]
@@ -286,7 +296,10 @@ def _eager_limit_params(environ: Mapping[str, str], conf_files: Sequence[Path]) 
 def _exclude_bridges_params(
     bridges: Sequence[str], environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
-    """Return the variables that keep TCP off these bridges, unless the site chose interfaces."""
+    """Return environment variables that keep Open MPI from using these virtual network bridges.
+
+    The result is empty if the site has already chosen the TCP interfaces.
+    """
     if not bridges or _is_set_by_site("btl_tcp_if_(in|ex)clude", environ, conf_files):
         return {}
     return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_DEFAULT_EXCLUDES, *bridges])}
@@ -300,7 +313,10 @@ def _is_set_by_site(parameter: str, environ: Mapping[str, str], conf_files: Sequ
 
 
 def _find_param_line(parameter: str, path: Path) -> str:
-    """Return the first line of a parameter file that sets a matching parameter, or ""."""
+    """Return the first line of an Open MPI config file that sets a parameter, or "" if none.
+
+    `parameter` is a regular expression for the parameter's name.
+    """
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

@@ -48,7 +48,10 @@ def is_peer_failure(error: BaseException) -> bool:
 
 
 def _matches_peer_failure(error: BaseException) -> bool:
-    """Return whether this one exception, ignoring its causes, reports the loss of a process."""
+    """Return whether an exception reports that another rank or a DataLoader worker was lost.
+
+    Only the exception itself is examined, not its chain of causes.
+    """
     if isinstance(error, (ConnectionError, EOFError, FileNotFoundError)):
         frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
         return any(frame.f_globals.get("__name__") == _WORKER_IPC_MODULE for frame in frames)

@@ -19,7 +19,7 @@ def pinned_copy(values: Tensor, device: torch.device) -> Tensor:
 
 
 class AsyncHostCopy:
-    """Non-blocking device-to-host copy of a tensor, with the interface of a `Handle`. Local.
+    """Non-blocking copy of a tensor from the GPU to the CPU, to be polled or waited for. Local.
 
     The copy is enqueued after the work that produces the tensor.
 
@@ -47,6 +47,6 @@ class AsyncHostCopy:
             self._copied.synchronize()
 
     def read(self) -> Tensor:
-        """Return the host tensor, after waiting for the copy if it has not completed."""
+        """Wait until the GPU-to-CPU copy has completed, and return the CPU tensor."""
         self.wait()
         return self._host

@@ -18,7 +18,10 @@ MAX_MISSED_BEATS = 4
 
 @dataclass(frozen=True)
 class RankStatus:
-    """The step, phase and line of code that a rank reports in its heartbeat."""
+    """A rank's current training step, phase and line of code, used to diagnose a hung job.
+
+    Every rank sends it to rank 0 in a periodic heartbeat message.
+    """
 
     step: int
     """The training step, or -1 before the first one."""
@@ -35,7 +38,7 @@ class RankStatus:
 
     @property
     def phase_text(self) -> str:
-        """The phase and step as a phrase for messages, such as "in exchange of step 7"."""
+        """Where the rank is in training, as text for messages: "in compute of step 7"."""
         if self.step < 0:
             return f"in the start ({self.phase})" if self.phase else "in the start"
         return f"in {self.phase} of step {self.step}"
@@ -52,7 +55,7 @@ class RankStatus:
 
 @dataclass(frozen=True)
 class LastHeartbeat:
-    """The latest status received from a rank, and its age."""
+    """The latest progress message that rank 0 received from a rank, and how long ago it came."""
 
     status: RankStatus | None
     """The status, or None if the rank has not sent one yet."""
@@ -61,13 +64,16 @@ class LastHeartbeat:
 
     @property
     def idle_s(self) -> float:
-        """Seconds without known progress of the rank, including the age of its heartbeat."""
+        """Seconds since the rank last made known progress in training.
+
+        This is the idle time that it reported, plus the age of that report.
+        """
         return self.age_s + (self.status.idle_s if self.status is not None else 0.0)
 
 
 @dataclass(frozen=True)
 class Stall:
-    """A detected stall of the run, with the message that describes it."""
+    """Report of a hung training job: a message that names the stuck ranks, and the duration."""
 
     message: str
     duration_s: float
@@ -85,7 +91,9 @@ def diagnose_stall(
     heartbeat_s: float,
     asynchronous: bool = False,
 ) -> Stall | None:
-    """Detect a stall from the ranks' heartbeats, and name the waiting and missing ranks. Local.
+    """Detect from the ranks' progress messages whether the job hangs, and who holds it up.
+
+    The report names the ranks that wait, and the missing ranks that they wait for. Local.
 
     A rank is missing if it is unresponsive, is not inside a communication call, or waits in an
     earlier step or bucket than others.

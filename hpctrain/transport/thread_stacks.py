@@ -93,7 +93,11 @@ def _walk_stack(frame: FrameType | None) -> list[FrameType]:
 
 
 def _describe_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
-    """Return whether a stack is inside a communication call, and its most informative line."""
+    """Return whether a Python stack is inside a communication call, and where it is.
+
+    The location is "file:line function" of the innermost frame outside communication code, torch,
+    numpy and the standard library.
+    """
     waits = False
     callers: list[FrameType] = []
     for frame in stack:

@@ -38,21 +38,22 @@ class Topology:
 
     @staticmethod
     def from_labels(labels: Sequence[Hashable], hosts: Sequence[str] | None = None) -> Topology:
-        """Build a topology in which ranks with equal labels share a node.
+        """Build the mapping of ranks to nodes from one label per rank, such as its host name.
 
-        Host names default to node0, node1, ...
+        Ranks with equal labels share a node. If `hosts` is not given, the host names are node0,
+        node1, ...
         """
         node_of = number_labels(labels)
         return Topology(node_of, tuple(hosts or (f"node{node}" for node in node_of)))
 
     @property
     def size(self) -> int:
-        """Number of ranks."""
+        """Total number of ranks on all nodes."""
         return len(self.node_of)
 
     @property
     def n_nodes(self) -> int:
-        """Number of nodes."""
+        """Number of nodes (machines) on which the ranks run."""
         return len(self.ranks_by_node)
 
     @cached_property
@@ -81,7 +82,10 @@ class Topology:
         return self.node_of[a] == self.node_of[b]
 
     def subset(self, ranks: Sequence[int]) -> Topology:
-        """Return the topology of the given ranks, renumbered 0, 1, ... in that order."""
+        """Return the rank-to-node mapping of only these ranks, as for a sub-communicator.
+
+        They are renumbered 0, 1, ... in the given order.
+        """
         hosts = [self.hosts[rank] for rank in ranks]
         return Topology.from_labels([self.node_of[rank] for rank in ranks], hosts)
 
@@ -122,7 +126,10 @@ class Topology:
         return (leader_at(hop - 1) if rank == leader else chain[index - 1]), tuple(destinations)
 
     def p2p_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
-        """Split a message's bytes into (intra-node, inter-node); both are 0 if sent to oneself."""
+        """Classify a message from `rank` to `peer` as traffic within a node or between nodes.
+
+        Returns (intra-node bytes, inter-node bytes). Both are 0 if a rank sends to itself.
+        """
         if peer == rank:
             return 0, 0
         return (nbytes, 0) if self.same_node(rank, peer) else (0, nbytes)

@@ -54,7 +54,7 @@ _ACTIVE: WeakSet[Watchdog] = WeakSet()
 
 
 def stop_all_watchdogs() -> None:
-    """Stop the threads of all watchdogs, which must not call MPI after MPI_Finalize. Local."""
+    """Stop all hang-detection threads at exit, so that none calls MPI after MPI_Finalize. Local."""
     for watchdog in list(_ACTIVE):
         watchdog.stop_locally()
 
@@ -134,9 +134,9 @@ class Watchdog:
         _ACTIVE.add(self)
 
     def set_timeouts(self, warn_s: float, abort_s: float | None) -> None:
-        """Set the stall times for warning and aborting. Without `abort_s` it never aborts.
+        """Set the seconds without progress after which to warn, and to abort the job. Local.
 
-        Local.
+        If `abort_s` is None, the watchdog never aborts, not even for an unresponsive rank.
         """
         self._warn_s, self._abort_s = warn_s, abort_s
         if abort_s is None:
@@ -145,12 +145,20 @@ class Watchdog:
     def configure_training(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:
-        """Set the bucket names, bucket callback and training mode before the first step. Local."""
+        """Tell the watchdog, before the first step, what it needs to report a hang. Local.
+
+        Args:
+            bucket_names: The names of the gradient buckets, by index.
+            bucket: Returns the index of the bucket whose all-reduce is being waited for.
+            asynchronous: True if some ranks keep training while another one is stalled.
+        """
         self._bucket_names, self._bucket = tuple(bucket_names), bucket
         self._asynchronous = asynchronous
 
     def mark_progress(self, step: int, phase: str, bucket_index: int = -1) -> None:
-        """Note that the training loop has reached a step and phase; this is very cheap. Local.
+        """Reset the hang timer, and record the step and phase that training has reached.
+
+        This is very cheap. Local.
 
         Args:
             step: Number of completed steps.
@@ -161,7 +169,7 @@ class Watchdog:
         self._progress_at_s = time.monotonic()
 
     def enter_phase(self, phase: str) -> None:
-        """Note that the training loop has entered another phase of the current step. Local."""
+        """Reset the hang timer, and record a new phase of the current training step. Local."""
         self.mark_progress(max(self._step, 0), phase)
 
     def close(self) -> None:
@@ -238,13 +246,19 @@ class Watchdog:
         )
 
     def _discount_suspension(self, asleep_s: float) -> None:
-        """Exclude from all timeouts the time for which a scheduler had suspended the job."""
+        """Extend all hang timeouts by the time for which the job was suspended.
+
+        A job that the batch scheduler paused and resumed is then not mistaken for a hung one.
+        """
         self._progress_at_s = min(self._progress_at_s + asleep_s, time.monotonic())
         self._root_beat_at_s += asleep_s
         self._statuses = [(status, at_s + asleep_s) for status, at_s in self._statuses]
 
     def _diagnose_all_ranks(self) -> Stall | None:
-        """Return the stall that the heartbeats of all ranks show, or None. Runs on rank 0."""
+        """Check the latest heartbeats of all ranks for a hang, and return a report or None.
+
+        Runs on rank 0.
+        """
         now_s = time.monotonic()
         return diagnose_stall(
             [LastHeartbeat(status, now_s - at_s) for status, at_s in self._statuses],
@@ -256,7 +270,10 @@ class Watchdog:
         )
 
     def _diagnose_local_stall(self, status: RankStatus) -> Stall | None:
-        """Return this rank's stall if rank 0, which normally reports it, is unresponsive."""
+        """Return a report if this rank hangs and rank 0 does not respond, or else None.
+
+        Rank 0 normally reports hangs for all ranks, so the others do so only when it cannot.
+        """
         silent_s = time.monotonic() - self._root_beat_at_s
         if silent_s <= MAX_MISSED_BEATS * self._heartbeat_s or status.idle_s < self._warn_s:
             return None
@@ -268,7 +285,10 @@ class Watchdog:
         return Stall(message, status.idle_s, (status.step, status.phase))
 
     def _handle_stall(self, stall: Stall | None) -> None:
-        """Report a stall, or abort all ranks if it has lasted for `abort_s`."""
+        """Warn once about a detected hang, or abort all ranks if it has lasted too long.
+
+        The limit is `abort_s` seconds. `stall` is None if training is making progress.
+        """
         if stall is None:
             self._last_key = None
         elif self._abort_s is not None and stall.duration_s >= self._abort_s:
@@ -321,9 +341,10 @@ class Watchdog:
                 self._root_beat_at_s = now_s
 
     def _drain_mailbox(self) -> None:
-        """Exchange final messages, since MPI libraries complain about unreceived ones.
+        """At shutdown, receive the heartbeat messages that are still on their way.
 
-        It has a timeout, because the other ranks do not get here while an exception unwinds.
+        MPI libraries complain about unreceived messages. The ranks send each other a final message,
+        and wait for it with a timeout, because a rank does not get here while an exception unwinds.
         """
         partners = range(1, self._comm.size) if self._comm.rank == 0 else range(1)
         for rank in partners:

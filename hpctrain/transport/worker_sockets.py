@@ -16,7 +16,10 @@ MAX_TMPDIR_LENGTH = 107 - len("/pymp-12345678/listener-12345678")
 
 
 def tmpdir_length() -> int:
-    """Return the length of the TMPDIR path, or 0 if Python itself avoids a long one. Local."""
+    """Return the length of the TMPDIR path, in which DataLoader workers create Unix sockets.
+
+    Returns 0 on newer Python versions, which avoid an overlong socket path themselves. Local.
+    """
     if hasattr(util, "_get_base_temp_dir"):  # in newer versions
         return 0
     return len(os.fsencode(tempfile.gettempdir()))

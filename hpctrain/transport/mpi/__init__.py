@@ -40,7 +40,7 @@ _INIT_DELAY_S = 0.5
 
 
 class _MpiState:
-    """Process-wide state that is set when MPI is initialized."""
+    """Process-wide state set by MPI initialization: world communicator, error handler and so on."""
 
     world: MpiCommunicator | None = None
     guard: AbortGuard | None = None
@@ -108,7 +108,10 @@ def start() -> MpiCommunicator:
 
 
 def begin_training() -> None:
-    """Free the communicators and shared memory of earlier trainings. Collective over all ranks."""
+    """Free the MPI communicators and shared memory left by earlier training runs of this process.
+
+    Call it whenever a training run starts. Collective over all ranks.
+    """
     assert _MpiState.comm is not None, "mpi.start() comes first"
     if _MpiState.has_trained:
         free_unused(_MpiState.comm)
@@ -116,15 +119,19 @@ def begin_training() -> None:
 
 
 def get_abort_guard() -> AbortGuard:
-    """Return the abort guard that was installed when MPI was initialized. Local."""
+    """Return the exception handler that aborts all MPI ranks when one of them fails. Local.
+
+    It is installed when MPI is initialized.
+    """
     assert _MpiState.guard is not None, "mpi.start() comes first"
     return _MpiState.guard
 
 
 def get_mpi_info() -> dict[str, str]:
-    """Return the MPI library, thread level, launcher, all-reduce and node-loss detection. Local.
+    """Return a description of the MPI setup, to be saved with a training run. Local.
 
-    The result is stored with the run's environment.
+    It names the MPI library, its thread level, the launcher, the all-reduce algorithm, and how a
+    failed node is detected.
     """
     levels = {
         MPI.THREAD_SINGLE: "single",
@@ -147,7 +154,11 @@ def get_mpi_info() -> dict[str, str]:
 
 
 def _abort_on_node_loss(reason: str) -> None:
-    """Abort all ranks from the heartbeat thread, while the main thread waits for a lost node."""
+    """Abort all ranks because a node has become unreachable.
+
+    The thread that monitors the nodes calls it, since the main thread is stuck waiting for that
+    node.
+    """
     devnull = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_ABORT_TIMEOUT_S, exit=True, file=devnull)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
@@ -155,7 +166,11 @@ def _abort_on_node_loss(reason: str) -> None:
 
 
 def _all_ranks_exit(comm: MPI.Intracomm, text: str) -> bool:
-    """Return whether all ranks call this with the same text before the timeout. Collective."""
+    """Return whether all ranks are exiting with the same error text, so none need be aborted.
+
+    Returns False if the texts differ, or if some rank does not call this before the timeout.
+    Collective.
+    """
     checksum = zlib.crc32(text.encode())
     minima = np.array([checksum, -checksum], np.int64)
     request = comm.Iallreduce(MPI.IN_PLACE, minima, MPI.MIN)

@@ -24,7 +24,7 @@ _Message = tuple[int, np.ndarray]
 
 
 class MpiMailbox:
-    """MPI implementation of `Mailbox`, a non-blocking message queue between ranks.
+    """Non-blocking message queue between ranks, built on MPI_Isend and MPI_Improbe.
 
     Args:
         owner: The communicator that created it, which counts its bytes and seconds.
@@ -52,7 +52,10 @@ class MpiMailbox:
 
 
 class _MessageQueue:
-    """The in-flight messages of a mailbox, kept until all ranks close the queue together."""
+    """The unfinished MPI sends and receives of a non-blocking message queue between ranks.
+
+    They are kept alive until all ranks close the queue together.
+    """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
@@ -84,7 +87,10 @@ class _MessageQueue:
         self._comm.Free()
 
     def _receive_available(self) -> list[_Message]:
-        """Start receiving new messages, and return the completed ones in per-source order."""
+        """Start receiving any new MPI messages, and return those that have fully arrived.
+
+        Messages from the same rank are returned in the order in which they were sent.
+        """
         status = MPI.Status()
         while (message := self._comm.Improbe(status=status)) is not None:
             payload = np.empty(status.Get_count(MPI.BYTE), np.uint8)

@@ -95,7 +95,9 @@ class MpiHandle:
 
 
 class MpiCommunicator(CommunicatorBase):
-    """MPI implementation of `Communicator`, based on mpi4py. Creating one is collective.
+    """Wrapper of an mpi4py communicator that counts the bytes sent and the time spent.
+
+    Implements `Communicator`. Creating one is collective.
 
     Args:
         comm: An mpi4py communicator that only this object uses; it is freed after this object.

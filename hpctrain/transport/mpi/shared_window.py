@@ -72,7 +72,10 @@ def _free_window(window: MPI.Win) -> None:
 
 
 def _check_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
-    """Check that the window fits into /dev/shm. Collective, so that all ranks raise or none."""
+    """Check that /dev/shm has enough free space for an MPI shared-memory window.
+
+    Collective, so that either all ranks raise `BackendError` or none.
+    """
     needed = comm.allreduce(-(-nbytes // _PAGE_BYTES) * _PAGE_BYTES) + _SPARE_BYTES
     for folder in shared_memory_dirs():
         try:

@@ -1,9 +1,10 @@
 """Simulate ranks as threads of one process, for tests, demos and dry runs without MPI.
 
-Only one rank runs at a time (see `rank_thread_scheduler.py`), so a run is deterministic and needs no locks. The
-semantics are MPI's at their strictest: a send completes only once its receive is posted, all ranks
-of a communicator must call the same collectives in the same order (a mismatch raises an error that
-names the calls), and reductions add in rank order. Byte counts equal those of the MPI communicator.
+Only one rank runs at a time (see `rank_thread_scheduler.py`), so a run is deterministic and needs
+no locks. The semantics are MPI's at their strictest: a send completes only once its receive is
+posted, all ranks of a communicator must call the same collectives in the same order (a mismatch
+raises an error that names the calls), and reductions add in rank order. Byte counts equal those of
+the MPI communicator.
 """
 
 from __future__ import annotations
@@ -72,7 +73,10 @@ def run_threads(
 
 
 class ThreadReducer:
-    """Gradient bucket all-reduce among simulated ranks, which runs in `finish` without overlap.
+    """All-reduces gradient buckets among ranks that are simulated as threads, without MPI.
+
+    The buckets are summed only when they are waited for, so nothing overlaps with the backward
+    pass.
 
     Args:
         comm: The participating ranks.

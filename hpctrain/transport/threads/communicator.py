@@ -28,7 +28,7 @@ _UFUNCS: dict[ReduceOp, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np
 
 @dataclass
 class _CollectiveCall:
-    """One collective call in progress, with each rank's input and the shared result."""
+    """An unfinished collective among simulated ranks: each rank's input, and the shared result."""
 
     name: str
     inputs: dict[int, Any] = field(default_factory=dict)
@@ -38,7 +38,7 @@ class _CollectiveCall:
 
 @dataclass
 class _Message:
-    """One side of a point-to-point message: a posted send or a posted receive."""
+    """A posted send or receive between simulated ranks, which waits for its matching call."""
 
     buffer: np.ndarray
     done: bool = False
@@ -62,7 +62,10 @@ class ThreadGroup:
 
 
 class _ThreadHandle:
-    """Handle of a simulated non-blocking operation, which another rank's call completes."""
+    """Stand-in for an MPI request among ranks that are simulated as threads.
+
+    The operation completes when the other ranks make their matching calls.
+    """
 
     def __init__(
         self,
@@ -108,7 +111,11 @@ class ThreadCommunicator(CommunicatorBase):
         self._untimed = TrafficCounter()
 
     def yield_to_other_ranks(self, *, polls: bool = False) -> None:
-        """Let the other ranks run. With `only_waits`, do so only if this rank `polls`. Local."""
+        """Pause this simulated rank's thread, so that the other ranks can run. Local.
+
+        If the scheduler switches ranks only when one waits, this does nothing unless `polls` is
+        True.
+        """
         self._group.scheduler.yield_to_other_ranks(self._group.world_ranks[self.rank], polls=polls)
 
     def wait_for(self, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
@@ -174,7 +181,11 @@ class ThreadCommunicator(CommunicatorBase):
         self.run_collective(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
 
     def _count_shards(self, buffer: np.ndarray) -> list[tuple[int, int]]:
-        """Return every rank's shard bounds, and count the bytes of passing the shards on."""
+        """Return the (start, stop) of every rank's shard of `buffer`.
+
+        The bytes that a ring collective would send for these shards are added to the traffic
+        statistics.
+        """
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         nbytes = [(stop - start) * buffer.itemsize for start, stop in bounds]
         self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
@@ -248,7 +259,11 @@ class ThreadCommunicator(CommunicatorBase):
     def run_collective(
         self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
     ) -> Any:
-        """Apply `compute` once to the inputs of all ranks, and return its result. Collective."""
+        """Simulate a blocking collective among the threads that act as ranks. Collective.
+
+        Once all ranks have called it, `compute` is applied once to the list of their contributions,
+        and every rank gets its result.
+        """
         handle, call = self._start_collective(name, contribution, compute)
         handle.wait()
         return call.result
@@ -327,7 +342,9 @@ def _deliver_message(sent: _Message, received: _Message) -> None:
 
 
 class ThreadWindow:
-    """Shared-memory window of simulated ranks, which as threads share ordinary arrays.
+    """Stand-in for an MPI shared-memory window among ranks that are simulated as threads.
+
+    Threads share their memory anyway, so it consists of ordinary arrays.
 
     Args:
         comm: The ranks that share the memory.

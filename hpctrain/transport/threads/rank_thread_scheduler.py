@@ -56,26 +56,32 @@ class _NumpyRngState:
         self._save_gauss_cache()
 
     def save(self) -> None:
-        """Save numpy's global RNG state before switching to another rank."""
+        """Save numpy's global RNG state before the scheduler runs another simulated rank."""
         self._generator = mtrand.get_bit_generator()
         bits = self._generator_bytes()
         if bits is None or bits != self._last_bytes or self._gauss_state is not None:
             self._save_gauss_cache()
 
     def restore(self) -> None:
-        """Restore this rank's numpy RNG state before it runs."""
+        """Make this simulated rank's saved numpy RNG state the global one, before it runs."""
         mtrand.set_bit_generator(self._generator)
         if self._gauss_state is not None:
             np.random.set_state(self._gauss_state)  # noqa: NPY002 - user code may use it
 
     def _save_gauss_cache(self) -> None:
-        """Save numpy's full state if it holds a cached Gaussian sample, which a swap would drop."""
+        """Save numpy's full RNG state if it includes a cached Gaussian sample.
+
+        That sample would be lost when the bit generator is swapped for another rank's.
+        """
         state: dict[str, Any] = np.random.get_state(legacy=False)  # noqa: NPY002
         self._gauss_state = state if state["has_gauss"] else None
         self._last_bytes = self._generator_bytes()
 
     def _generator_bytes(self) -> bytes | None:
-        """Return the raw state of the bit generator, or None if it is not an MT19937."""
+        """Return the raw state of numpy's random generator, to detect if numbers were drawn.
+
+        Returns None if the generator is not an MT19937.
+        """
         if not isinstance(self._generator, np.random.MT19937):
             return None
         return ctypes.string_at(self._generator.ctypes.state_address, self._MT19937_BYTES)
@@ -89,13 +95,13 @@ class _RngStates:
         self._python, self._numpy = random.getstate(), _NumpyRngState()
 
     def save(self) -> None:
-        """Save the global RNG states before switching to another rank."""
+        """Save the torch, Python and numpy RNG states before another simulated rank runs."""
         self._torch = torch.get_rng_state()
         self._python = random.getstate()
         self._numpy.save()
 
     def restore(self) -> None:
-        """Restore this rank's global RNG states before it runs."""
+        """Restore a simulated rank's torch, Python and numpy RNG states before it runs."""
         torch.set_rng_state(self._torch)
         random.setstate(self._python)
         self._numpy.restore()
@@ -110,7 +116,10 @@ def _make_acquired_lock() -> Lock:
 
 @dataclass
 class _WaitCondition:
-    """The condition that a blocked rank waits for, and its description for deadlock errors."""
+    """The condition under which a blocked simulated rank may run again.
+
+    It includes a description of what the rank waits for, which is shown if the ranks deadlock.
+    """
 
     ready: Callable[[], bool]
     describe: Callable[[], str]
@@ -176,7 +185,10 @@ class RankScheduler:
             self._switch_rank(rank)
 
     def wait(self, rank: int, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
-        """Block `rank` until `ready()` is true; `describe()` names the wait in a deadlock error."""
+        """Block a simulated rank until `ready()` is true, and run the other ranks meanwhile.
+
+        `describe()` says what it waits for, in the error message if the ranks deadlock.
+        """
         if self.only_waits and self.failure is None and ready():
             return
         self._waiting[rank] = _WaitCondition(ready, describe)
@@ -203,7 +215,10 @@ class RankScheduler:
             self._gates[next_rank].release()
 
     def _switch_rank(self, rank: int) -> None:
-        """Switch to the next runnable rank and its RNG states, and block until scheduled again."""
+        """Pause this simulated rank's thread, and run the next rank that is not blocked.
+
+        The global RNG states are swapped too. Returns when this rank is scheduled again.
+        """
         if self.failure is not None:
             raise RankCancelled
         next_rank = self._pick_next_rank(rank)
@@ -218,7 +233,10 @@ class RankScheduler:
             raise RankCancelled
 
     def _pick_next_rank(self, rank: int) -> int | None:
-        """Return the next rank to run, or None if all have finished; a deadlock sets `failure`."""
+        """Return the simulated rank whose thread runs next, or None if all have finished.
+
+        If all remaining ranks are blocked, a `DeadlockError` is stored in `failure`.
+        """
         scripted = next(self._script, None)
         in_turn = [(rank + step) % self.size for step in range(1, self.size + 1)]
         alive = [other for other in in_turn if not self._finished[other]]
