@@ -87,7 +87,7 @@ class BucketOrderChecker:
         self._next += 1
 
     def reset(self) -> None:
-        """Reset the expected bucket index to 0 for the next step. Local."""
+        """Start the order check anew for the next step, whose first bucket must be 0. Local."""
         self._next = 0
 
 

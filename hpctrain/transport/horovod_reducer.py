@@ -57,7 +57,7 @@ class _Runtime:
 
 
 class HorovodReducer:
-    """Gradient bucket all-reduce with Horovod, which it loads and starts. Collective.
+    """All-reduces gradient buckets with Horovod, which it imports and initializes. Collective.
 
     Implements `DenseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are sent
     as bytes over MPI and Horovod is not started.
@@ -243,7 +243,9 @@ def _init_horovod(
 
 
 def _shut_down_if_unused(hvd: ModuleType) -> None:
-    """Shut Horovod down if hpctrain started it and no reducer uses it. Collective over its ranks.
+    """Shut Horovod down if hpctrain initialized it and no model uses it any more.
+
+    Collective over Horovod's ranks.
 
     With a cycle time and a fusion threshold given, Horovod crashes when it is started again, so it
     then runs until the process ends.

@@ -29,7 +29,7 @@ _N_WORKERS = 2
 
 
 class MpiReducer:
-    """Gradient bucket all-reduce over MPI, overlapped with backward by worker threads.
+    """All-reduces gradient buckets over MPI in background threads, during the backward pass.
 
     Implements `DenseReducer`; creating one is collective. Without MPI_THREAD_MULTIPLE, all buckets
     are reduced in `finish` without overlap, which `algorithm` then states.

@@ -25,7 +25,7 @@ _serial = count()
 
 @dataclass
 class MpiResource:
-    """An MPI communicator or window that has not been freed yet."""
+    """An MPI communicator or shared-memory window that is tracked, to be freed once unused."""
 
     key: Key
     n_ranks: int
