@@ -59,7 +59,10 @@ class LossTolerance:
 
 @dataclass(frozen=True)
 class CalibrationRequest:
-    """The options of a critical batch size search: batch multiples, length and tolerance.
+    """The options of the search for the critical batch size, the largest that trains as well.
+
+    The search trains briefly from a checkpoint with multiples of the batch size; each such trial is
+    called a branch.
 
     Raises:
         UsageError: a value is out of bounds.
@@ -85,7 +88,7 @@ class CalibrationRequest:
         return [2**power for power in range(self.max_multiple.bit_length())]
 
     def samples_per_branch(self, batch: int, samples_per_epoch: int, left: float) -> int:
-        """Return how many samples to train on at each batch size. Local, pure.
+        """Return how many samples to train on at each batch size that is tried. Local, pure.
 
         Unless given explicitly, this is a whole number of blocks of the largest batch size.
 
@@ -115,7 +118,10 @@ class CalibrationRequest:
 
 @dataclass(frozen=True)
 class BranchResult:
-    """The losses of a short training from the checkpoint at one batch size."""
+    """The losses of one trial in the search for the critical batch size.
+
+    A trial is a short training from a checkpoint at one batch size.
+    """
 
     batch_global: int
     lr: float
@@ -130,7 +136,11 @@ class BranchResult:
     """Validation loss at the end of the branch; None if it diverged."""
 
     def format_row(self, baseline: BranchResult) -> str:
-        """Format this branch as a table row, with its loss relative to the baseline. Local."""
+        """Format this trial's batch size, learning rate, steps and losses as a table row. Local.
+
+        The row also shows by how much the loss exceeds that of `baseline`, the trial at the
+        original batch size.
+        """
         excess = "" if self is baseline else f"{self.loss - baseline.loss:+.4f}"
         held_out = "" if self.held_out_loss is None else f"{self.held_out_loss:.4f}"
         numbers = f"{self.batch_global:>9} {self.lr:>9.4g} {len(self.losses):>7}"
@@ -142,7 +152,10 @@ TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'h
 
 @dataclass(frozen=True)
 class CalibrationResult:
-    """The result of a critical batch size search; identical on all ranks."""
+    """The result of the search for the largest batch size that trains as well as the original.
+
+    It is identical on all ranks.
+    """
 
     run: str
     step: int
@@ -161,22 +174,30 @@ class CalibrationResult:
 
     @property
     def critical_batch(self) -> int:
-        """The largest batch size up to which all losses stayed within the tolerance."""
+        """The largest batch size tried that still trains about as well as the original one.
+
+        Its loss, and that of every smaller one, stayed within the tolerance.
+        """
         within = [b.batch_global for b in self.branches if b.batch_global != self.too_large]
         return within[-1]
 
     @property
     def bound(self) -> Literal["found", "at least", "less than twice"]:
-        """The kind of result: the critical batch was bracketed, or only bounded below or above."""
+        """Whether the critical batch size was found, or is only bounded from below or above.
+
+        It is "at least" if even the largest batch size tried was fine, and "less than twice" if the
+        first doubling was already too large.
+        """
         if self.too_large is None:
             return "at least"
         return "less than twice" if len(self.branches) == 2 else "found"
 
     @property
     def noise_scale_factor(self) -> float | None:
-        """The critical batch size divided by the noise scale B_S - 1; None if that is unknown.
+        """The critical batch size divided by the gradient noise scale; None if that is unknown.
 
-        It is only a bound if `critical_batch` is.
+        The noise scale is B_S - 1, where B_S is the gradient diversity. The ratio is only a bound
+        if `critical_batch` is.
         """
         if self.noise is None or not self.noise.resolved:
             return None
@@ -203,7 +224,11 @@ class CalibrationResult:
             raise make_write_error(folder / RESULT_FILE, error) from None
 
     def format_summary(self) -> list[str]:
-        """Return text lines with the critical batch size and the suggested setting. Local."""
+        """Return the lines of text that report the measured critical batch size. Local.
+
+        If gradient noise was measured, they suggest a value for the setting
+        `batch.noise_scale_factor`.
+        """
         critical = self.critical_batch
         headline = {
             "found": f"critical  {critical} samples; {self.too_large} is too large",
@@ -222,7 +247,9 @@ class CalibrationResult:
 
 
 def block_mean_losses(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[float]:
-    """Return the mean loss of each fixed-size block of samples; [] without steps. Local, pure.
+    """Average per-step losses over consecutive blocks of equally many samples. Local, pure.
+
+    This makes loss curves of different batch sizes comparable. Returns [] if there are no steps.
 
     Args:
         loss_T: Sum of the losses of each step's samples.

@@ -126,7 +126,7 @@ def find_critical_batch(
 
 
 def check_not_running(folder: Path) -> None:
-    """Raise if the run is still active, since it could delete the checkpoint. Local, rank 0.
+    """Raise if a job is still training in `folder`, since it may delete checkpoints. Local, rank 0.
 
     Raises:
         UsageError: the run in `folder` is running and may delete the checkpoint.
@@ -142,7 +142,7 @@ def check_not_running(folder: Path) -> None:
 def choose_branch_samples(
     request: calibration.CalibrationRequest, batch: int, trainer: Trainer
 ) -> int:
-    """Return the number of samples to train on at each batch size. Local.
+    """Return how many samples each trial of the critical batch size search trains on. Local.
 
     Raises:
         UsageError: The requested number does not fit, or the branches of this run
@@ -199,7 +199,7 @@ def train_branch(
     samples: int,
     block: int,
 ) -> calibration.BranchResult | None:
-    """Train from the checkpoint with a multiple of the batch size and record the losses.
+    """Train briefly from a checkpoint with a multiple of its batch size, and return the losses.
 
     Collective.
 
@@ -253,7 +253,9 @@ def train_branch(
 
 
 def _calibration_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
-    """Return the run's configuration with a fixed micro-batch size and no progress display.
+    """Adapt a training configuration for trying out larger batch sizes from a checkpoint.
+
+    The micro-batch size is fixed, so that memory does not grow, and the progress display is off.
 
     `model.start` is cleared: the weights come from the checkpoint, and that file may be gone.
     """

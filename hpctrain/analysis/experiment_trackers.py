@@ -63,7 +63,7 @@ class ExperimentTracker(ABC):
         """Create a run in the tracker, or reopen the one with `run_id`; return its id."""
 
     def log_config(self, settings: Mapping[str, str]) -> None:  # noqa: B027 - not all need it
-        """Upload the configuration of a new run, unless `start_run` already does."""
+        """Upload a new run's hyperparameters to the tracker, unless `start_run` already does."""
 
     @abstractmethod
     def log_metrics(self, points: Sequence[StepMetrics]) -> None:
@@ -71,7 +71,10 @@ class ExperimentTracker(ABC):
 
     @abstractmethod
     def end_run(self, state: str) -> None:
-        """Set the tracker run's final state from status.json; "running" leaves it open."""
+        """Mark the run in the experiment tracker as complete, stopped or failed.
+
+        `state` is the one in the run's status.json; "running" leaves the run open.
+        """
 
 
 class MlflowTracker(ExperimentTracker):
@@ -184,7 +187,9 @@ def connect_tracker(to: TrackerName, url: str, project: str) -> ExperimentTracke
 
 
 def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple[int, str]:
-    """Upload a run's new metrics to the tracker; after a failure, the next call resumes. Local.
+    """Upload a training run's new metrics to MLflow or Weights & Biases. Local.
+
+    After a failure, the next call continues where this one stopped.
 
     Returns:
         The number of steps uploaded, and the run's id in the tracker.
@@ -297,7 +302,7 @@ def _translate_errors(to: TrackerName) -> Iterator[None]:
 
 
 def _read_upload_state(file: Path) -> dict[str, Any]:
-    """Read published.json and return the upload progress by tracker name."""
+    """Read from published.json how far a run's metrics have been uploaded to each tracker."""
     with suppress(ValueError, RecursionError, AttributeError):
         state = json.loads(read_bounded(file))
         parts = [part for name, part in state.items() if name != "format"]
@@ -310,7 +315,11 @@ def _read_upload_state(file: Path) -> dict[str, Any]:
 
 
 def _is_copied_run(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> bool:
-    """Return True if the upload state was copied from another run folder that still uses it."""
+    """Return True if this run folder is a copy of another whose metrics were already uploaded.
+
+    The copy then needs its own run in the experiment tracker, since the original still uses that
+    id.
+    """
     try:
         origin = Path(progress["run"])
         origin_id = json.loads(read_bounded(origin / STATE_FILE))[to]["id"]
@@ -320,7 +329,10 @@ def _is_copied_run(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> b
 
 
 def read_flat_config(run: Path) -> dict[str, str]:
-    """Return a run's configuration as flat key-to-text pairs; {} for a custom loop. Local."""
+    """Read a run's config.toml as {"section.key": text}, to log as hyperparameters. Local.
+
+    Returns {} for a run of the user's own training loop, which has no such file.
+    """
     try:
         entries = load_config(run / "config.toml").iter_values_with_origins()
         return {key: text for key, text, _ in entries}

@@ -28,7 +28,10 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load
 
 @dataclass(frozen=True)
 class DiversityReport:
-    """The gradient diversity of a model at a checkpoint or at initialization."""
+    """A measurement of how much a model's per-sample gradients differ (gradient diversity).
+
+    It is taken at a checkpoint or at initialization, and indicates how large a batch is useful.
+    """
 
     source: str
     """The name of the configuration, such as its path."""
@@ -70,7 +73,7 @@ def measure_run_diversity(
     samples: int | None = None,
     rank_samples: int = 0,
 ) -> DiversityReport:
-    """Measure the gradient diversity of a run's model on its training set. Collective.
+    """Measure how much a model's per-sample gradients differ on its training set. Collective.
 
     The result is identical on all ranks.
 

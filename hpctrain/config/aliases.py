@@ -17,13 +17,18 @@ RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
 
 
 def canonical_key(dotted: str) -> tuple[str, ...]:
-    """Split a dotted key into its parts, with the section's canonical spelling. Local."""
+    """Split a config key such as "optimizer.kind" at its dots. Local.
+
+    An alternative spelling of the section is replaced by the canonical one, here "optimiser".
+    """
     section, *rest = (part.strip() for part in dotted.split("."))
     return SECTION_ALIASES.get(section, section), *rest
 
 
 def resolve_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
-    """Return a copy of a configuration layer with canonical sections, keys and kinds. Local.
+    """Return a copy of a config dictionary with alternative and outdated names replaced. Local.
+
+    For example, the section "optimizer" becomes "optimiser".
 
     Raises:
         ConfigError: The layer, which messages call `label`, has both spellings of a section.

@@ -56,7 +56,10 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
 
 
 def affects_training(key: str) -> bool:
-    """Return False for keys that only concern the name, logging, checkpoints or watchdog. Local."""
+    """Return True if a config key can influence training. Local.
+
+    Keys for the run's name, logging, checkpoints and the hang watchdog cannot.
+    """
     return key.partition(".")[0] not in _NON_TRAINING_SECTIONS
 
 

@@ -169,7 +169,9 @@ def format_suggestion(value: object, allowed: Sequence[str]) -> str:
 
 
 def suggest_key(path: KeyPath, root: ModelType, tree: ConfigTree) -> tuple[KeyPath, str] | None:
-    """Find the intended key for another tool's name, or for a key in the wrong section. Local.
+    """Guess which config key the user meant by an unknown one. Local.
+
+    It recognizes other frameworks' names, such as `learning_rate`, and keys in the wrong section.
 
     Returns:
         The key's path and a note on how it differs; None if there is no match.
@@ -196,7 +198,7 @@ def suggest_key(path: KeyPath, root: ModelType, tree: ConfigTree) -> tuple[KeyPa
 def _unknown_key_hint(
     path: KeyPath, owner: ModelType | None, root: ModelType, tree: ConfigTree, origin: str
 ) -> str:
-    """Return the hint that follows "unknown key" in a message."""
+    """Return the advice, such as "did you mean ...?", for an error about an unknown config key."""
     *section, name = path
     if name in LAUNCHER_KEYS and root.__name__ == "Run":  # not in a site profile
         return ": the launcher says how many there are, as in mpirun -n 4; each rank takes one GPU"
@@ -214,7 +216,7 @@ def _unknown_key_hint(
 
 
 def _format_origin_with_line(origin: str, path: KeyPath) -> str:
-    """Return the name of the layer that set a key, with the line number if it is a file."""
+    """Return where a config key was set, for an error message: a file and line, or `--set`."""
     aliases = [(alias, *path[1:]) for alias, name in SECTION_ALIASES.items() if name in path[:1]]
     with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
         text = read_config_text(Path(origin)) if Path(origin).is_file() else ""
@@ -225,7 +227,7 @@ def _format_origin_with_line(origin: str, path: KeyPath) -> str:
 
 
 def _value_hint(error: Any, value: Any, message: str) -> str:
-    """Describe what a value must be, and how to correct this one if that is clear."""
+    """Return error text that says what a config value must be, with a correction if possible."""
     kind = error["type"]
     rule = _TYPE_ERROR_MESSAGES.get(kind) or message.replace("Input should", "must", 1)
     if kind == "string_pattern_mismatch":
@@ -256,7 +258,7 @@ def _format_value(value: Any) -> str:
 def resolve_error_location(
     root: ModelType, tree: ConfigTree, loc: Sequence[str | int]
 ) -> tuple[KeyPath, ModelType | None]:
-    """Convert a pydantic error location to a key path and the model that owns the key."""
+    """Convert a pydantic error's `loc` to the config key's path and its section's model class."""
     owner: ModelType | None = root
     models: list[ModelType] = []
     node: Any = tree
@@ -281,7 +283,7 @@ def resolve_error_location(
 
 
 def _kind_of_model(model: ModelType) -> str:
-    """Return the `kind` that selects this pydantic model in a union of sections."""
+    """Return the value of the config key `kind` that selects this pydantic model from a union."""
     field = model.model_fields.get("kind")
     if field is None:
         return ""

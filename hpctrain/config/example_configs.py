@@ -30,23 +30,25 @@ class _TomlSection:
 
 
 def list_examples() -> dict[str, Path]:
-    """Return the file of each example by its name, in alphabetical order. Local."""
+    """Return the path of each packaged example configuration by name, alphabetically. Local."""
     return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.glob("*.toml")))
 
 
 def example_name(name_or_path: str) -> str:
-    """Return an example's name from either its name or its path, such as configs/a.toml."""
+    """Return an example configuration's name, given its name or a path such as configs/a.toml."""
     return Path(name_or_path).name.removesuffix(".toml")
 
 
 def example_summary(path: Path) -> str:
-    """Return the first clause of the comment that an example begins with. Local."""
+    """Describe an example config file by the first clause of its opening comment. Local."""
     comment = " ".join(line.lstrip("# ") for line in _leading_comment_lines(read_config_text(path)))
     return re.split(r"[.:;](?: |$)", re.sub(r" \(.*?\)|\.toml", "", comment))[0]
 
 
 def render_example(name: str) -> str:
-    """Return an example with its comments, and with its `base` files merged into it. Local.
+    """Return an example configuration as self-contained TOML text, with its comments. Local.
+
+    The files that it inherits from through `base` are merged into it.
 
     Raises:
         UsageError: there is no such example.
@@ -73,7 +75,10 @@ def render_example(name: str) -> str:
 
 
 def _read_with_bases(path: Path) -> tuple[list[str], list[_TomlSection]]:
-    """Return the opening comments and the sections of a file and all its bases."""
+    """Return a TOML file's opening comments and sections, merged with those that it inherits.
+
+    A file names the one that it inherits from in its `base` key.
+    """
     text = read_config_text(path)
     introduction = _leading_comment_lines(text)
     file_sections = list(_split_sections(text.splitlines()[len(introduction) :]))

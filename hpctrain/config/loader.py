@@ -49,7 +49,10 @@ SECTIONS_WITH_SHARED_KEYS: tuple[KeyPath, ...] = (("lr",),)
 
 @dataclass(frozen=True)
 class LoadedConfig:
-    """A validated run configuration, its merged TOML tree, and the origin of each value."""
+    """A validated training configuration, with the file or override from which each value came.
+
+    It also keeps the merged TOML data from before validation.
+    """
 
     run: Run
     tree: ConfigTree
@@ -58,7 +61,10 @@ class LoadedConfig:
     overrides: Sequence[str] = ()
 
     def iter_values_with_origins(self) -> Iterator[tuple[str, str, str]]:
-        """Yield (dotted key, TOML value, origin) for every resolved setting, in section order."""
+        """Yield (dotted key, TOML value, source) for every setting, in section order.
+
+        The source is where the value was set, such as a file, "--set" or "default".
+        """
         for path, value in _iter_leaf_values(self.run.model_dump(mode="python", exclude_none=True)):
             yield ".".join(map(str, path)), format_toml_value(value), self._origin_of_key(path)
 
@@ -91,7 +97,9 @@ def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> Loa
 def merge_config_layers(
     source: ConfigPath | None, overrides: Sequence[str] = ()
 ) -> tuple[ConfigTree, dict[KeyPath, str], str]:
-    """Merge a file, its bases and the overrides, without validating the result. Local.
+    """Merge a config file, the files that it inherits from and the `--set` overrides. Local.
+
+    The result is not validated.
 
     Returns:
         The merged tree, the layer that set each key, and the source's name.
@@ -138,7 +146,7 @@ def validate_config(
     *,
     is_saved: bool = False,
 ) -> Run:
-    """Validate a merged configuration tree, and return it as a `Run`. Local.
+    """Validate a configuration dictionary, and return it as the pydantic model `Run`. Local.
 
     Args:
         tree: The merged layers.
@@ -198,7 +206,10 @@ def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
 
 
 def config_json_schema() -> dict[str, Any]:
-    """Return the JSON schema of a configuration file, including `base` and the aliases. Local."""
+    """Return the JSON schema of a TOML configuration file. Local.
+
+    It includes alternative spellings, and the key `base`, which names a file to inherit from.
+    """
     schema = Run.model_json_schema()
     add_field_descriptions(schema, Run)
     base = {"type": "string", "description": "Another file whose values this one starts from."}
@@ -209,7 +220,10 @@ def config_json_schema() -> dict[str, Any]:
 
 
 def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, ConfigTree]]:
-    """Return (name, tree) for a file and its chain of `base` files, the deepest base first."""
+    """Read a config file and the chain of files that it inherits from through its `base` key.
+
+    Returns (name, parsed TOML) for each, the most distant ancestor first.
+    """
     if len(includers) > MAX_BASE_FILES:
         raise ConfigError(
             f"{includers[0]}: its chain of base files is longer than {MAX_BASE_FILES}, the limit; "
@@ -258,7 +272,10 @@ def _sibling_toml_files(path: Path) -> list[str]:
 def _merge_layer(
     tree: ConfigTree, layer: ConfigTree, prefix: KeyPath, name: str, origins: dict[KeyPath, str]
 ) -> None:
-    """Merge one layer into the tree in place, and record it as the origin of its keys."""
+    """Merge the settings of one config file or of `--set` into `tree`, in place.
+
+    `origins` records `name` as the source of each key that they set.
+    """
     alternatives = EXCLUSIVE_KEYS.get(prefix, ())
     if any(key in layer for key in alternatives):
         for key in alternatives:

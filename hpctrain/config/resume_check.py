@@ -49,7 +49,7 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
 
 
 def with_original_classes(run: Run, folder: Path) -> Run:
-    """Return the configuration with the classes and categories that the run started with. Local.
+    """Adjust a configuration so that an older run keeps its class labels and categories. Local.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted

@@ -59,7 +59,10 @@ class Run(Table):
 
     @property
     def has_full_mean_gradient(self) -> bool:
-        """True if every rank holds the exact mean gradient after a step's gradient exchange."""
+        """True if every rank holds the exact, complete mean gradient once gradients are averaged.
+
+        That is not so with lossy compression or a sharded optimizer.
+        """
         return self.exchange.exact and not self.optimiser.sharded
 
     @property
@@ -72,13 +75,19 @@ class Run(Table):
 
     @property
     def is_asynchronous(self) -> bool:
-        """True if [[sync]] rules let replicas make different numbers of steps. Local."""
+        """True if model replicas train at their own pace, so their step counts may differ.
+
+        Local.
+        """
         return any(rule.own_pace for rule in self.sync)
 
     @model_validator(mode="before")
     @classmethod
     def _default_schedule_for_budget(cls, tree: Any) -> Any:
-        """Default lr.schedule to "wsd" (warmup, stable, decay) if train.budget is set."""
+        """Default the learning rate schedule to warmup-stable-decay if `train.budget` is set.
+
+        With a budget, the number of steps is not known in advance.
+        """
         match tree:
             case {"train": {"budget": _}, "lr": dict(lr)}:
                 return {**tree, "lr": {"schedule": "wsd"} | lr}
@@ -134,14 +143,16 @@ class Run(Table):
         return self
 
     def communication_scopes(self) -> set[str]:
-        """Return the rank scopes, such as "node", of the gradient exchange and sync rules.
+        """Return the names of the groups of ranks that communicate, such as "node" or "world".
+
+        These are the groups within which gradients are averaged or parameters are synchronized.
 
         Local.
         """
         return {self.exchange.scope, *(rule.scope for rule in self.sync)}
 
     def _check_startup_requirements(self) -> None:
-        """Reject settings that would otherwise fail at start-up, after the wait in the queue."""
+        """Reject settings that would otherwise fail only when the job starts, after queueing."""
         for rule in self.sync:
             rule.require_dtype(self.train.dtype)
         if self.is_asynchronous and (self.needs_gradient_noise or self.batch.measure == "on"):
@@ -164,7 +175,11 @@ class Run(Table):
                 raise ValueError(f"topology.groups: {error}") from None
 
     def _check_sync_rules(self) -> None:
-        """Reject combinations of [[sync]] rules that would silently compute something else."""
+        """Reject ways of synchronizing model replicas that would silently compute a wrong result.
+
+        It checks the [[sync]] sections against each other, and against the gradient and optimizer
+        settings.
+        """
         if inner := next((rule for rule in self.sync[:-1] if rule.counts_from_start), None):
             raise ValueError(
                 f'[[sync]] kind = "{inner.kind}" uses the change since its round began, and would '

@@ -82,12 +82,19 @@ def explain_syntax_error(text: str, error: str) -> str:
 
 
 def _previous_duplicate_line(heads: list[str]) -> int:
-    """Return the 1-based number of the previous line with the last line's key, else its own."""
+    """Find where a duplicate TOML key was given before, and return that 1-based line number.
+
+    `heads` holds each line's key, and ends with the duplicate. Without a match, the last line's
+    number is returned.
+    """
     return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
 
 
 def _repair_line(line: str) -> tuple[str, str] | None:
-    """Return the violated rules and the corrected line; None if no known fix makes it parse."""
+    """Try fixes for common typos on an invalid TOML line, to suggest one in an error message.
+
+    Returns the violated syntax rules and the corrected line; None if no fix makes it parse.
+    """
     rules: list[str] = []
     code, mark, comment = line.partition(" #")
     code = code.rstrip()
@@ -164,7 +171,7 @@ def parse_override_value(raw: str, label: str) -> Any:
 
 
 def find_key_line(text: str, key: Sequence[str | int]) -> int:
-    """Return the line number of a key, or else of its enclosing section; 0 if not found.
+    """Return the line number of a key in TOML text, or else of its section; 0 if not found.
 
     Local, pure.
 

@@ -18,7 +18,9 @@ from hpctrain.transport.topology import Topology
 
 
 def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False) -> list[str]:
-    """Return a warning for each method that is ineffective or invalid on this layout. Local.
+    """Warn of communication settings that are useless or invalid for a planned job size. Local.
+
+    The warnings are returned as strings, before the job is submitted.
 
     Switches and NUMA domains are known only to a running job. If a scope depends on them, only the
     batch size is checked.
@@ -58,7 +60,9 @@ def ineffective_method_warnings(
     *,
     on_cpu: bool,
 ) -> list[str]:
-    """Return a warning, with a fix, for each method that has no effect on this topology. Local.
+    """Return a warning, with a fix, for each communication setting without effect here. Local.
+
+    An example is gradient compression between nodes when all ranks share one node.
 
     Args:
         run: The configuration.
@@ -77,7 +81,7 @@ def ineffective_method_warnings(
 def _ineffective_exchange_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
 ) -> Iterator[str]:
-    """Yield a warning if the gradient exchange has no peers to communicate with."""
+    """Yield a warning if gradient averaging or compression is set up where ranks have no peers."""
     exchange, ranks = run.exchange, range(topology.size)
     if exchange.scope == "rank":
         return
@@ -108,7 +112,10 @@ def _ineffective_exchange_warnings(
 def _ineffective_sync_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
 ) -> Iterator[str]:
-    """Yield a warning for each [[sync]] rule whose groups contain only one replica."""
+    """Yield a warning for each parameter synchronization method that has nothing to synchronize.
+
+    That is so if each of its groups of ranks holds only one model replica.
+    """
     if run.sync and max(replica_of) == 0:
         kinds = " and ".join(dict.fromkeys(rule.kind for rule in run.sync))
         key = "topology.groups" if run.exchange.scope == "group" else "exchange.scope"
@@ -134,6 +141,9 @@ def _ineffective_sync_warnings(
 
 
 def _count_group_members(members: Sequence[Hashable], groups: Sequence[Hashable]) -> list[int]:
-    """Return the number of distinct members of each group; both lists have an entry per rank."""
+    """Count the distinct members, such as replicas or nodes, in each group of ranks.
+
+    `members` and `groups` both have one entry per rank.
+    """
     pairs = dict.fromkeys(zip(members, groups, strict=True))
     return list(Counter(group for _, group in pairs).values())

@@ -26,7 +26,11 @@ Gradient = Sequence[Tensor]
 
 @dataclass(frozen=True)
 class TraceSet:
-    """The traces of one script: its distributed run, and its single-process replays."""
+    """Recordings of one training script on N ranks and in single-process reruns, for comparison.
+
+    Each rerun ("replay") uses the ranks' recorded weights and samples, so its gradients show what
+    the ranks should have computed.
+    """
 
     ranks: list[Trace]
     rank_replays: list[Trace]
@@ -39,18 +43,29 @@ class TraceSet:
 
     @property
     def replay_error(self) -> str:
-        """The first error of a per-rank or full-batch replay; "" if there is none."""
+        """The error message of the first single-process rerun that failed; "" if none did.
+
+        The reruns on each rank's samples are looked at first, then the one on the samples of all
+        ranks.
+        """
         return next((t.error for t in (*self.rank_replays, self.full_replay) if t.error), "")
 
     @cached_property
     def completed_replay(self) -> Trace | None:
-        """The first single-process replay that made all updates without an error, if any."""
+        """The first single-process rerun of the script that can serve as the reference, if any.
+
+        It must have made as many optimizer steps as the distributed run, without an error.
+        """
         usable = (trace for trace in (*self.rank_replays, self.full_replay) if not trace.error)
         return next((t for t in usable if len(t.steps) >= len(self.ranks[0].steps)), None)
 
     @cached_property
     def rounding_errors(self) -> list[list[float]]:
-        """The norm of the rounding error of each parameter's gradient, for each update."""
+        """The floating-point noise in each parameter's gradient, as a norm, per optimizer step.
+
+        It is measured by rerunning the script with the last bit of the weights changed, and sets
+        the tolerance for comparing gradients.
+        """
         steps = self.rank_replays[0].steps if self.rank_replays else ()
         return [
             [l2_norm([a - b]) for a, b in zip(step.gradient, other.gradient, strict=True)]
@@ -58,7 +73,10 @@ class TraceSet:
         ]
 
     def mismatches(self, actual: Gradient, other: Gradient, factor: float = 1.0) -> list[int]:
-        """Return the indices of the parameters whose gradients differ by more than rounding."""
+        """Return the indices of the parameters whose gradients differ by more than rounding.
+
+        `other` is multiplied by `factor` before it is compared with `actual`.
+        """
         errors = [row for row in self.rounding_errors if len(row) == len(actual)]
         eps, overall = self.ranks[0].eps, max(l2_norm(actual), factor * l2_norm(other))
         margin, indices = _TOLERANCE_FACTOR, []
@@ -71,10 +89,11 @@ class TraceSet:
 
 
 def check_gradient(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
-    """Compare the ranks' gradient of one update with the single-process replays. Local.
+    """Check that the ranks' gradient at one optimizer step equals that of a single process. Local.
 
-    The per-rank replays reproduce random masks and per-rank batch normalization. The full-batch
-    replay gives the right gradient for a loss that is not a mean over samples.
+    The references are single-process reruns of the script. Those on each rank's samples reproduce
+    random masks and per-rank batch normalization. The one on the samples of all ranks gives the
+    right gradient for a loss that is not a mean over samples.
     """
     step, ranks, first = steps[0], len(steps), runs.ranks[0]
     if mismatched := unequal_indices([s.gradient for s in steps], first.eps):
@@ -114,7 +133,11 @@ def _compare_with_rank_mean(
     full: Gradient | None,
     exact: Gradient | None,
 ) -> Finding | None:
-    """Compare the applied gradient with the weighted mean of the per-rank replays' gradients."""
+    """Compare the distributed gradient with the weighted mean of each rank's recomputed one.
+
+    Returns the check's result if they agree, or differ in a known way such as by a constant factor;
+    otherwise None.
+    """
     step, ranks, weights = steps[0], len(per_rank), _rank_loss_weights(runs, steps)
     actual, mean = step.gradient, _weighted_mean(per_rank, weights)
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
@@ -150,7 +173,11 @@ def _compare_with_rank_mean(
 def _replayed_gradient(
     trace: Trace, ranks: Sequence[Trace], number: int, *, in_turn: bool = False
 ) -> Gradient | None:
-    """Return a replay's gradient at an update, or None unless it saw these ranks' data."""
+    """Return the gradient that a single-process rerun computed at optimizer step `number`.
+
+    Returns None if the rerun failed or did not see the same data as `ranks`, since it is then no
+    valid reference.
+    """
     if trace.error or len(trace.steps) <= number:
         return None
     grads, counted = trace.steps[number].gradient, trace.steps[number].n_targets
@@ -168,14 +195,21 @@ def _replayed_gradient(
 
 
 def _combine_rank_losses(steps: Sequence[StepRecord], in_turn: bool) -> list[float]:
-    """Return the ranks' micro-batch losses as a replay would see them, up to a fixed factor."""
+    """Combine the ranks' micro-batch losses into those of one process, up to a fixed factor.
+
+    They are concatenated if that process accumulates the ranks' batches one after another
+    (`in_turn`), and averaged otherwise.
+    """
     if in_turn:
         return [loss for step in steps for loss in step.losses]
     return [sum(row) / len(row) for row in zip(*(step.losses for step in steps), strict=False)]
 
 
 def _rank_loss_weights(runs: TraceSet, steps: Sequence[StepRecord]) -> list[float]:
-    """Return each rank's weight in the mean: its loss divisor, target count or sample count."""
+    """Return the weight that each rank should have when the ranks' gradients are averaged.
+
+    It is the number by which the rank divided its loss, or else its count of targets or samples.
+    """
     divisors = [part.steps[steps[0].number].divisors for part in runs.rank_replays]
     counts = [same for same in zip(*divisors, strict=False) if len({*same}) > 1 and min(same) > 0]
     if counts and not steps[0].loss_is_sum:
@@ -198,7 +232,7 @@ def _least_squares_scale(actual: Gradient, other: Gradient) -> float:
 
 
 def _report_unequal_ranks(runs: TraceSet, steps: Sequence[StepRecord], wrong: list[int]) -> Finding:
-    """Return the fault for ranks that hold different gradients before the optimizer step."""
+    """Return a failed check result for ranks whose gradients differ before the optimizer step."""
     first, other = steps[0].gradient, steps[1].gradient
     factor = _least_squares_scale(other, first)
     if not runs.mismatches(other, first, factor) and abs(factor - 1) > 0.01:
@@ -216,7 +250,10 @@ def _report_scaled_gradient(step: StepRecord, factor: float, other: Gradient) ->
 
 
 def _report_unexplained_mismatch(runs: TraceSet, step: StepRecord, other: Gradient) -> Finding:
-    """Return the finding for a gradient mismatch that has no known cause."""
+    """Return the check result for a gradient that differs from one process's for no known cause.
+
+    It is a failure, unless the ranks compress or delay their gradients on purpose.
+    """
     if runs.ranks[0].lossy:
         text = "not compared: the ranks send it compressed or delayed"
         return Finding("gradient", "note", text)

@@ -12,7 +12,11 @@ Epochs = Sequence[EpochRecord]
 
 
 def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
-    """Check the sharding of the epochs that start at this update, and its inputs. Local."""
+    """Check that the ranks train on different samples at optimizer step `number`. Local.
+
+    For an epoch that starts at this step, it also checks that the ranks' shards cover the dataset
+    once and were reshuffled.
+    """
     step = ranks[0].steps[number]
     by_trace = [[e for e in trace.epochs if e.had_backward] for trace in (*ranks, alone)]
     for index, (*epochs, reference) in enumerate(zip(*by_trace, strict=False)):
@@ -24,7 +28,7 @@ def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
 
 
 def _check_sharding(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:
-    """Return a fault if the ranks' shards of an epoch overlap or leave samples out."""
+    """Return a failed check result if the ranks' data shards overlap or leave samples out."""
     data, line = epochs[0].dataset_hash, epochs[0].line
     parts = [epoch.sample_indices() for epoch in epochs]
     is_known = all(e.batches is not None and e.dataset_hash == data and e.ended for e in epochs)
@@ -44,7 +48,10 @@ def _check_sharding(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Fin
 
 
 def _check_reshuffling(step: StepRecord, before: Epochs, epoch: EpochRecord) -> Finding | None:
-    """Return a fault if an epoch starts in the same order as the previous one."""
+    """Return a failed check result if an epoch repeats the previous epoch's sample order.
+
+    This happens when a script forgets to call `sampler.set_epoch`.
+    """
     before = [e for e in before if e.line == epoch.line and len(e.batches or ()) > 1]
     if not before or not epoch.has_set_epoch:
         return None
@@ -56,7 +63,7 @@ def _check_reshuffling(step: StepRecord, before: Epochs, epoch: EpochRecord) -> 
 
 
 def _check_inputs_differ(ranks: Sequence[Trace], number: int) -> Finding:
-    """Return a fault if the model gets identical inputs on several ranks, from any source."""
+    """Check that no two ranks feed identical inputs to the model, wherever the data comes from."""
     steps = [trace.steps[number] for trace in ranks]
     inputs = [step.inputs for step in steps]
     same = [rank for rank, digests in enumerate(inputs) if digests and inputs.count(digests) > 1]

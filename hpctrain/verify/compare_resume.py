@@ -37,14 +37,17 @@ _GENERIC_FIXES = {
 
 
 def report_resume_not_tested(jobs: Sequence[JobTrace], reason: str = "") -> Finding:
-    """Return the warning that resume was not tested: a job failed or was too short. Local."""
+    """Return a warning that resuming the script from a checkpoint could not be tested. Local.
+
+    Unless `reason` is given, the cause is that a test job failed or trained for too few steps.
+    """
     error, values = _first_error(jobs)
     reason = reason or error or "it makes fewer than two updates in a loop that track follows"
     return Finding(_CHECK_ID, "warning", f"not rehearsed: {reason}", values=values)
 
 
 def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
-    """Return the earliest error among a job's ranks, and the script's last output."""
+    """Return the earliest error message among a job's ranks, and the script's traceback if any."""
     failed = sorted((job for job in jobs if job.error), key=lambda job: job.raised or [(1e300, "")])
     if not failed:
         return "", {}
@@ -54,7 +57,9 @@ def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
 def compare_resumed_run(
     baseline: Sequence[JobTrace], jobs: Sequence[Sequence[JobTrace]]
 ) -> list[Finding]:
-    """Compare the stopped and resumed jobs with the uninterrupted run, on each rank. Local.
+    """Check that training with stops and resumes gives the same steps as without them. Local.
+
+    The two are compared on each rank.
 
     A fault or a warning, if there is one, is the last finding.
 
@@ -93,7 +98,10 @@ def compare_resumed_run(
 
 
 def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
-    """Return the finding that the runs agree, listing what was and was not compared."""
+    """Return the check result that resumed training matched uninterrupted training.
+
+    Its text lists what was and was not compared.
+    """
     first, compared = ranks[0], min(rank.n_compared for rank in ranks)
     updates = first.baseline.history
     stops = [stop for stop in first.stops if stop < compared]
@@ -118,7 +126,7 @@ def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
 
 @dataclass
 class _RankComparison:
-    """Compares one rank's updates in the resumed jobs with those of the uninterrupted run."""
+    """Compares one rank's optimizer steps between resumed and uninterrupted training."""
 
     rank: int
     baseline: JobTrace
@@ -136,7 +144,7 @@ class _RankComparison:
 
     @property
     def _rounding_limit(self) -> float:
-        """The largest relative difference that rounding can explain at the run's precision."""
+        """The largest relative difference that rounding can explain at the training precision."""
         return 2e-2 if self.baseline.half_precision else 1e-4
 
     @property
@@ -144,7 +152,10 @@ class _RankComparison:
         return self._rounding_limit if self.reorders_sums or self.drift else _EXACT_TOLERANCE
 
     def find_first_difference(self) -> Finding | None:
-        """Compare the jobs' updates in order, and return the first mismatch, if any."""
+        """Report the first optimizer step at which resumed and uninterrupted training differ.
+
+        Returns None if there is none.
+        """
         for job_index, job in enumerate(self.jobs):
             pairs = [*zip(self.baseline.history[self.n_compared :], job.history, strict=False)]
             if job_index:
@@ -166,7 +177,10 @@ class _RankComparison:
         return None
 
     def _collect_lost_state(self, stopped: JobTrace, job: JobTrace) -> None:
-        """Collect the values that the stop has lost: the candidate causes of a later difference."""
+        """Collect the script's variables that have other values after a resume than at the stop.
+
+        They are the candidate causes if training differs later.
+        """
         self.stops.append(self.n_compared)
         before, created = stopped.at_stop or {}, self.jobs[0].at_start
         changed = {d.path for d in diff_snapshots(before, created)}
@@ -189,7 +203,11 @@ class _RankComparison:
         self.lost += [d for d in lost if d.path not in self.ignored]
 
     def _compare_update(self, expected: UpdateRecord, actual: UpdateRecord) -> Iterator[Mismatch]:
-        """Yield (cause, description) for each difference: inputs, learning rate, loss, weights."""
+        """Compare one optimizer step of resumed training with that of uninterrupted training.
+
+        Yields (cause, description) for each difference in inputs, learning rate, loss, weights or
+        saved files.
+        """
         # An input may be computed from the weights, and then it has their rounding.
         limit = self._tolerance + _DRIFT_JUMP_FACTOR * self.drift
         if len(actual.inputs) != len(expected.inputs):
@@ -216,7 +234,10 @@ class _RankComparison:
             yield "files", _format_pair("what the script saves before this update", *saved)
 
     def _describe_mismatch(self, values: Sequence[NamedPair], limit: float) -> str:
-        """Describe the worst mismatch among these values; "" if all are within the limit."""
+        """Describe the resumed value that differs most from its value in uninterrupted training.
+
+        Returns "" if the relative differences are within `limit`.
+        """
         gaps = [relative_difference(a, b) for _, a, b in values] or [0.0]
         # Adam turns the rounding of a gradient that should be 0 into whole steps of a few tensors.
         gap = statistics.median_low(gaps) if self.reorders_sums or self.drift else max(gaps)
@@ -227,7 +248,11 @@ class _RankComparison:
         return _format_pair(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
 
     def _compare_script_state(self, pairs: list[UpdatePair], index: int) -> Mismatch | None:
-        """Return a mismatch in a stateful object, or in a script's tensor that stays different."""
+        """Compare the script's variables after a resumed step with those of uninterrupted training.
+
+        Returns (cause, description) if a stateful object such as an optimizer differs, or if a
+        tensor that the resume did not restore stays different; otherwise None.
+        """
         expected, actual = pairs[index]
         lost = {d.path for d in self.lost}
         shapes = {value.exact for _, value in expected.weights}
@@ -262,7 +287,10 @@ class _RankComparison:
         return Finding(_CHECK_ID, "warning", text, fix, {"update": update})
 
     def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
-        """Return the fault for a difference, naming the lost state that can explain it."""
+        """Return a failed check result for training that differs after a resume.
+
+        It names the variables that the checkpoint did not restore, and says how to save them.
+        """
         lost = unsaved_state_report.keep_one_per_owner(self.lost)
         if cause:
             rank = f" on rank {self.rank}" * bool(self.rank)

@@ -15,7 +15,9 @@ Steps = Sequence[StepRecord]
 
 
 def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
-    """Return the checks that pass, followed by the first one that fails, if any. Local.
+    """Check step by step that a script trains the same on N ranks as in one process. Local.
+
+    Returns the results of the checks that pass, followed by the first one that fails, if any.
 
     Args:
         runs: The traces of the distributed run and of its single-process replays.
@@ -43,7 +45,10 @@ def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
 def _run_update_checks(
     runs: TraceSet, steps: Steps, reference: StepRecord, trace: Trace
 ) -> Iterator[Finding]:
-    """Yield the findings of all checks of one update, from data loading to optimizer step."""
+    """Compare one training step on N ranks with a single process, and yield each check's result.
+
+    The checks follow the order of the step, from data loading to the parameter update.
+    """
     yield check_samples(runs.ranks, trace, reference.number)
     yield _check_rng_differs_across_ranks(steps)
     yield _check_buffers_equal(runs, steps)
@@ -56,7 +61,7 @@ def _run_update_checks(
 
 
 def _check_rng_differs_across_ranks(steps: Steps) -> Finding:
-    """Return a fault if several ranks draw the same random numbers in the forward pass."""
+    """Check that no two ranks draw the same random numbers, such as dropout masks, in a forward."""
     drawn = False
     for pieces in zip(*(step.rng_hashes for step in steps), strict=False):
         for generator in zip(*pieces, strict=True):  # of the host, then of the GPU
@@ -89,7 +94,7 @@ def _check_weights_equal(runs: TraceSet, steps: Steps) -> Finding:
 
 
 def _check_clipping_order(runs: TraceSet, steps: Steps) -> Iterator[Finding]:
-    """Yield a fault if the ranks clip their local gradients before these are averaged."""
+    """Yield a failed check result if the ranks clip their gradients before averaging them."""
     eps, step = runs.ranks[0].eps, steps[0]
     between = [s.early_clipped for s in steps]
     if all(between) and unequal_indices(between, eps):
@@ -118,9 +123,9 @@ def _check_clipped_gradient(first: StepRecord, reference: StepRecord) -> Finding
 
 
 def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Steps]) -> Finding:
-    """Check the learning rate across ranks, and against the single-process replay.
+    """Check that the learning rate is equal on all ranks and matches single-process training.
 
-    `history` holds all updates of rank 0, and those of the replay.
+    `history` holds all optimizer steps of rank 0, and those of the single process.
     """
     first, ranks, lrs = steps[0], len(steps), [step.lr for step in steps]
     if any(lr != first.lr for lr in lrs):

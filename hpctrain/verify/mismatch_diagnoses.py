@@ -10,11 +10,15 @@ from hpctrain.verify.training_trace import StepRecord
 
 
 class Diagnosis(NamedTuple):
-    """A known cause of a mismatch: its check, source line, message template and fix."""
+    """A known bug that makes distributed training differ from one process, and how to report it.
+
+    It holds the check that detects the bug, the script line to point at, a message template and the
+    suggested fix.
+    """
 
     check: str
     line_key: str
-    """The key in `GlobalBatchRange.lines` of the source line that the message names."""
+    """The key in `StepRecord.lines` of the source line that the message names."""
     text: str
     fix: str
 
@@ -129,7 +133,11 @@ DIAGNOSES = {
 
 
 def report_fault(cause: str, step: StepRecord, line: str = "", **values: Any) -> Finding:
-    """Return the fault finding for a known cause at an update; `line` overrides its line."""
+    """Return a failed check result, with message and fix, for a known data-parallel bug.
+
+    `cause` is the bug's key in `DIAGNOSES`, and `step` the optimizer step at which it showed;
+    `line` overrides the script line that the message names.
+    """
     check, line_key, text, fix = DIAGNOSES[cause]
     line = line or step.lines.get(line_key, step.lines["step"])
     message = text.format(**{name: _format_value(value) for name, value in values.items()})

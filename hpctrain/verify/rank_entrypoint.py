@@ -33,7 +33,10 @@ _TRACKING_MODULES = (
 
 
 def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) -> None:
-    """Run the script and record `steps` updates, in epochs of `epoch` updates. Collective."""
+    """Run the user's training script on this rank, and record it for `hpctrain verify`. Collective.
+
+    It records `steps` optimizer steps into `folder`, and cuts each epoch off after `epoch` steps.
+    """
     launch = launch_from_environment()
     folder.mkdir(exist_ok=True)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))

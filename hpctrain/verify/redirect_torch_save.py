@@ -14,13 +14,16 @@ import torch
 
 
 class FileListener(Protocol):
-    """Receives a notification whenever a script writes or reads a redirected file."""
+    """Callbacks for when a script saves or loads a file that is redirected to a scratch directory.
+
+    `hpctrain verify` redirects `torch.save` so that it does not overwrite the user's checkpoints.
+    """
 
     def on_file_saved(self, file: str, name: str) -> None:
-        """Handle the script's write of the file `name`, which was redirected to `file`."""
+        """Called when the script saves the file `name`, which goes to the scratch path `file`."""
 
     def on_file_loaded(self, file: str) -> None:
-        """Handle the script's read of a redirected file."""
+        """Called when the script loads a file that it saved earlier; `file` is its scratch path."""
 
 
 def monkeypatch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:

@@ -25,7 +25,10 @@ BatchesByEpoch = dict[str, list[tuple[int, Any]]]
 
 
 class Replayer(ScriptRecorder):
-    """A recorder that substitutes the ranks' recorded batches, weights and gradients.
+    """Reruns a script in one process with the batches and weights recorded in a distributed run.
+
+    It records what that process computes, as the reference for the ranks. Recorded gradients are
+    substituted too, so that clipping and the optimizer are checked on their own.
 
     Args:
         parts: The traces of the ranks whose samples are concatenated into one batch.
@@ -56,7 +59,10 @@ class Replayer(ScriptRecorder):
         """The script's own parameter group settings, while rank 0's replace them for an update."""
 
     def on_loader_len(self, get_length: Callable[[], int]) -> int:
-        """Return the loader length that the recorded rank saw at this line."""
+        """Return the `len(loader)` that the distributed run got at the same line of the script.
+
+        If none was recorded, the loader's real length is returned.
+        """
         recorded, line = self._rank_traces[0].loader_lengths, script_line()
         return recorded[line].pop(0) if recorded.get(line) else get_length()
 
@@ -65,7 +71,7 @@ class Replayer(ScriptRecorder):
         return bool(iterator.n_drawn >= (2 if recorded is None else len(recorded)))
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
-        """Return the ranks' recorded batches, concatenated, in place of the loader's own."""
+        """Replace a data loader's next batch with the distributed run's batches, concatenated."""
         epoch = self._epoch_of_iterator(iterator)
         recorded = self._rank_traces[0].batch_rng_states.get(iterator.key)
         if not epoch.trains or recorded is None:
@@ -86,14 +92,20 @@ class Replayer(ScriptRecorder):
         return batch
 
     def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the seed that the recorded rank used at the same call."""
+        """Return the arguments that the distributed run gave to the same RNG seeding call.
+
+        The single process then draws the same random numbers as the recorded rank.
+        """
         recorded = self._rank_traces[0].seeds.get(function, [])
         number = self._seed_call_index[function] = self._seed_call_index.get(function, -1) + 1
         return tuple(recorded[number]) if number < len(recorded) else args
 
     @torch.no_grad()
     def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """Substitute the recorded initial weights, model inputs and RNG state before a forward."""
+        """Before a forward pass, substitute the distributed run's model inputs and RNG state.
+
+        At a model's first call, its recorded initial weights are loaded too.
+        """
         if not any(module is model for model in self._models):
             starts = self._first_rank.initial_weights[len(self._models) :]
             tensors = dict(module.named_parameters()) | dict(module.named_buffers())
@@ -111,7 +123,10 @@ class Replayer(ScriptRecorder):
     def _substitute_inputs(
         self, arguments: tuple[Any, Any], by_rank: Sequence[list[Tensor | None]]
     ) -> tuple[Any, Any]:
-        """Return the model's arguments, with the ranks' tensors wherever this process's differ."""
+        """Return the model's arguments, with tensors replaced by those of the distributed run.
+
+        A tensor that already holds the recorded data is kept.
+        """
         tensors = [t for t in iter_leaves(arguments) if isinstance(t, Tensor)]
         if any(len(inputs) != len(tensors) for inputs in by_rank):
             raise UnsupportedScript("its model inputs differ between one process and several ranks")
@@ -134,7 +149,10 @@ class Replayer(ScriptRecorder):
 
     @torch.no_grad()
     def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
-        """Replace the gradients with rank 0's recorded ones, then run the script's clipping."""
+        """Load rank 0's gradients from the distributed run, then run the script's clipping call.
+
+        Both runs thus clip the same gradients, and their results can be compared.
+        """
         number, self._n_clips = self._n_clips, self._n_clips + 1
 
         def clip_recorded() -> Any:
@@ -174,7 +192,10 @@ class Replayer(ScriptRecorder):
         return len(self._first_rank.updates) - len(self.trace.steps)
 
     def _load_recorded_value(self, tensor: Tensor, value: Tensor) -> None:
-        """Overwrite a parameter or buffer with its recorded value, perturbed if requested."""
+        """Overwrite a parameter or buffer with its value from the distributed run.
+
+        If rounding errors are being measured, the last bit of each element is changed.
+        """
         if self._perturb and tensor.is_floating_point():
             indices = torch.arange(value.numel(), device=value.device).view(value.shape)
             value = value * (1 + torch.finfo(value.dtype).eps * (indices % 2 * 2 - 1))
@@ -210,7 +231,7 @@ def _is_permutation_of(tensor: Tensor, others: Sequence[Tensor]) -> bool:
 
 
 def merge_as_micro_batches(ranks: Sequence[Trace]) -> Trace:
-    """Merge the ranks' traces into one whose micro-batches are those of all ranks in turn.
+    """Merge the ranks' recordings as if one process had taken their batches as micro-batches.
 
     This is for a script that accumulates N times as many batches when it runs as one process.
     """
@@ -221,7 +242,7 @@ def merge_as_micro_batches(ranks: Sequence[Trace]) -> Trace:
 
 
 def merge_batches_by_update(ranks: Sequence[BatchesByEpoch]) -> BatchesByEpoch:
-    """Merge the ranks' recorded batches, ordered by update and then by rank."""
+    """Merge the batches recorded on all ranks into one list per epoch, by step and then by rank."""
     return {
         key: sorted((pair for rank in ranks for pair in rank.get(key, ())), key=lambda p: p[0])
         for key in ranks[0]

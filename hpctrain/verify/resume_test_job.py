@@ -1,7 +1,7 @@
 """Entry point of one rank in one job of the resume test of `hpctrain verify`.
 
-Usage: `python -m hpctrain.verify.resume_test_job FOLDER SECONDS train.py`. The script runs as in a real
-job, with its dropout and its worker processes. FOLDER holds the job's plan, and receives each
+Usage: `python -m hpctrain.verify.resume_test_job FOLDER SECONDS train.py`. The script runs as in a
+real job, with its dropout and its worker processes. FOLDER holds the job's plan, and receives each
 rank's trace.
 """
 
@@ -45,7 +45,10 @@ _MIN_TRAINING_S, _MAX_TRAINING_S = 4.0, 20.0
 
 @dataclass(frozen=True)
 class JobPlan:
-    """Instructions for one job of the resume test: epoch length, seed, and when to stop."""
+    """The settings for one launch of a script in the test that stops and resumes its training.
+
+    They give the epoch length, the seed, and the step after which to stop.
+    """
 
     save_dir: Path
     """The directory to which `torch.save` is redirected."""
@@ -63,7 +66,10 @@ class JobPlan:
 
 @dataclass
 class UpdateRecord:
-    """The inputs, losses and learning rates of one optimizer step, and the state after it."""
+    """The inputs, losses and learning rates of one optimizer step, and the script's state after it.
+
+    These records are compared to test whether a resumed script trains like an uninterrupted one.
+    """
 
     epoch: float = 0.0
     line: str = ""
@@ -77,7 +83,10 @@ class UpdateRecord:
 
 @dataclass
 class JobTrace(Trace):
-    """The updates and state snapshots that one rank recorded in one job of the resume test."""
+    """What one rank recorded in one launch of a script whose checkpoint resume is being tested.
+
+    It holds each optimizer step, and the script's variables at the start and at the stop.
+    """
 
     history: list[UpdateRecord] = field(default_factory=list)
     at_start: StateSnapshot = field(default_factory=dict)
@@ -88,7 +97,10 @@ class JobTrace(Trace):
 
 
 class JobRecorder:
-    """Records a job's updates, and stops or exits it as planned. Every method is local."""
+    """Records a script's optimizer steps and interrupts it at a chosen one, to test its resume.
+
+    Every method is local.
+    """
 
     def __init__(self, plan: JobPlan, folder: Path, rank: int, end: Callable[[], None]) -> None:
         self.trace, self.end, self.last_progress_s = JobTrace(), end, time.monotonic()
@@ -103,7 +115,10 @@ class JobRecorder:
         self._forward_depth = self._step_depth = 0
 
     def install_patches(self) -> None:
-        """Patch torch and `track` to record updates, shorten epochs and redirect saved files."""
+        """Monkeypatch torch and `hpctrain.track` so that the script's training steps are recorded.
+
+        It also shortens epochs, redirects `torch.save` to a scratch directory and seeds the RNGs.
+        """
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
         monkeypatch(ResumeManager, "__init__", self._wrap_manager_init)
@@ -118,11 +133,11 @@ class JobRecorder:
         _seed_unseeded_rngs(self._plan.seed + self._rank)
 
     def on_file_saved(self, file: str, name: str) -> None:
-        """Record the name of a file that the script saves before the current update."""
+        """Record the name of a file that the script saves before its next optimizer step."""
         self._update.files.append(name)
 
     def on_file_loaded(self, file: str) -> None:
-        """Ignore a file that the script loads; its effect shows in the state snapshots."""
+        """Do nothing when the script loads a file: the effect shows in its recorded variables."""
 
     def _on_epoch_shortened(self) -> None:
         self.trace.shortened = True
@@ -132,7 +147,10 @@ class JobRecorder:
             return SnapshotBuilder(state_snapshot.iter_script_variables(), self._tracked_objects)
 
     def _wrap_manager_init(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
-        """Wrap the resume manager's constructor to capture the objects given to `track`."""
+        """Wrap `ResumeManager.__init__` to note the objects that the script wants checkpointed.
+
+        These are the ones that it passes to `hpctrain.track`.
+        """
         _, models, objects, *_ = args
         if self._manager is not None:
             self.end()  # a second training; the scratch run folder holds one
@@ -143,7 +161,11 @@ class JobRecorder:
         create(manager, *args, **kwargs)
 
     def _wrap_batch_boundary(self, original: Any, *args: Any, **kwargs: Any) -> None:
-        """Wrap the batch boundary to snapshot the script's state at its start and at a stop."""
+        """Snapshot the script's variables before its first batch, and when it exits for a stop.
+
+        This wraps `ResumeManager.on_batch_boundary`, which runs between batches. Comparing the
+        snapshots shows what a resume does not restore.
+        """
         self.last_progress_s = time.monotonic()
         try:
             original(*args, **kwargs)
@@ -178,7 +200,11 @@ class JobRecorder:
         self._step_depth += 1  # one optimizer may step another
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Record the finished update, and raise SIGUSR1 or exit if the plan says so."""
+        """Record the weights, learning rates and script variables after an optimizer step.
+
+        At the chosen steps it then raises SIGUSR1, which asks the script to checkpoint and stop, or
+        exits the process.
+        """
         self._step_depth -= 1
         if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
             return
@@ -199,9 +225,10 @@ class JobRecorder:
             self.end()
 
     def _decide_last_update(self, count: int, epoch: float) -> int:
-        """Return the update at which the uninterrupted run ends, or 0 if not yet decided.
+        """Return the optimizer step at which the reference training ends; 0 if not yet decided.
 
-        Rank 0 announces it through a file, two updates ahead.
+        Rank 0 decides by the time, epochs and steps so far, and tells the other ranks through a
+        file, two steps ahead.
         """
         spent_s = time.monotonic() - self._loop_start_s
         is_long = spent_s > (_MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S) and count >= 4
@@ -227,7 +254,10 @@ def _seed_unseeded_rngs(seed: int) -> None:
 
 
 def main(folder: Path, limit_s: float, argv: list[str]) -> None:
-    """Run the script as the plan in `folder` says, then exit the process. Collective."""
+    """Run and record one launch of the user's script for the resume test, then exit. Collective.
+
+    The launch's settings, such as when to stop, are read from `folder`.
+    """
     launch = launch_from_environment()
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
 

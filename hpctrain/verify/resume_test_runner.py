@@ -20,7 +20,9 @@ JobLauncher = Callable[[Path, dict[str, str]], str]
 def run_resume_test(
     launch: JobLauncher, folder: Path, ranks: int, update_s: float, passes: int
 ) -> list[Finding]:
-    """Run the script with and without stops, and report the first difference. Local.
+    """Test that a script trains the same when it is stopped and resumed as when it is not. Local.
+
+    The first difference, if any, is reported.
 
     Args:
         launch: Starts the ranks of one job.
@@ -67,7 +69,7 @@ def run_resume_test(
 
 
 def choose_stop_points(updates: Sequence[UpdateRecord]) -> list[int]:
-    """Choose the updates after which the resume test stops its jobs. Local.
+    """Choose the optimizer steps after which to interrupt a script, to test its resume. Local.
 
     The first lies inside the second epoch, or in the middle of a run without one. A run of four
     epochs or more is stopped again in its last epoch but one, for state that begins late.

@@ -34,15 +34,17 @@ class Recorder(Protocol):
 
     @property
     def trace(self) -> Trace:
-        """The trace that has been recorded so far."""
+        """The training steps, and any error, recorded of the user's script so far."""
 
     @property
     def almost_done(self) -> bool:
-        """True if the updates so far can be compared even if the script fails now."""
+        """True if so few optimizer steps remain that a crash now leaves the recording usable."""
 
 
 def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> None:
-    """Run `train.py --lr 0.1` or `-m package.train`, and record how it ended. Local.
+    """Run the user's script in this process as `python` would, and record how it ended. Local.
+
+    The script is given as `train.py --lr 0.1` or `-m package.train`.
 
     Args:
         argv: The script and its arguments.
@@ -68,7 +70,7 @@ def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> Non
 
 
 def _record_script_error(error: BaseException, recorder: Recorder) -> None:
-    """Store the script's exception in the trace, with the line at which it was raised."""
+    """Store an exception of the user's script, with its line, for the verification report."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     summary = f"{type(error).__name__}: {error}".splitlines()[0]
     text = f"it ends at {script_line(frames[-1])} with {summary}"
@@ -84,7 +86,10 @@ def _record_script_error(error: BaseException, recorder: Recorder) -> None:
 
 
 def write_trace_and_exit(trace: Trace, folder: Path, rank: int, size: int) -> None:
-    """Write this rank's trace, wait for those of the others, and exit. Collective."""
+    """Save this rank's recorded training steps, wait for the other ranks' files, and exit.
+
+    Collective.
+    """
     save_atomic(trace, folder / f"rank-{rank}")
     deadline_s = time.monotonic() + (_PEER_TIMEOUT_S / 10 if trace.error else _PEER_TIMEOUT_S)
     others = [folder / f"rank-{peer}" for peer in range(size)]
@@ -111,7 +116,10 @@ def exit_immediately(code: int = 0) -> None:
 
 
 def _exit_on_hang(recorder: Recorder, limit_s: float) -> None:
-    """Wait until the script makes no progress for `limit_s`, then record where and exit."""
+    """Watchdog thread: exit the process if the script makes no progress for `limit_s` seconds.
+
+    The line at which the script hangs is recorded first.
+    """
     while time.monotonic() - recorder.last_progress_s < limit_s:
         time.sleep(0.5)
     frame = thread_stacks()[threading.main_thread().ident or 0][0]

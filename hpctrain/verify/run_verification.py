@@ -26,7 +26,10 @@ _EXIT_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class VerifyReport:
-    """The findings of `hpctrain verify` for one script, up to the first difference."""
+    """The results of checking that a script trains the same on N ranks as in one process.
+
+    `hpctrain verify` lists the checks up to the first difference.
+    """
 
     command: str
     ranks: int
@@ -34,7 +37,10 @@ class VerifyReport:
 
     @property
     def exit_code(self) -> int:
-        """The exit code: 0 if the runs agree, 65 if they differ, 69 if they cannot be compared."""
+        """The exit code of `hpctrain verify`: 0 if the compared training runs agree.
+
+        It is 65 if they differ, and 69 if they cannot be compared.
+        """
         codes = {"fault": EXIT_DATA, "warning": EXIT_BACKEND}
         return codes.get(max_severity(self.findings), EXIT_COMPLETE)
 
@@ -47,7 +53,9 @@ class VerifyReport:
 def verify_script(
     argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
 ) -> VerifyReport:
-    """Compare a script on several ranks with a single process, and test its resume. Local.
+    """Check that a training script behaves the same on several ranks as in one process. Local.
+
+    It also tests that the script resumes correctly from a checkpoint.
 
     Args:
         argv: The command that starts the script, without a launcher.
@@ -114,7 +122,7 @@ def verify_script(
 
 
 def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
-    """Read the findings that the single-process replay has written."""
+    """Read the check results from the subprocess that compared N ranks with a single process."""
     if not (folder / "found.json").exists():
         raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
     findings = [Finding(**fields) for fields in json.loads((folder / "found.json").read_text())]
@@ -127,13 +135,19 @@ def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool
 
 
 def _report_untracked_script(output: str) -> Finding:
-    """Return the warning that a script without `track` cannot be verified on one rank."""
+    """Return the warning that nothing can be verified on one rank without `hpctrain.track`.
+
+    On one rank only resuming from a checkpoint is tested, and that needs this call.
+    """
     text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
     return Finding("followed", "warning", text, values={"said": output})
 
 
 def _read_script_facts(folder: Path) -> dict[str, Any]:
-    """Read what rank 0 has measured about the script; empty if it was killed."""
+    """Read rank 0's observations of the script, such as step time and micro-batches per step.
+
+    Returns an empty dictionary if rank 0 was killed before it wrote them.
+    """
     file = folder / "once" / "facts.json"
     return dict(json.loads(file.read_text())) if file.exists() else {}
 

@@ -1,6 +1,8 @@
 """Replay a recorded script in several single processes, and compare them with the ranks.
 
-Usage, without a launcher: `python -m hpctrain.verify.single_process_baseline FOLDER RANKS SECONDS train.py`.
+Usage, without a launcher:
+
+    python -m hpctrain.verify.single_process_baseline FOLDER RANKS SECONDS train.py
 """
 
 from __future__ import annotations
@@ -29,7 +31,11 @@ _ENDED_EARLY = "it ended early"
 
 
 def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
-    """Run the per-rank, full-batch and perturbed replays, and write the findings. Local."""
+    """Rerun a script in single processes, and compare them with its distributed run. Local.
+
+    There is one rerun on each rank's samples, one on all samples, and one with the last bit of the
+    weights changed, which measures rounding errors. The results are written to `folder`.
+    """
     all_ranks = [*range(ranks)]
     recorded = [_read_trace(folder / "once" / f"rank-{rank}") for rank in all_ranks]
     resumed = [_read_trace(folder / "again" / f"rank-{rank}") for rank in all_ranks]
@@ -62,7 +68,10 @@ def _read_trace(path: Path) -> Trace:
 
 
 def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]) -> list[Trace]:
-    """Fork one process per replay, wait for all of them, and return their traces."""
+    """Rerun the script in one forked process per entry of `names`, and return their recordings.
+
+    Each process trains on the samples that the listed ranks had in the distributed run.
+    """
     children = []
     for name, ranks in names.items():
         if not (child := os.fork()):
@@ -74,7 +83,7 @@ def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[s
 
 
 def _run_replay(folder: Path, name: str, ranks: list[int], limit_s: float, argv: list[str]) -> None:
-    """Replay the script on these ranks' data in a forked process; does not return."""
+    """Rerun the script in this forked process on the samples that `ranks` had, then exit."""
     scratch = folder / f"of {name}"
     launch = LaunchInfo("none", 0, 1, 0, False)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, scratch))

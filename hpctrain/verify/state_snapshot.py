@@ -50,7 +50,10 @@ _RNG_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 
 
 class ValueSummary(NamedTuple):
-    """A summary of a number, tensor or RNG state, small enough to keep for every update."""
+    """A compact stand-in for a number, tensor or RNG state, by which two trainings are compared.
+
+    It is small enough to keep for every optimizer step.
+    """
 
     text: str
     """The value as a report prints it."""
@@ -61,7 +64,7 @@ class ValueSummary(NamedTuple):
 
 
 class SnapshotEntry(NamedTuple):
-    """One value in a state snapshot, with the variable or object that holds it."""
+    """One value in a snapshot of a script's variables, with the object that holds it."""
 
     value: ValueSummary
     owner: str
@@ -79,7 +82,10 @@ StateSnapshot = dict[str, SnapshotEntry]
 
 
 def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
-    """Return the relative difference of two values; infinity if it is not rounding. Local."""
+    """Return the norm of two summarized values' difference, relative to the larger norm. Local.
+
+    It is infinity if they differ in what rounding cannot change, such as a shape or an integer.
+    """
     if first.exact != other.exact:
         return float("inf")
     if first.numbers is None or np.array_equal(first.numbers, other.numbers):
@@ -89,7 +95,10 @@ def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
 
 
 def summarize_value(obj: Any) -> ValueSummary | None:
-    """Summarize a number, string, tensor, array or RNG; return None for anything else. Local."""
+    """Reduce a number, string, tensor, array or RNG to a small summary for comparisons. Local.
+
+    Returns None for any other type.
+    """
     if isinstance(obj, np.generic):
         obj = obj.item()
     if isinstance(obj, float):
@@ -156,7 +165,11 @@ def iter_script_variables() -> Iterator[tuple[str, Any]]:
 
 @cache
 def _script_modules(imported: int) -> list[tuple[str, ModuleType]]:
-    """Return the user's modules; `imported` invalidates the cache after further imports."""
+    """Return the imported modules that are the user's own code, with their names.
+
+    `imported`, the number of all imported modules, only invalidates the cache after further
+    imports.
+    """
     return [
         (name, module)
         for name, module in [*sys.modules.items()]
@@ -171,7 +184,9 @@ def _is_script_class(cls: type) -> bool:
 
 
 class SnapshotBuilder:
-    """Builds one state snapshot by a breadth-first traversal of the script's objects. Local.
+    """Collects every value that a training script's variables can reach, breadth first. Local.
+
+    Comparing two such snapshots shows which state a checkpoint failed to restore.
 
     Args:
         roots: The names and values of the script's variables.
@@ -204,7 +219,10 @@ class SnapshotBuilder:
     def _visit_object(
         self, path: str, obj: Any, owner: str, kind: OwnerKind, tracked: bool, depth: int
     ) -> None:
-        """Add a value to the snapshot, or queue the children of an object that was not seen yet."""
+        """Record `obj` if it is a number, string, tensor or RNG; otherwise queue what it contains.
+
+        This is one step of the traversal of a script's variables; objects seen before are skipped.
+        """
         if isinstance(obj, nn.Parameter) and kind != "object":
             return  # its module or its optimizer has it
         is_generator = isinstance(obj, _RNG_TYPES)
@@ -228,7 +246,11 @@ class SnapshotBuilder:
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
     def _iter_children(self, path: str, obj: Any, owner: str, kind: OwnerKind) -> Iterator[Child]:
-        """Yield (path suffix, value, owner, kind) for each value that an object holds."""
+        """Yield the items, attributes or `state_dict()` entries that an object holds.
+
+        Each comes as (path suffix such as ".lr", value, name of the holding object, kind of that
+        object).
+        """
         if isinstance(obj, dict | list | tuple | deque | set):
             yield from ((key, item, owner, kind) for key, item in _iter_container_items(obj, kind))
             return
@@ -285,7 +307,10 @@ class SnapshotBuilder:
 
 
 def _is_mutable_setting(name: str, value: Any) -> bool:
-    """Return True for a library module's attribute that loops may set, like a dropout rate."""
+    """Return True for a public float attribute of an `nn.Module`, such as a dropout rate.
+
+    Training loops may change these, so they are compared after a resume.
+    """
     return isinstance(value, float) and not name.startswith("_")
 
 

@@ -27,7 +27,10 @@ _TOLERANCE_FACTOR = 10
 
 
 def sketch_tensor(tensor: Tensor) -> Tensor:
-    """Project a tensor onto at most 512 float64 numbers. Collective if it is sharded."""
+    """Compress a tensor to at most 512 float64 numbers by a fixed random projection.
+
+    Processes compare these in place of full tensors. Collective if the tensor is sharded.
+    """
     flat = full_tensor(tensor).to("cpu")
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
     if len(flat) <= _SKETCH_SIZE:
@@ -57,7 +60,10 @@ def l2_norm(tensors: Iterable[Tensor]) -> float:
 
 
 def unequal_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
-    """Return the indices at which lists of sketches differ by more than rounding. Local."""
+    """Compare several lists of tensors, such as each rank's gradients, position by position. Local.
+
+    Returns the indices at which they differ by more than rounding at machine epsilon `eps`.
+    """
     tolerance = _TOLERANCE_FACTOR * eps
     return [
         index

@@ -35,7 +35,7 @@ _ATTENTION_ARGUMENTS = ("query", "key", "value", "attn_mask", "dropout_p", "is_c
 
 
 def install_patches(recorder: ScriptRecorder, folder: Path) -> None:
-    """Patch torch to report the script's training events to a recorder.
+    """Monkeypatch torch to report a script's batches, forward and backward passes and steps.
 
     Args:
         recorder: Receives the events, and may replace the data involved.
@@ -65,7 +65,10 @@ def _add_pre_call_hook(owner: Any, name: str, hook: Callable[..., None]) -> None
 
 
 def _patch_attach_and_reconcile(recorder: ScriptRecorder) -> None:
-    """Record calls of `attach` and `reconcile`, which average a model's buffers at the end."""
+    """Patch `hpctrain.attach` and `hpctrain.reconcile` to note that the script called them.
+
+    They average a model's buffers at the end, so until then buffers may differ between ranks.
+    """
 
     def call(name: str, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.attached = True
@@ -127,7 +130,10 @@ def _patch_module_call(recorder: ScriptRecorder) -> None:
 
 
 def _disable_dropout(recorder: ScriptRecorder) -> None:
-    """Make dropout a recorded no-op, since a full-batch replay would draw other masks."""
+    """Turn dropout into a no-op that only notes its calls, so that gradients can be compared.
+
+    A single process with all samples would otherwise draw other masks than the ranks.
+    """
 
     def no_op(f: Any, input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Any:  # noqa: A002
         recorder.on_dropout(bool(p and training))
@@ -169,7 +175,10 @@ def _patch_loss_and_clipping(recorder: ScriptRecorder) -> None:
 
 
 def _patch_seeding(recorder: ScriptRecorder) -> None:
-    """Patch the seeding functions of torch, random and NumPy so that seeds can be replayed."""
+    """Patch the seeding functions of torch, random and NumPy to record or replace their seeds.
+
+    A single-process rerun of the script can then use the same seeds as a rank.
+    """
 
     def wrap(key: str, set_seed: Any, *args: Any, **kwargs: Any) -> Any:
         return set_seed(*recorder.on_seed(key, args), **kwargs)

@@ -45,7 +45,10 @@ class UnsupportedScript(BaseException):
 
 
 class ScriptRecorder:
-    """Records a script's training events into a trace, as the patched torch reports them.
+    """Records a training script's batches, losses, gradients and weights in one process.
+
+    Monkeypatched torch functions call its methods. `hpctrain verify` compares the recordings to
+    check that N ranks train like a single process.
 
     Args:
         steps: The number of updates of the first optimizer after which the process exits.
@@ -93,7 +96,9 @@ class ScriptRecorder:
         return length
 
     def on_next_indices(self, iterator: Any, draw: Callable[[], Any]) -> Any:
-        """Record and return the sample indices of a loader's next batch.
+        """Draw, record and return the sample indices of a data loader's next batch.
+
+        It ends the epoch early, so that a short recording reaches a second epoch.
 
         Raises:
             StopIteration: The shortened epoch is over.
@@ -115,7 +120,10 @@ class ScriptRecorder:
         return drawn
 
     def _epoch_of_iterator(self, iterator: Any) -> EpochRecord:
-        """Return the epoch record of a loader iterator, creating it at the first call."""
+        """Return the record of the samples that a `DataLoader` iterator has yielded in its epoch.
+
+        The record is created at the first call, and stored on the iterator.
+        """
         if not hasattr(iterator, "epoch"):
             epoch = EpochRecord(script_line(), torch.is_grad_enabled(), len(self.trace.steps))
             if epoch.trains:
@@ -136,7 +144,10 @@ class ScriptRecorder:
         return bool(iterator.n_drawn >= _MAX_EVAL_BATCHES)
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
-        """Fetch a loader's next batch, and record a copy of it with the RNG state."""
+        """Fetch a data loader's next batch, and keep a copy of it with the current RNG state.
+
+        A single-process rerun of the script later trains on these copies.
+        """
         batch, self.last_progress_s = read(), time.monotonic()
         if self._epoch_of_iterator(iterator).trains:
             number, key = len(self.trace.steps), iterator.key
@@ -151,16 +162,16 @@ class ScriptRecorder:
         return batch
 
     def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Record the arguments of a seeding call, and return those that it should use."""
+        """Record the arguments of a call such as `torch.manual_seed`, and return those to use."""
         self.trace.seeds.setdefault(function, []).append(args)
         return args
 
     def on_file_saved(self, file: str, name: str) -> None:
-        """Record after how many updates the script saved a file."""
+        """Record after how many optimizer steps the script saved a file with `torch.save`."""
         self.trace.saved_files[file] = len(self.trace.steps)
 
     def on_file_loaded(self, file: str) -> None:
-        """Record the first of its own saved files that the script loads."""
+        """Record which checkpoint the script resumes from: the first saved file that it loads."""
         self.trace.loaded_file = self.trace.loaded_file or file
 
     # Models and losses.
@@ -212,7 +223,7 @@ class ScriptRecorder:
         self._step.has_dropout |= drawn
 
     def on_backward(self, loss: Tensor) -> None:
-        """Record the loss value and its normalization when the script calls `loss.backward()`."""
+        """Record the loss, and what it was divided by, when the script calls `loss.backward()`."""
         step, self._current_epoch.had_backward = self._step, True
         if "clip" in step.lines and self._before_clip:
             step.lines["clip between"] = step.lines["clip"]
@@ -225,7 +236,10 @@ class ScriptRecorder:
 
     @torch.no_grad()
     def count_loss_targets(self, input: Tensor, target: Tensor, **options: Any) -> None:  # noqa: A002 - torch's
-        """Add the number of targets of a `cross_entropy` or `nll_loss` call to the current step."""
+        """Count the targets of a `cross_entropy` or `nll_loss` call for this training step.
+
+        The count tells how this rank's gradient should be weighted in the average over ranks.
+        """
         if options["reduction"] == "none":
             return  # the script does its own reduction
         if target.is_floating_point():
@@ -238,7 +252,7 @@ class ScriptRecorder:
 
     @torch.no_grad()
     def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
-        """Record the gradients and the threshold, then run the script's clipping call."""
+        """Record the unclipped gradients and the threshold, then run the script's clipping."""
         self._step.lines["clip"], self._step.threshold = script_line(), threshold
         self._before_clip |= {id(p): _sketch_gradient(p) for p in parameters}
         gradients = self._copy_full_tensors(p.grad for p in parameters)
@@ -312,7 +326,7 @@ class ScriptRecorder:
 
     @torch.no_grad()
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Record the updated parameters, and exit the process after the last planned update."""
+        """Record the parameters after an optimizer step; exit once enough steps are recorded."""
         self._optimizer_stack.pop()
         if self._optimizer_stack:
             return
@@ -331,17 +345,24 @@ class ScriptRecorder:
             self.end()
 
     def _copy_full_tensors(self, tensors: Iterable[Tensor | None]) -> list[Any]:
-        """Return unsharded tensors, cloned if values are kept. Collective if they are sharded."""
+        """Return the tensors detached and unsharded. Collective if they are sharded.
+
+        They are cloned if this process keeps full weights and gradients for a single-process rerun.
+        """
         full = [None if t is None else full_tensor(t) for t in tensors]
         return [t.clone() if self._keep_values and t is not None else t for t in full]
 
     def _remaining_updates(self) -> int:
-        """Return the number of updates that are still to be recorded."""
+        """Return the number of optimizer steps that are still to be recorded."""
         return self._n_steps - self._n_updates
 
     @property
     def almost_done(self) -> bool:
-        """True in the last two updates, when an error may be due to the shortened epoch."""
+        """True during the last two optimizer steps that are to be recorded.
+
+        An error in the script may then be caused by the recorder, which has cut the first epoch
+        short.
+        """
         return bool(self.trace.steps) and self._remaining_updates() <= 2
 
 
@@ -385,9 +406,10 @@ def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
 
 
 def _fingerprint_dataset(dataset: Any) -> str:
-    """Return a dataset's length and a hash of three samples, with seeded random transforms.
+    """Return a string that tells datasets apart: the length and a hash of three samples.
 
-    Any `Subset`s are unwrapped first. Returns "" if the dataset cannot be indexed.
+    Random transforms are seeded, and any `Subset`s are unwrapped first. Returns "" if the dataset
+    cannot be indexed.
     """
     while isinstance(dataset, Subset):
         dataset = dataset.dataset

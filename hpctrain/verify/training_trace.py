@@ -51,7 +51,7 @@ class EpochRecord:
 
 
 class ForwardPass(NamedTuple):
-    """One call of a model: the update number, its input tensors and the RNG state.
+    """One recorded call of a model: the optimizer step's number, input tensors and RNG state.
 
     An input that is part of an autograd graph is stored as None.
     """
@@ -71,9 +71,9 @@ class OptimizerUpdate(NamedTuple):
 
 @dataclass
 class StepRecord:
-    """The recorded data of one optimizer step, from the model's inputs to the new weights.
+    """What one process recorded of one optimizer step, from the model's inputs to the new weights.
 
-    Each list of tensors holds sketches, one per parameter.
+    Each list of tensors has one entry per parameter, compressed by a random projection.
     """
 
     number: int = 0
@@ -127,7 +127,11 @@ class StepRecord:
 
 @dataclass
 class Trace:
-    """Everything that one process recorded of a script, including the data for a replay."""
+    """Everything that one process recorded of a training script: steps, epochs and errors.
+
+    It includes the inputs, seeds and weights that are needed to repeat the training in a single
+    process.
+    """
 
     steps: list[StepRecord] = field(default_factory=list)
     epochs: list[EpochRecord] = field(default_factory=list)

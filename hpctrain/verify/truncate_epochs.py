@@ -55,7 +55,7 @@ def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) 
 
 
 def _patch_sampler_class(cls: type) -> None:
-    """Make a sampler class honor the batch limit that is set on its instances.
+    """Patch a sampler class so that an instance stops after the number of batches set on it.
 
     The class itself is patched, since libraries recognize samplers by their exact type.
     """

@@ -13,7 +13,10 @@ _MAX_SHOWN = 5
 
 
 class LostValue(NamedTuple):
-    """A script variable or attribute whose value after a resume differs from the baseline's."""
+    """A script variable or attribute that a checkpoint did not restore.
+
+    Its value after the resume differs from its value in uninterrupted training.
+    """
 
     path: str
     baseline: SnapshotEntry
@@ -25,7 +28,10 @@ class LostValue(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The value's path as the script would write it, with `len(x)` for `x.__len__()`."""
+        """The expression by which the script would read this value, such as `scheduler.last_epoch`.
+
+        `x.__len__()` is shown as `len(x)`.
+        """
         return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
 
     def __str__(self) -> str:
@@ -53,7 +59,10 @@ def diff_snapshots(
 
 
 def keep_one_per_owner(lost: Iterable[LostValue]) -> list[LostValue]:
-    """Keep one lost value per owning object, with the likeliest causes first. Local."""
+    """Shorten a list of values that a resume did not restore to one per object. Local.
+
+    The values most likely to change training come first.
+    """
 
     def priority(diff: LostValue) -> tuple[int, bool, bool, bool]:
         leaf = diff.baseline
@@ -68,13 +77,16 @@ def keep_one_per_owner(lost: Iterable[LostValue]) -> list[LostValue]:
 
 
 def format_lost_values(lost: list[LostValue]) -> str:
-    """Describe the first few lost values, with the resumed and the baseline value. Local."""
+    """Describe the first few variables that a resume did not restore, for a message. Local.
+
+    Each is shown with its value after the resume and its value in uninterrupted training.
+    """
     rest = ", ".join(diff.name for diff in lost[_MAX_SHOWN : 4 * _MAX_SHOWN])
     return "; ".join(map(str, lost[:_MAX_SHOWN])) + (f"; {rest} differ too" if rest else "")
 
 
 def suggest_fixes(lost: list[LostValue]) -> str:
-    """Return advice on how to checkpoint the first few lost values. Local."""
+    """Return advice on how to checkpoint the first few variables that a resume has lost. Local."""
     names: dict[str, list[str]] = {}
     for diff in lost[:_MAX_SHOWN]:
         name = diff.baseline.owner if diff.baseline.kind == "variable" else diff.name
@@ -83,7 +95,10 @@ def suggest_fixes(lost: list[LostValue]) -> str:
 
 
 def _fix_template(lost: LostValue) -> str:
-    """Return the advice for one lost value, with `{names}` standing for the variables."""
+    """Return advice on how to checkpoint one variable that a resume did not restore.
+
+    In the text, `{names}` stands for the variables that it applies to.
+    """
     owner, kind = lost.baseline.owner, lost.baseline.kind
     keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
     if lost.is_constant:

@@ -40,7 +40,7 @@ class RankGroups:
         """The largest number of groups with ranks on one node, which share its network link."""
 
     def split_by(self, groups: NDArray[np.intp]) -> RankGroups:
-        """Split every group into subgroups in the same way, like MPI_Comm_split. Local.
+        """Split every group of ranks into subgroups in the same way, like MPI_Comm_split. Local.
 
         Args:
             groups: The subgroup number for each index within a group.
@@ -50,7 +50,10 @@ class RankGroups:
         return RankGroups(np.unique(both, return_inverse=True)[1], self.node_of_P)
 
     def group_max(self, clocks_P: Floats) -> Floats:
-        """Return, for each rank, the maximum of `clocks_P` over its group; shape (P,). Local."""
+        """Return, for each rank, the latest of the times `clocks_P` in its group. Local.
+
+        That is when a collective of the group can start. The shape is (P,), for P ranks.
+        """
         latest = np.maximum.reduceat(clocks_P[self._order], self._starts)
         per_rank: Floats = latest[self.group_of_P]
         return per_rank
@@ -94,7 +97,7 @@ class CallTrace:
             return len(self.calls) - 1
 
     def record_wait(self, call: int) -> None:
-        """Record that the calling thread blocks on a call's result. Thread-safe."""
+        """Record that this thread now waits for a communication call to complete. Thread-safe."""
         with self._lock:
             self._add_event(call, False)
 

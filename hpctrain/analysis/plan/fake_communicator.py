@@ -24,7 +24,7 @@ _Copy = tuple[np.ndarray, np.ndarray]
 
 
 class _TracedHandle:
-    """A `Handle` for a fake collective that completes at once and records the wait."""
+    """The async handle of a simulated collective: it completes at once, and logs the wait."""
 
     def __init__(self, trace: CallTrace, call: int, fill: _Copy | None) -> None:
         self._trace, self._call, self._fill = trace, call, fill
@@ -45,7 +45,10 @@ class _TracedHandle:
 
 
 class FakeCommunicator(base.CommunicatorBase):
-    """A `Communicator` that sends nothing, and traces one rank's calls for simulation. Local.
+    """A stand-in for an MPI communicator that sends nothing and only logs each call. Local.
+
+    It lets one process act as a rank of a large job, whose step time is then predicted from the
+    log.
 
     Args:
         topology: The layout of this group's ranks.
@@ -133,7 +136,7 @@ class FakeCommunicator(base.CommunicatorBase):
         return self._record_start("message", buffer.nbytes)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
-        """Return a handle that receives this rank's own last message of the same length."""
+        """Simulate a non-blocking receive: copy this rank's last sent message of that size."""
         base.check_buffer(buffer)
         return _FakeRecvHandle(self._sent, base.as_bytes(buffer))
 
@@ -144,7 +147,7 @@ class FakeCommunicator(base.CommunicatorBase):
         return self.irecv(buffer, source)
 
     def count_message(self, dest: int, nbytes: int) -> None:
-        """Do nothing, because the trace already records message sizes."""
+        """Skip the usual count of sent bytes, since this communicator logs every call's size."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         raise RuntimeError("a fake communicator lacks other ranks' colours; call split_by()")
@@ -176,7 +179,7 @@ class FakeCommunicator(base.CommunicatorBase):
 
 
 class _FakeRecvHandle:
-    """A `Handle` for a fake receive, which copies a message that this rank sent."""
+    """The async handle of a simulated receive, which copies a message sent by this same rank."""
 
     def __init__(self, sent: dict[int, np.ndarray], buffer: np.ndarray) -> None:
         self._sent, self._buffer = sent, buffer
@@ -190,7 +193,7 @@ class _FakeRecvHandle:
 
 
 class _FakeWindow:
-    """A fake `SharedWindow` in which all ranks' slices are the same local array."""
+    """A stand-in for an MPI shared-memory window; all ranks' slices are one local array."""
 
     def __init__(self, comm: FakeCommunicator, nbytes: int) -> None:
         self._comm = comm
@@ -204,7 +207,7 @@ class _FakeWindow:
 
 
 class _FakeMailbox:
-    """A fake `Mailbox` that traces outgoing messages and never receives any."""
+    """A stand-in for asynchronous messaging between ranks: it logs sends and receives nothing."""
 
     def __init__(self, comm: FakeCommunicator) -> None:
         self._comm = comm

@@ -20,7 +20,10 @@ TABLE_HEADER = (
 
 
 def format_forecast_row(fc: Forecast) -> str:
-    """Format one scaling forecast as a table row. Local, pure."""
+    """Format the predicted time, traffic and memory on one node count as a table row.
+
+    Local, pure.
+    """
     sent = format_size(fc.node_bytes) if fc.node_bytes else "-"
     return (
         f"{fc.nodes:>6} {fc.method:>9} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
@@ -30,7 +33,9 @@ def format_forecast_row(fc: Forecast) -> str:
 
 
 def format_recommendations(results: Sequence[Forecast]) -> Iterator[str]:
-    """Yield lines that name the fastest method per node count and the scaling limit.
+    """Yield lines of advice: the fastest communication method for each node count.
+
+    They also say from which node count on more nodes waste the allocation.
 
     Local, pure.
     """

@@ -58,7 +58,10 @@ class CallCost:
 
 @dataclass(frozen=True)
 class NetworkModel:
-    """A cluster's intra-node and inter-node links, which predict the cost of collectives."""
+    """A latency-bandwidth model of a cluster's network, which predicts how long collectives take.
+
+    It has one link for ranks on the same node, and one for ranks on different nodes.
+    """
 
     intra: Link
     inter: Link | None
@@ -122,7 +125,7 @@ def fit_network(measured: Sequence[BandwidthSample], nodes: int) -> NetworkModel
 
 
 def read_doctor_report(path: Path) -> NetworkModel:
-    """Build a network model from the output of `hpctrain doctor --json`. Local.
+    """Build a latency-bandwidth model from the timings saved by `hpctrain doctor --json`. Local.
 
     Raises:
         UsageError: it is something else, or was started on one rank.
@@ -152,7 +155,9 @@ def read_doctor_report(path: Path) -> NetworkModel:
 
 
 def parse_link(text: str) -> NetworkModel:
-    """Parse a link such as `25gbit` (with TCP's latency) or `25gbit,2us`. Local, pure.
+    """Parse a network's bandwidth and optional latency, such as `25gbit,2us`. Local, pure.
+
+    Without a latency, as in `25gbit`, that of TCP is assumed.
 
     Raises:
         UsageError: it is neither.

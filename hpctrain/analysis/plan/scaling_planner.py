@@ -1,8 +1,8 @@
 """Forecasts a run's step time and node-hours for each node count, method and batch size.
 
 One process trains for a few steps on a `FakeCommunicator`, which yields its compute time and a
-trace of its communication. `step_time_simulation.py` replays that trace on all ranks, with the costs of
-`network_cost_model.py`.
+trace of its communication. `step_time_simulation.py` replays that trace on all ranks, with the
+costs of `network_cost_model.py`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ Certainty = Literal["measured", "near", "far", "link as given"]
 
 @dataclass(frozen=True)
 class PlanRequest:
-    """The node counts and batch sizes for which to forecast a run."""
+    """The node counts and batch sizes for which `hpctrain plan` predicts training time and cost."""
 
     nodes: Sequence[int]
     ranks_per_node: int
@@ -56,7 +56,11 @@ class PlanRequest:
 
 @dataclass(frozen=True)
 class Forecast:
-    """Predicted time, traffic and memory for one method, batch size and node count."""
+    """The predicted training time, network traffic and memory for one job size.
+
+    It applies to one node count, batch size and communication method, such as dense all-reduce or
+    top-k.
+    """
 
     nodes: int
     method: str
@@ -86,7 +90,9 @@ def iter_forecasts(
     on_skip: Callable[[str], None],
     barrier: Callable[[], None] = lambda: None,
 ) -> Iterator[Forecast]:
-    """Yield a forecast for each node count, batch size and method, as it is computed. Local.
+    """Predict training time for each node count, batch size and communication method. Local.
+
+    Each prediction is yielded as soon as it is computed.
 
     Args:
         config: A TOML file; None for the built-in run.
@@ -158,7 +164,10 @@ def _make_forecast(
     request: PlanRequest,
     network: NetworkModel,
 ) -> Forecast:
-    """Trace a few steps of one method and simulate them on the given number of nodes."""
+    """Predict the time of a training run on `nodes` nodes with one communication method.
+
+    It times a few steps in this process, then simulates their communication on all ranks.
+    """
     trace = CallTrace()
     comm = FakeCommunicator.for_cluster(nodes, request.ranks_per_node, trace)
     steps, held_bytes, clock = run_trial_steps(make_trial_config(loaded, batch), comm, trace)
@@ -194,7 +203,10 @@ def count_steps(samples: float, samples_per_epoch: int, batch: int) -> int:
 
 
 def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
-    """Rate a forecast by how far its node count is from that of the network measurement."""
+    """Label how reliable a predicted step time is: "measured", "near", "far" or "link as given".
+
+    The label depends on how far `nodes` exceeds the node count on which the network was measured.
+    """
     if nodes <= max(network.nodes, 1):
         return "measured"
     if not network.nodes:
@@ -205,7 +217,9 @@ def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
 def run_trial_steps(
     loaded: LoadedConfig, comm: Communicator, trace: CallTrace
 ) -> tuple[list[TracedStep], int, TrainingClock]:
-    """Run and time a few throwaway training steps, covering whole [[sync]] periods. Collective.
+    """Run a few throwaway training steps, and log their times and communication. Collective.
+
+    If model replicas synchronize only every few steps ([[sync]]), whole periods are covered.
 
     Returns:
         The traced steps after the warm-up; the bytes that a rank holds between steps; and the
@@ -232,7 +246,7 @@ def run_trial_steps(
 
 
 def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
-    """Return the configuration adapted for trial steps at a fixed global batch size. Local."""
+    """Adapt a training configuration for timing a few steps at a fixed global batch size. Local."""
     run = loaded.run
     exchange = run.exchange
     if hasattr(exchange, "dense_backend"):  # the other backends need real ranks
@@ -248,5 +262,9 @@ def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
 
 
 def _configured_method(run: Run) -> str:
-    """Return the configured method's name: the first [[sync]] rule, else the exchange."""
+    """Return the name of the configured communication method, such as "dense" or "topk".
+
+    It is that of the first parameter synchronization method ([[sync]]), or else the way in which
+    gradients are averaged.
+    """
     return run.sync[0].kind if run.sync else run.exchange.kind

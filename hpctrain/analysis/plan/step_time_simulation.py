@@ -32,13 +32,13 @@ class TracedStep:
 
     @property
     def compute_s(self) -> float:
-        """The step's duration without waiting for other ranks, in seconds."""
+        """The training step's duration without waiting for other ranks, in seconds."""
         return self.ended_s - self.began_s
 
 
 @dataclass(frozen=True)
 class SimulationResult:
-    """The total time and network traffic of all simulated steps."""
+    """The predicted total time and network traffic of several training steps on a cluster."""
 
     seconds: float
     """Time until the last rank finishes."""
@@ -49,7 +49,9 @@ class SimulationResult:
 def simulate_steps(
     steps: Sequence[TracedStep], calls: Sequence[CommCall], ranks: int, network: NetworkModel
 ) -> SimulationResult:
-    """Simulate one rank's traced steps on all ranks; return the time and traffic. Local, pure.
+    """Predict the time and traffic of training steps on many ranks from one rank's log.
+
+    Local, pure.
 
     Args:
         steps: The traced steps, in order.
@@ -79,9 +81,10 @@ def _simulate_step(
     pace_P: Floats,
     network: NetworkModel,
 ) -> tuple[Floats, float]:
-    """Simulate one step; return the ranks' clocks after it and the bytes sent per node.
+    """Simulate one training step on all ranks; return their finish times and bytes sent per node.
 
-    `done` maps each call to its completion times, and is updated in place.
+    `done` maps each communication call to its completion time on each rank, and is updated in
+    place.
     """
     main_P, at_s = clocks_P, step.began_s
     threads: dict[int, tuple[Floats, float]] = {}

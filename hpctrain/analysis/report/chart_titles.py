@@ -22,9 +22,10 @@ _STATISTICS = {
 
 
 def sync_metric_titles(names: Iterable[str]) -> dict[str, str]:
-    """Return a chart title for each sync metric name, such as "0_leader.leader_score". Local.
+    """Return a chart title for each metric that is logged when model replicas synchronize. Local.
 
-    A title names its rule if there are several.
+    Metrics have names such as "0_leader.leader_score". If several synchronization methods are
+    configured, each title says to which one it belongs.
     """
     parts = {name: name.partition(".") for name in names}
     several = len({rule for rule, _, _ in parts.values()}) > 1

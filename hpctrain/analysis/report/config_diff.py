@@ -24,7 +24,9 @@ _SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
 
 
 def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
-    """Return the settings with which each attempt of a run was trained. Local.
+    """Return the settings of each attempt of a training run: its first start and each resume.
+
+    Local.
 
     These are its config keys, such as "lr.base", or for a custom training loop its command-line
     options, such as "--lr"; and "ranks".
@@ -45,10 +47,10 @@ def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Setti
 
 
 def differing_keys(configs: Sequence[Settings]) -> list[str]:
-    """Return the keys whose values differ among the settings, in config order. Local, pure.
+    """Return the training settings whose values differ among several configurations. Local, pure.
 
-    A key that only some have counts only if its section has the same `kind` in the others;
-    otherwise it belongs to another method.
+    The keys come in config order. A key that only some have counts only if its section selects the
+    same method (`kind`) in the others; otherwise it belongs to another method.
     """
     keys = dict.fromkeys(key for config in configs for key in config)
     return [key for key in keys if affects_training(key) and _key_differs(key, configs)]
@@ -62,7 +64,10 @@ def format_setting(value: object) -> str:
 
 
 def _key_differs(key: str, configs: Sequence[Settings]) -> bool:
-    """Return True if a key has different values, or is missing from a run of the same method."""
+    """Return True if a setting has different values in several runs' configurations.
+
+    A missing key counts too, if that run uses the same method (`kind`) as one that has it.
+    """
     if len({format_setting(config[key]) for config in configs if key in config}) > 1:
         return True
     section, _, name = key.rpartition(".")
@@ -76,7 +81,10 @@ def _key_differs(key: str, configs: Sequence[Settings]) -> bool:
 
 
 def _iter_file_versions(path: Path) -> Iterator[tuple[float, Path, str]]:
-    """Yield (last attempt it applies to, path, text) for each version of a file, oldest first."""
+    """Yield the archived versions of a run's file from earlier restarts, then the current one.
+
+    Each comes as (number of the last attempt that used it, path, text), oldest first.
+    """
     archived = {
         int(number): other
         for other in path.parent.glob(f"{path.stem}.attempt-*{path.suffix}")
@@ -94,7 +102,7 @@ def _settings_at_attempt(attempt: int, known: Mapping[float, Settings]) -> Setti
 
 
 def _parse_config(path: Path, text: str) -> Settings:
-    """Parse a run's config.toml into flat settings, with the defaults of its release.
+    """Parse a run's config.toml into dotted keys, with the defaults of the version that wrote it.
 
     The folder may be another user's, so functions that the configuration names are not imported.
     """

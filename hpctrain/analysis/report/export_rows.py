@@ -58,7 +58,7 @@ def read(
 
 
 def parse_row_unit(text: str) -> RowUnit:
-    """Validate the `each` option of `read`: "evaluation" or "step". Local, pure.
+    """Check the option that selects one row of metrics per "evaluation" or per "step". Local, pure.
 
     Raises:
         UsageError: It is another word.
@@ -69,7 +69,10 @@ def parse_row_unit(text: str) -> RowUnit:
 
 
 def build_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
-    """Convert run histories to rows with common keys, one per evaluation or step. Local, pure."""
+    """Convert the logged metrics of runs to table rows, one per evaluation or step. Local, pure.
+
+    All rows are dictionaries with the same keys.
+    """
     keys = differing_keys([config for history in histories for config in history.settings.values()])
     rows = [row for history in histories for row in _build_run_rows(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
@@ -92,7 +95,7 @@ def rows_to_json(rows: Sequence[Row]) -> str:
 
 
 def _build_run_rows(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:
-    """Return one run's rows, with its metrics aligned to the evaluation or logged steps."""
+    """Convert one run's logged metrics to table rows, one per evaluation or per logged step."""
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
     if history.recorded and not len(at):
@@ -136,7 +139,7 @@ def _build_run_rows(history: RunHistory, keys: Sequence[str], each: RowUnit) -> 
 
 
 def _mean_per_row(values: np.ndarray, row_of: np.ndarray, n_rows: int) -> np.ndarray:
-    """Return the mean of the finite values assigned to each row, or NaN; shape (n_rows,).
+    """Average the finite `values` by their table row `row_of`; shape (n_rows,), NaN for none.
 
     Values whose row index is n_rows or more are ignored.
     """

@@ -79,7 +79,7 @@ def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: st
 
 
 def _swatch(number: int) -> str:
-    """Return the HTML of a short line in a run's colour and dash style."""
+    """Return the HTML of a legend marker: a short line in the colour and style of a run."""
     line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
 
@@ -104,7 +104,7 @@ def _comparison_table(runs: Runs, by: str) -> str:
 
 
 def _settings_diff_section(runs: Runs) -> Iterator[str]:
-    """Yield a table of the settings that differ, if there are any."""
+    """Yield an HTML table of the settings in which the compared runs differ, if there are any."""
     if settings := run_comparison.differing_settings(runs):
         heads = [_wrap_heading(escape_line(key)) for key in ("run", *settings)]
         rows = [
@@ -125,7 +125,7 @@ def _wrap_heading(head: str) -> str:
 
 
 def _axis_max(run: RunHistory, axis: str) -> float:
-    """Return the largest value of a run's axis column, or 0 if it is unknown."""
+    """Return a run's largest value on a chart's x axis, such as steps or seconds; 0 if unknown."""
     return float(np.nan_to_num(run.steps[axis]).max(initial=0.0))
 
 
@@ -148,7 +148,10 @@ def _render_controls(runs: Runs, unit: str) -> str:
 
 
 def _render_legend(runs: Runs) -> str:
-    """Return the sticky legend of run names; "" for one run or for more runs than colours."""
+    """Return the HTML legend of run names, which stays in view while the page scrolls.
+
+    Returns "" for one run, or for more runs than there are colours.
+    """
     if not 1 < len(runs) <= COLOURS:
         return ""
     names = "".join(f"<li>{_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
@@ -163,7 +166,10 @@ def _render_setting_changes(runs: Runs) -> Iterator[str]:
 
 
 def _list_custom_metrics(runs: Runs, by: str) -> list[tuple[str, bool]]:
-    """Return the custom metrics as (name, is_held_out), with those that rank the runs first."""
+    """List the user-defined metrics of the runs as (name, is it a validation metric).
+
+    Those by which the runs are compared, or their best checkpoint is chosen, come first.
+    """
     names = [(name, False) for run in runs for name in run.recorded]
     names += [(name, True) for run in runs for name in run.metrics if name not in EVAL_METRICS]
     first = {name.removeprefix("-") for name in (by, *(run.keep_best for run in runs))}
@@ -217,7 +223,10 @@ def _sync_metric_series(name: str, run: RunHistory) -> Pair:
 
 
 def _custom_metric_columns(name: str, is_held_out: bool, run: RunHistory) -> Columns:
-    """Return a custom metric with its axes, under a key that no built-in column uses."""
+    """Return a user-defined metric's values with the x-axis columns to plot them against.
+
+    The values are under a key that no built-in column uses.
+    """
     if is_held_out:
         unknown = np.full(len(run.evaluations["step"]), np.nan)
         return run.evaluations | {_CUSTOM: run.evaluations.get(name, unknown)}
@@ -236,7 +245,9 @@ def _step_series(name: str, factor: float = 1.0) -> SeriesGetter:
 def _render_per_axis(
     runs: Runs, title: str, name: str, source: ColumnsGetter, sent: tuple[str, float]
 ) -> Iterator[str]:
-    """Yield one chart of a metric for each x axis; the page shows the selected one.
+    """Yield an HTML chart of a metric against each of steps, samples, time and bytes sent.
+
+    The page shows the one that the reader selects.
 
     Args:
         runs: All runs.
@@ -359,7 +370,10 @@ def _wrap_in_figure(title: str, svg: str, alt_text: str, numbers: str, axis: str
 
 
 def _render_time_breakdown(runs: Runs) -> Iterator[str]:
-    """Yield an HTML section with a bar per run: its time in compute, exchange, sync and input."""
+    """Yield an HTML section with a bar for each run that shows where its step time went.
+
+    The parts are compute, gradient communication, parameter synchronization and data loading.
+    """
     shares = [(number, run, run.time_fractions()) for number, run in enumerate(runs)]
     known = [entry for entry in shares if entry[2]]
     if not known:

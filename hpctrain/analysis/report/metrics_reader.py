@@ -148,7 +148,7 @@ def _parse_byte_range(path: Path, start: int, stop: int) -> ParsedMetrics:
 
 
 def _append_series(series: Series, line: Line, name: str) -> None:
-    """Append the step and value of each entry in the row's `name` dict to its series."""
+    """Append each metric in a log row's nested dict `name` to that metric's (steps, values)."""
     entries = line.get(name)
     for key, value in entries.items() if isinstance(entries, dict) else ():
         steps, values = series.setdefault(key, (array("d"), array("d")))

@@ -61,7 +61,9 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
 def build_comparison_table(
     histories: Sequence[RunHistory], by: str = "", *, settings: bool = True
 ) -> tuple[list[str], list[list[str]]]:
-    """Return the headings and one row per run: name, results, totals and differing settings.
+    """Build a table that compares training runs, and return its headings and one row per run.
+
+    A row has the run's name, best metrics, totals and the settings that differ.
 
     With several runs, it adds each one's cost to reach the best value that all reached. Local,
     pure.
@@ -91,7 +93,10 @@ TableColumns = dict[str, list[str]]
 
 
 def differing_settings(histories: Sequence[RunHistory]) -> TableColumns:
-    """Return a column for each setting that differs; "0.1 -> 0.01" if it changed mid-run. Local."""
+    """Return a table column for each setting in which the compared runs differ. Local.
+
+    A cell reads "0.1 -> 0.01" if the value changed during that run.
+    """
     configs = [list(history.settings.values()) for history in histories]
     keys = differing_keys([cfg for attempts in configs for cfg in attempts])
     return {
@@ -117,7 +122,7 @@ def _totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
 
 
 def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
-    """Return columns with each run's best validation metrics and last custom metrics."""
+    """Return table columns with each run's best validation metrics and last user-defined ones."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
     ranked = ["-loss", "-rmse", "accuracy", *(history.keep_best for history in histories)]
     columns = {}
@@ -137,7 +142,7 @@ def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
 
 
 def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -> TableColumns:
-    """Return columns with the steps, time and traffic that each run needed to reach a target."""
+    """Return table columns with the steps, time and bytes each run took to reach a metric value."""
     name = metric.removeprefix("-")
     costs = [history.cost_to_reach(metric, target) or {} for history in histories]
     to = f"to {name} {format_measured_value(name, target)}"

@@ -50,7 +50,7 @@ class RunHistory:
         settings: The settings of each attempt that has rows, in order.
         totals: The run's `AXES`, `SUMMED_FIELDS` and "samples_per_s"; NaN if unknown. They equal
             the figures of the run's closing summary.
-        plan: (steps done, batch size from then on) for each decision of the batch policy.
+        plan: (steps done, batch size from then on) for each choice of the batch size.
     """
 
     name: str
@@ -66,7 +66,7 @@ class RunHistory:
 
     @property
     def keep_best(self) -> str:
-        """The run's `evaluate.keep_best` setting, or "" if it has none."""
+        """The metric that selects the run's best checkpoint (`evaluate.keep_best`); "" if none."""
         last = list(self.settings.values())[-1:]
         return str(last[0].get("evaluate.keep_best", "")) if last else ""
 
@@ -101,14 +101,20 @@ class RunHistory:
         return {axis: float(columns[axis][first]) for axis in AXES}
 
     def _metric_series(self, metric: str) -> tuple[Columns, np.ndarray]:
-        """Return a validation or custom metric's position columns and its values."""
+        """Return a metric's logged values, after the columns that say when each was logged.
+
+        Those columns hold the step, samples, seconds and gigabytes sent.
+        """
         name = metric.removeprefix("-")
         if name in self.evaluations:
             return self.evaluations, self.evaluations[name]
         return self.steps, self.recorded_column(name)
 
     def recorded_column(self, name: str) -> np.ndarray:
-        """Return a recorded metric as a column of `steps`, NaN where a line lacks it. Local."""
+        """Return a user-defined metric's value at each logged step, NaN where it is missing.
+
+        Local.
+        """
         column = np.full(len(self.steps["step"]), nan)
         if name in self.recorded:
             at, values = self.recorded[name]
@@ -116,10 +122,10 @@ class RunHistory:
         return column
 
     def planned_batch_sizes(self) -> np.ndarray:
-        """Return the batch size of each step row, ignoring the short last step of an epoch. Local.
+        """Return the intended batch size at each logged step, ignoring epochs' short ends. Local.
 
-        A custom loop has no batch plan, so there a smaller batch that ends an epoch counts as the
-        size before it.
+        A user's own training loop does not log intended sizes, so there a smaller batch that ends
+        an epoch counts as the size before it.
         """
         steps, actual = self.steps, self.steps["batch_global"]
         if self.plan:
@@ -134,14 +140,18 @@ class RunHistory:
         return planned
 
     def setting_change_positions(self, axis: str) -> list[float]:
-        """Return the positions on the given x axis at which the run's settings changed."""
+        """Return where on a chart's x axis, such as steps, the run's hyperparameters changed."""
         if not len(self.steps["step"]):
             return []
         at = [step for step, _ in self.changes]
         return [float(x) for x in np.interp(at, self.steps["step"], self.steps[axis])]
 
     def time_fractions(self) -> dict[str, float]:
-        """Return the fraction of step time spent in compute, exchange, sync, input and other."""
+        """Return the fraction of the training steps' time that was spent in each phase.
+
+        The keys are "compute", "exchange" (gradient communication), "sync" (parameter
+        synchronization), "input" (data loading) and "other".
+        """
         total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in STEP_PHASES]
         if not total > 0 or not any(map(isfinite, parts)):  # a custom loop logs only the total
             return {}
@@ -208,7 +218,7 @@ def _read_batch_plan(path: Path) -> list[tuple[int, float]]:
 
 
 def _list_attempts(column: np.ndarray) -> list[int]:
-    """Return the attempt numbers that occur in the step rows, or [1] if there are none."""
+    """Return the numbers of the job starts (first start and resumes) that logged steps, or [1]."""
     return [int(number) for number in np.unique(column[np.isfinite(column)])] or [1]
 
 
@@ -218,7 +228,7 @@ def _steps_per_row(step: np.ndarray) -> np.ndarray:
 
 
 def _cumulative_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
-    """Return the cumulative sum of each `SUMMED_FIELDS` field at every step row.
+    """Return the running totals of time and bytes sent (`SUMMED_FIELDS`) at every logged step.
 
     A row's means lag behind its step, so each attempt's rows are scaled to its exact totals.
     """
@@ -249,7 +259,11 @@ def _time_and_traffic_columns(sums: Columns) -> Columns:
 
 
 def _compute_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
-    """Return the run's totals from its last totals row, or from later step rows if any."""
+    """Return a run's total steps, samples, time and bytes sent, and its throughput.
+
+    They come from the summary that the last job logged at its end, or from later step rows if there
+    are any.
+    """
     totals = {name: last_finite(sums[name]) for name in ("step", "samples", *SUMMED_FIELDS)}
     last = lines[-1] if lines else {}
     if last and not totals["step"] > last["step"]:
@@ -269,7 +283,11 @@ def _nan_cumsum(values: np.ndarray) -> np.ndarray:
 
 
 def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
-    """Return the evaluation rows as columns, interpolating positions that they lack."""
+    """Convert the logged validation results to one array per metric.
+
+    The samples, time, traffic and epoch of an evaluation are interpolated from the step rows if
+    they were not logged.
+    """
     at = np.array([float_or_nan(line.get("step")) for line in lines])
     columns: Columns = {"step": at}
     for axis in POSITION_COLUMNS[1:]:
@@ -294,7 +312,10 @@ def lower_is_better(metric: str) -> bool:
 
 
 def best_common_value(histories: Sequence[RunHistory], metric: str) -> float:
-    """Return the best value of a metric that all runs with it reached; NaN for fewer than two."""
+    """Return the best value of a metric that every run reached, as a target to compare them by.
+
+    Runs without the metric are ignored; returns NaN if fewer than two have it.
+    """
     least = lower_is_better(metric)
     bests = [history.best_value(metric, smallest=least) for history in histories]
     known = [best for best in bests if isfinite(best)]
