@@ -19,7 +19,7 @@ app = typer.Typer(cls=SectionedGroup, no_args_is_help=True)
 
 
 class MpiFamily(str, Enum):
-    """The MPI families for which an image can be built."""
+    """The MPI implementations with which a container image can be built: Open MPI or MPICH."""
 
     openmpi = "openmpi"
     mpich = "mpich"

@@ -76,7 +76,10 @@ def data(
 
 
 def _resolve_dataset_name(name: str) -> str | None:
-    """Return the data set of this name or of this example; None if the example needs none."""
+    """Return the data set to download, given its own name or that of an example configuration.
+
+    Returns None if the example needs no download.
+    """
     from hpctrain.data.dataset_registry import DATASETS, NOVELS
 
     data_sets = [*DATASETS, NOVELS]
@@ -99,7 +102,7 @@ def _resolve_dataset_name(name: str) -> str | None:
 
 @contextmanager
 def _progress_bar(label: str, size_bytes: int) -> Iterator[Callable[[int], None]]:
-    """Show a bar if standard error is a terminal; yield the function that advances it."""
+    """Show a download progress bar if stderr is a terminal; yield the function that advances it."""
     from rich import progress
     from rich.console import Console
 

@@ -12,10 +12,10 @@ from typer.core import TyperCommand, TyperGroup
 
 
 class SectionedCommand(TyperCommand):
-    """A command whose help lists its options in sections."""
+    """A typer command whose --help output groups the options under headings."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the arguments, the options under their headings, and then all other options."""
+        """Write the --help text for arguments, for options grouped by heading, and for the rest."""
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": []}
         for param in self.get_params(ctx):
             default = "Arguments" if param.param_type_name == "argument" else "Options"
@@ -28,10 +28,13 @@ class SectionedCommand(TyperCommand):
 
 
 class SectionedGroup(TyperGroup):
-    """A command group whose help lists its commands in sections, each with its full summary."""
+    """A typer command group whose --help output lists the subcommands under headings.
+
+    Each subcommand is shown with its full summary line.
+    """
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write each command with the first line of its docstring, under its heading."""
+        """Write the --help list of subcommands, grouped by heading, each with its summary line."""
         sections: dict[str, list[tuple[str, str]]] = {}
         width = max(map(len, self.commands))  # aligns the summaries of all sections
         for name, command in self.commands.items():
@@ -42,7 +45,7 @@ class SectionedGroup(TyperGroup):
 
 
 def _write_sections(formatter: Any, sections: dict[str, list[tuple[str, str]]]) -> None:
-    """Write each non-empty section as a heading and a two-column list."""
+    """Write each non-empty section of a --help text as a heading and a two-column list."""
     for heading, rows in sections.items():
         if rows:
             with formatter.section(heading):

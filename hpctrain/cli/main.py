@@ -337,7 +337,10 @@ def _report_startup_error(rank: int, message: str) -> None:
 
 
 def _print_to_real_stderr(rank: int, message: str) -> None:
-    """Print a message to the original stderr; a muted rank adds its rank number and host."""
+    """Print a message to the original stderr, even if this rank's output goes to /dev/null.
+
+    Ranks above 0 add their rank number and host name.
+    """
     if rank > 0:
         message = f"[rank {rank} {socket.gethostname()}] {message}"
     print_safe(f"hpctrain: {message}", file=_original_streams[1], flush=True)

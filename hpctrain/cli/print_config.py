@@ -52,7 +52,7 @@ def config(
 
 
 def _format_example_list() -> str:
-    """Return one line for each example: its name, its data set and what it shows."""
+    """Return a table of the bundled example configurations: name, data set and summary."""
     from textwrap import shorten
 
     from hpctrain.config.example_configs import example_summary, list_examples

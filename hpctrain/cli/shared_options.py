@@ -27,7 +27,10 @@ _HEADINGS = {name: heading for heading, names in SUBMIT_SECTIONS.items() for nam
 
 
 def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a typer command that takes `**options` so that it accepts every submit option."""
+    """Decorator that adds the batch job options (--nodes, --time, ...) to a typer command.
+
+    The command receives their values through its `**options`.
+    """
     original = signature(command, eval_str=True)
     declared = [p for p in original.parameters.values() if p.kind is not p.VAR_KEYWORD]
     specs = iter_option_specs(SubmitRequest, JobOptions)
@@ -38,7 +41,7 @@ def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _make_typer_parameter(spec: OptionSpec) -> Parameter:
-    """Convert an option's spec into a function parameter that typer understands.
+    """Convert the description of a command-line option into a function parameter for typer.
 
     An option that a site profile can set defaults to None, so that the profile's value applies.
     """

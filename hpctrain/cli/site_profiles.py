@@ -67,7 +67,7 @@ def new(
 
 
 def _test_site_profile(profile: Path, resources: SubmitRequest) -> None:
-    """Submit a test job with this site profile, wait for it, and print its output.
+    """Test a cluster's job settings: submit a short job, wait for it, and print its output.
 
     Raises:
         BackendError: The job failed, or the scheduler rejected it.

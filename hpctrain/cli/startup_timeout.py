@@ -16,7 +16,9 @@ _timers: list[threading.Timer] = []
 
 
 def start_timers(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
-    """Start the timers that warn about a slow startup, and exit with code 73 after an hour. Local.
+    """Start timers that warn if the program's startup is slow, and exit with 73 after an hour.
+
+    Local.
 
     They cover the imports and the reading of the command's files, until `cancel_timers`.
 
@@ -41,6 +43,9 @@ def start_timers(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> 
 
 
 def cancel_timers() -> None:
-    """Cancel the startup timers, because MPI is about to start or the command has ended. Local."""
+    """Cancel the timers that detect a hung startup, once MPI is about to start or a command ends.
+
+    Local.
+    """
     while _timers:
         _timers.pop().cancel()

@@ -57,7 +57,11 @@ def verify(
 
 
 def _print_report(report: VerifyReport) -> None:
-    """Print the findings of each verification stage, the script's last output, and the verdict."""
+    """Print whether a training script computed the same on N ranks as in a single process.
+
+    It shows the findings of each stage of the comparison, the script's last output, and the
+    verdict.
+    """
     from hpctrain.doctor.report import print_findings
 
     console = make_console()

@@ -120,7 +120,10 @@ def find_container_runtime(preferred: str | None = None, *, required: bool = Tru
 
 
 def supports_sharens(program: str) -> bool:
-    """Return True if the runtime is an Apptainer that has --sharens.
+    """Return True if the container runtime is an Apptainer version that has the flag --sharens.
+
+    That flag lets a node's ranks share one user namespace, so that shared memory between them
+    works.
 
     Local; runs `PROGRAM --version`.
 

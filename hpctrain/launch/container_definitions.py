@@ -31,7 +31,10 @@ class ImageSource:
 
 
 def find_image_source(checkout: Path | None = None) -> ImageSource:
-    """Locate the image's source files in `checkout`, or else in the running installation. Local.
+    """Locate the Apptainer definition files and the package to build a container image from.
+
+    They are taken from the source tree `checkout` if given, else from the running installation.
+    Local.
 
     Raises:
         UsageError: the folder is not a checkout, or the installation is incomplete.

@@ -109,7 +109,7 @@ def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]
 
 
 def check_image_mpi(image: Path, family: MpiFamily, program: str = "apptainer") -> str | None:
-    """Check that the MPI family inside a container image is that of the host's launcher. Local.
+    """Check that a container image and the host's launcher both use Open MPI, or both MPICH. Local.
 
     Measured on a mismatch: MPICH's mpiexec with an Open MPI image starts N jobs of one rank and
     reports success; Open MPI's mpirun with an MPICH image aborts in MPI_Init.

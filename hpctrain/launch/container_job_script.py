@@ -61,7 +61,10 @@ fi
 
 
 def render_container_launch(job: Job, site: Site, find_preemptible: Sequence[str]) -> list[str]:
-    """Return the job script lines that append `apptainer exec` to the bash array `launch`. Local.
+    """Return the lines of a batch job script that make each rank run in an Apptainer container.
+
+    They append `apptainer exec` to the bash array `launch`, which holds the launcher's command
+    line. Local.
 
     Args:
         job: The job, which has a container.

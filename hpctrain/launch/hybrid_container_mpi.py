@@ -28,9 +28,9 @@ DEFAULT_BINDS = ("/tmp", "/var/tmp")
 
 
 def detect_mpi_family(launcher: str) -> MpiFamily | None:
-    """Detect a launcher's MPI family from its --version output; None if unknown, as for srun.
+    """Detect from its --version output whether an MPI launcher belongs to Open MPI or to MPICH.
 
-    Local.
+    Returns None if that is unknown, as for srun. Local.
 
     Raises:
         BackendError: The launcher cannot be started, or hangs.
@@ -74,7 +74,7 @@ def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily
 def find_bind_folders(
     arguments: Sequence[str], environ: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> list[str]:
-    """Return the folders that a run reads or writes and that must be bind-mounted explicitly.
+    """Return the host folders that must be bind-mounted for a training command in a container.
 
     Local.
 

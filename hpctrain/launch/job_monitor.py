@@ -23,7 +23,9 @@ _MAX_SCANNED_ROWS = 2_000
 
 
 def render_watch_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
-    """Return one screen of `hpctrain watch`, and whether the run or its job is still active. Local.
+    """Render a training run's status, loss curve and queue state as text, for `hpctrain watch`.
+
+    It also returns whether the run or its batch job is still active. Local.
 
     Args:
         run: The run folder, which is only read.
@@ -56,7 +58,9 @@ def render_watch_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
 
 
 def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
-    """Return `describe()`, or the job's queue state if the run has not started yet. Local.
+    """Return a text about a training run, or its batch job's queue state if it has not started.
+
+    `describe` produces the text for a run that exists. Local.
 
     Raises:
         UsageError: `describe` finds no run, and no job for it is pending.
@@ -137,14 +141,20 @@ def find_job_name(run: Path) -> str:
 
 
 def _find_job_folder(run: Path) -> Path | None:
-    """Return the NAME.job folder whose name is the longest prefix of the run's name."""
+    """Find the folder NAME.job that holds a training run's batch scripts and job logs.
+
+    Of several, it returns the one whose NAME is the longest prefix of the run folder's name.
+    """
     folders = [path for parent in (run.parent, Path("runs")) for path in parent.glob("*.job")]
     matches = [path for path in folders if f"{run.name}-".startswith(f"{path.stem}-")]
     return max(matches, key=lambda path: len(path.stem), default=None)
 
 
 def _find_scheduler(run: Path) -> tuple[Scheduler | None, str]:
-    """Return the scheduler and the cluster of the run's newest job script, else this machine's."""
+    """Return the batch scheduler (SLURM or PBS) and the cluster that a run was submitted to.
+
+    Both are read from the run's newest job script. Without one, this machine's scheduler is used.
+    """
     folder = _find_job_folder(run)
     scripts = sorted(folder.glob("job-*.sh")) if folder else []
     try:

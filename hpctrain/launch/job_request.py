@@ -29,7 +29,9 @@ from hpctrain.units import parse_duration_option
 
 
 def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
-    """Load the site profile and build the `Job` for the given submit options. Local.
+    """Build a batch job's specification from the `hpctrain submit` options and cluster defaults.
+
+    The defaults come from the cluster's settings file (site profile), which is returned too. Local.
 
     Every configuration of the job is loaded and validated. The paths of the script and
     configuration are those of a first submission; `write_job_files` replaces them with the final
@@ -118,7 +120,10 @@ def script_name(argv: Sequence[str]) -> str:
 
 
 def _resolve_site(request: SubmitRequest) -> tuple[str, Site]:
-    """Return the name and profile of the site chosen by --site, --scheduler and --launcher."""
+    """Load the cluster settings (site profile) that --site, --scheduler and --launcher select.
+
+    Returns the profile's name and the profile.
+    """
     name, scheduler, launcher = request.site, request.scheduler, request.launcher
     if scheduler not in (None, *SCHEDULERS):
         raise UsageError(f"--scheduler {scheduler}: {' or '.join(SCHEDULERS)}")
@@ -141,7 +146,11 @@ def _resolve_site(request: SubmitRequest) -> tuple[str, Site]:
 
 
 def _resolve_after_stop(requested: str | None, site: Site) -> ResumeMode:
-    """Validate --after-stop for the site's scheduler, or return the scheduler's default."""
+    """Return what a batch job does when training stops early: requeue, submit a new job, or exit.
+
+    The value of --after-stop is checked against the cluster's scheduler, which supplies the
+    default.
+    """
     allowed = SCHEDULERS[site.scheduler].resume_modes
     for mode in allowed:
         if requested in (None, mode):
@@ -152,7 +161,10 @@ def _resolve_after_stop(requested: str | None, site: Site) -> ResumeMode:
 def _find_container_binds(
     request: SubmitRequest, runs: Sequence[GridPoint], out: Path, variables: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Return the folders that the job's runs need bind-mounted, as visible from this login node."""
+    """Return the host folders that must be bind-mounted into a batch job's container.
+
+    The paths are resolved as this login node sees them.
+    """
     argv = ["train", *([str(request.config)] if request.config else []), f"--out={out}"]
     overrides = (*request.set, *(text for run in runs for text in run.overrides))
     argv += [f"--set={text}" for text in overrides]

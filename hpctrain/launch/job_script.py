@@ -78,7 +78,10 @@ class SchedulerSnippets:
 
 
 def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> str:
-    """Join the shared sections and a scheduler's snippets into a complete job script. Local."""
+    """Build a complete batch job script from common sections and SLURM- or PBS-specific lines.
+
+    Local.
+    """
     blocks: list[Iterable[str]] = [
         ["#!/bin/bash", *_render_header_comment(job, site, snippets), *snippets.directives],
         _render_editable_settings(job, snippets),
@@ -99,7 +102,7 @@ def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> st
 
 
 def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
-    """Return the script's opening comment: what it trains, and how to submit and stop it."""
+    """Return a job script's opening comment: what it trains, and how to submit and stop it."""
     argv = job.user_argv
     subject = f"`{shell_join(argv)}`" if argv else shell_quote(job.config or job.out)
     seeds = f", one task for each of {len(job.seeds)} seeds" if len(job.seeds) > 1 else ""
@@ -120,7 +123,7 @@ def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) ->
 
 
 def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str]:
-    """Return the variable assignments that a user may edit: limits, seed and run folder."""
+    """Return the job script's bash variables that a user may edit: limits, seed, output folder."""
     lines = [
         f"limit_s={job.limit_s}  # the time limit above, in seconds",
         f"ranks_per_node={job.ranks_per_node}",
@@ -152,7 +155,10 @@ def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str
 
 
 def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
-    """Return lines that set `variant` and `settings` to this array task's grid point."""
+    """Return the job script lines that select each array task's hyperparameters in a grid search.
+
+    They set the bash variables `variant`, a name for the combination, and `settings`, its values.
+    """
     assignments = [
         f"variant={shell_quote(run.name)} settings=({shell_join(run.overrides)})"
         for run in job.grid
@@ -164,7 +170,7 @@ def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
 
 
 def _render_env_setup(job: Job, site: Site) -> list[str]:
-    """Return lines that load modules, put hpctrain on PATH and export the user's variables."""
+    """Return job script lines that load modules, put hpctrain on PATH and export user variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
     lines += render_site_setup(job, site)
     path, python_path = job.executable.path, job.executable.python_path
@@ -179,7 +185,10 @@ def _render_env_setup(job: Job, site: Site) -> list[str]:
 
 
 def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
-    """Return lines that set the job id and export defaults which the user has not overridden."""
+    """Return job script lines that set the job id and export defaults such as OMP_NUM_THREADS.
+
+    A variable that the user has set is left alone.
+    """
     base = "/tmp" if job.container else "${TMPDIR:-/tmp}"
     lines = {
         CACHE_DIR_ENV: f'export {CACHE_DIR_ENV}="{base}"  # keep compiler caches out of $HOME',
@@ -198,7 +207,10 @@ def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -
 
 
 def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
-    """Return lines that build the bash arrays `launch` (launcher) and `train` (hpctrain)."""
+    """Return the job script lines that assemble the MPI launcher command and the training command.
+
+    These are stored in the bash arrays `launch` and `train`.
+    """
     hpctrain_argv = ("hpctrain",) if job.container else job.executable.argv
     program = site.container if job.container else hpctrain_argv[0]
     lines = [
@@ -228,7 +240,7 @@ def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) ->
 
 
 def _render_run_and_wait(site: Site) -> list[str]:
-    """Return lines that start the ranks, wait for the launcher, and kill it if it hangs."""
+    """Return job script lines that start the ranks, wait for the launcher, and kill a hung one."""
     return [
         "status_field() { # print a field of status.json, if this attempt has written the file",
         '    [ "$(cat "$out/status.json" 2>/dev/null)" = "$status_before" ] ||',
@@ -265,7 +277,10 @@ def _render_run_and_wait(site: Site) -> list[str]:
 
 
 def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[str]:
-    """Return lines that set `rc` to the run's exit code, from status.json or the launcher."""
+    """Return job script lines that store the exit code of training in the bash variable `rc`.
+
+    The code that training wrote into status.json is preferred, since some MPI launchers hide it.
+    """
     # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
     # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
     killed = '[ "$rc" -gt 128 ]'
@@ -291,7 +306,7 @@ def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[st
 
 
 def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
-    """Return lines that decide from the exit code whether to exit, restart or requeue."""
+    """Return job script lines that decide from training's exit code to exit, restart or requeue."""
     if job.after_stop == "exit":
         return [
             '[ -z "$cancelled" ] || echo "job $job: received SIGTERM"',
@@ -360,7 +375,10 @@ def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
 
 
 def _render_resubmission(commands: Sequence[str]) -> list[str]:
-    """Return the requeue or resubmit commands, preceded by the `retry` function they use."""
+    """Return job script lines that requeue or resubmit the job, retrying if the scheduler is busy.
+
+    They define the bash function `retry`, followed by the given `commands`, which use it.
+    """
     return [
         'echo "job $job: queueing the next attempt"',
         "retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond",

@@ -101,7 +101,7 @@ class Job(JobOptions):
     """Warnings about missing data, or about a configuration that does not match the resources."""
 
     def __post_init__(self) -> None:
-        """Validate all fields once, so that the script generators can rely on them."""
+        """Validate the batch job's name, resources and limits before a script is generated."""
         allowed = "a letter, then up to 63 letters, digits, '.', '_', '-'"
         _check_pattern("--name", self.name, JOB_NAME_PATTERN, allowed)
         self.check_options()
@@ -148,7 +148,10 @@ class Job(JobOptions):
 
     @property
     def n_runs(self) -> int:
-        """Number of runs in the job: one per seed or grid point, and at least one."""
+        """The number of training runs in the job: one per seed or hyperparameter combination.
+
+        It is at least one.
+        """
         return max(len(self.seeds), len(self.grid), 1)
 
     @property

@@ -16,7 +16,9 @@ _MAX_CHECKED_RANKS = 65_536
 
 
 def find_job_warnings(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each way in which a configuration does not fit its job. Local.
+    """Yield warnings where a training configuration does not suit the batch job that will run it.
+
+    Examples are GPUs that are requested but unused, and missing data files. Local.
 
     Args:
         run: The configuration of one of the job's runs.

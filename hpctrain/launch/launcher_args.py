@@ -12,7 +12,9 @@ from hpctrain.launch.site_profile import Site
 def render_mpirun_command(
     job: Job, site: Site, job_vars: tuple[str, ...], host_lines: list[str], *, remote_shell: bool
 ) -> list[str]:
-    """Return script lines that fill the bash array `launch` with an mpirun command. Local, pure.
+    """Return the job script lines that build the mpirun command line in the bash array `launch`.
+
+    Local, pure.
 
     Args:
         job: The job to launch.
@@ -34,7 +36,9 @@ def render_mpirun_command(
 
 
 def render_launcher_flags(job: Job, site: Site, default: str) -> list[str]:
-    """Return script lines that add the rank placement flags and the site's launcher flags. Local.
+    """Return job script lines that add rank placement and cluster-specific flags to the launcher.
+
+    Local.
 
     Args:
         job: Provides the values of placeholders such as {nodes} in the site's `placement`.
@@ -58,7 +62,9 @@ def shell_join(texts: Iterable[str]) -> str:
 
 
 def render_site_setup(job: Job, site: Site) -> list[str]:
-    """Return script lines that load the site's modules and run its setup commands. Local, pure.
+    """Return job script lines that run `module load` and the cluster's other setup commands.
+
+    Local, pure.
 
     For Open MPI's mpirun they also collect the names of newly exported variables, to forward them.
     """
@@ -77,7 +83,10 @@ def _site_setup_commands(job: Job, site: Site) -> list[str]:
 
 
 def uses_open_mpi_mpirun(site: Site) -> bool:
-    """Return True if the site starts the ranks with Open MPI's mpirun. Local, pure."""
+    """Return True if the cluster is configured to start ranks with Open MPI's mpirun.
+
+    Local, pure.
+    """
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
@@ -104,7 +113,10 @@ def render_env_forwarding(job: Job, site: Site, scheduler_vars: tuple[str, ...])
 
 
 def rank_environment(job: Job, site: Site) -> dict[str, str]:
-    """Return the environment variables that the site profile and --env set for all ranks. Local."""
+    """Return the environment variables to export to all ranks of a batch job.
+
+    They come from the cluster's settings file (site profile) and from --env. Local.
+    """
     remote_shell = dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), site.agent)
     agent = {"OMPI_MCA_plm": "rsh", "PRTE_MCA_plm": "ssh", **remote_shell} if site.agent else {}
     return {**agent, **site.environment, **job.environment}

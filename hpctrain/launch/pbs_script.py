@@ -115,7 +115,7 @@ def _to_pbs_memory(text: str) -> str:
 
 
 def _render_follow_up_qsub(job: Job) -> list[str]:
-    """Return lines that submit the follow-up job which resumes the run."""
+    """Return PBS job script lines that submit another job, which resumes interrupted training."""
     set_next_env = 'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
     if job.is_array:
         return [
@@ -127,13 +127,19 @@ def _render_follow_up_qsub(job: Job) -> list[str]:
 
 
 def _render_pals_command(job: Job, site: Site) -> list[str]:
-    """Return lines that fill the bash array `launch` with the mpiexec of Cray PALS."""
+    """Return job script lines that build the command of Cray's MPI launcher (PALS mpiexec).
+
+    The command is stored in the bash array `launch`.
+    """
     default = '--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth'
     return ['launch=(mpiexec -n "$ranks")', *render_launcher_flags(job, site, default)]
 
 
 def _render_mpirun_with_hostfile(job: Job, site: Site) -> list[str]:
-    """Return the mpirun lines for PBS, with a host file from $PBS_NODEFILE if the site needs it."""
+    """Return PBS job script lines that build the mpirun command.
+
+    If the cluster's settings ask for it, they also write a host file from $PBS_NODEFILE.
+    """
     is_open_mpi = site.mpi == "openmpi"
     slots, flag = (" slots=", "--hostfile") if is_open_mpi else (":", "-f")
     hostfile_lines = [

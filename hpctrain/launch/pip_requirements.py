@@ -28,7 +28,9 @@ _FILE_OPTION = re.compile(r"(?:-[rcef]\s*|--(?:requirement|constraint|editable|f
 
 
 def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
-    """Return the build arguments that install the packages of a requirements file. Local.
+    """Return the Apptainer build arguments that install a pip requirements file into an image.
+
+    Local.
 
     Where the file pins torch with `==`, the image gets that torch.
 
@@ -60,7 +62,7 @@ def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
 
 
 def _find_local_path(line: str) -> str | None:
-    """Return the file or folder that a line refers to, or None for a package name or a URL."""
+    """Return the local path in a line of a pip requirements file; None for a name or a URL."""
     if url := re.search(r"file://(\S+)", line):
         return url[1]
     if "://" in line:
@@ -73,7 +75,7 @@ def _find_local_path(line: str) -> str | None:
 
 
 def _read_requirements(file: Path) -> str:
-    """Decode the file as pip does: UTF-8, or UTF-16 as PowerShell writes it."""
+    """Read a pip requirements file as pip does: UTF-8, or the UTF-16 that PowerShell writes."""
     try:
         data = read_bounded(file, MAX_REQUIREMENTS_BYTES)
     except OSError as error:

@@ -47,7 +47,10 @@ GPU_TYPE_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 
 
 class Site(Table, JobOptions):
-    """A site profile: how to launch jobs on one cluster, and its defaults for the submit options.
+    """The settings for submitting jobs on one cluster: scheduler, MPI launcher, modules and more.
+
+    Such a site profile is read from a TOML file, and also gives defaults for the options of
+    `hpctrain submit`.
 
     Only `scheduler` is required.
     """
@@ -120,7 +123,7 @@ class Site(Table, JobOptions):
 
 
 def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) -> Site:
-    """Load and validate a site profile, given by its name or its path. Local.
+    """Load and validate a cluster's job settings (site profile) from TOML, by name or path. Local.
 
     Args:
         name_or_path: A name, or the path of a file that ends with .toml.
@@ -142,7 +145,10 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
 
 
 def find_site_profiles(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
-    """Return the file of every site profile on the search path, by profile name. Local."""
+    """Find all TOML files with a cluster's job settings (site profiles); return them by name.
+
+    Local.
+    """
     profiles: dict[str, Path] = {}
     for folder in _profile_search_path(environment):
         for path in sorted(folder.glob("*.toml")) if folder.is_dir() else ():

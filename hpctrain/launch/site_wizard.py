@@ -30,7 +30,9 @@ _TRIAL_RANKS_PER_NODE = 2
 
 
 def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
-    """Submit a one-minute `hpctrain doctor` job to test a site profile. Local.
+    """Submit a one-minute diagnostic job (`hpctrain doctor`) to test a cluster's job settings.
+
+    Local.
 
     Args:
         profile: Path of the site profile.
@@ -75,9 +77,9 @@ def parse_exit_code(log: str) -> int | None:
 
 
 def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Return a site profile for this cluster as TOML, listing queues and accounts in comments.
+    """Detect this cluster's scheduler, MPI and modules, and return them as a TOML settings file.
 
-    Local.
+    The user can then edit this site profile; its comments list the queues and accounts. Local.
 
     Args:
         name: Name of the site.

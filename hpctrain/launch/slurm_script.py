@@ -154,7 +154,9 @@ def render_slurm_script(job: Job, site: Site) -> str:
 
 
 def _needs_stop_file(job: Job, site: Site) -> bool:
-    """Return True if the script must stop the ranks through a STOP file instead of SIGUSR1.
+    """Return True if the job script must stop training by creating a file instead of by SIGUSR1.
+
+    Training watches for this STOP file in its output folder.
 
     The signal would kill Apptainer's helper processes or an MPICH-family mpirun.
     """
@@ -162,7 +164,10 @@ def _needs_stop_file(job: Job, site: Site) -> bool:
 
 
 def _render_usr1_trap(job: Job, site: Site) -> list[str]:
-    """Return the trap that passes SLURM's SIGUSR1 on to the ranks, as a signal or a STOP file."""
+    """Return the bash trap that relays SLURM's time-limit warning (SIGUSR1) to the ranks.
+
+    It forwards the signal, or creates the STOP file that training watches for.
+    """
     if not _needs_stop_file(job, site):
         return ["""trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1"""]
     return [
@@ -207,7 +212,7 @@ def _sbatch_options(job: Job, site: Site) -> list[str]:
 
 
 def _render_srun_command(job: Job, site: Site) -> list[str]:
-    """Return lines that fill the bash array `launch` with the srun command."""
+    """Return the job script lines that build the srun command line in the bash array `launch`."""
     mpi = f" --mpi={shell_quote(site.srun_mpi)}" if site.srun_mpi else ""
     return [
         "# Use a new step id for every attempt: a crashed node may still hold the old step's PMIx",
@@ -226,5 +231,5 @@ def _render_srun_command(job: Job, site: Site) -> list[str]:
 
 
 def _render_mpirun_command(job: Job, site: Site) -> list[str]:
-    """Return lines that fill the bash array `launch` with mpirun, inside a SLURM job."""
+    """Return SLURM job script lines that build the mpirun command in the bash array `launch`."""
     return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))

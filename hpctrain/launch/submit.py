@@ -27,7 +27,9 @@ _SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_scrip
 
 
 def render_job_script(job: Job, site: Site) -> str:
-    """Generate the job script for the site's scheduler. Local, pure.
+    """Generate the text of the batch job script for the cluster's scheduler, SLURM or PBS.
+
+    Local, pure.
 
     Raises:
         UsageError: The job uses an option that this scheduler does not support.
@@ -151,9 +153,9 @@ def single_core_warning(job: Job) -> str | None:
 
 
 def check_job_image(job: Job, site: Site) -> str | None:
-    """Check that the job's container image has the site's MPI family, if it is readable here.
+    """Check that a batch job's container image has the cluster's kind of MPI: Open MPI or MPICH.
 
-    Local.
+    The check is skipped if the image cannot be read on this node. Local.
 
     Returns:
         A warning if the image has no MPI label or cannot be inspected from this node, else None.

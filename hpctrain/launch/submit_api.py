@@ -30,7 +30,10 @@ _NON_LOG_SUFFIXES = (".sh", ".toml", ".failures")
 
 @dataclass(frozen=True)
 class SubmittedJob:
-    """Handle of a submitted batch job, its follow-up jobs, and the run that they train."""
+    """A handle to query, wait for or stop a training job that was submitted to SLURM or PBS.
+
+    It also covers the follow-up jobs that resume the same training run.
+    """
 
     id: str
     """The job id that the scheduler assigned."""

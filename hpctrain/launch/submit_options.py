@@ -28,7 +28,10 @@ _NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*"
 
 @dataclass(frozen=True)
 class CliOption:
-    """Help text, aliases and validation rules of a submit option, attached through `Annotated`."""
+    """Help text, aliases and validation rules of one command-line option of `hpctrain submit`.
+
+    It is attached to a dataclass field through `Annotated`.
+    """
 
     help: str = ""
     metavar: str | None = None
@@ -46,7 +49,10 @@ class CliOption:
 
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
-    """Resources and restart limits of a batch job; a site profile can set their defaults."""
+    """The nodes, cores, queue, account and restart limits that are requested for a batch job.
+
+    A cluster's settings file (site profile) can set their defaults.
+    """
 
     nodes: Annotated[int, CliOption("Number of nodes.", aliases="-N", minimum=1)] = 1
     cpus_per_rank: Annotated[int, CliOption("CPU cores per rank.", aliases="-c", minimum=1)] = 1
@@ -127,7 +133,10 @@ class JobOptions:
                 raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{limit}")
 
     def find_unsupported_option(self, scheduler: str) -> str | None:
-        """Return the first given option that this scheduler lacks, as typed, or None."""
+        """Return the first option that is set but that the scheduler (SLURM or PBS) lacks.
+
+        The result is its flag and value, such as "--qos high", or None if all are supported.
+        """
         for spec in iter_option_specs(JobOptions):
             value = getattr(self, spec.name)
             if value and spec.option.scheduler not in ("", scheduler):
@@ -137,7 +146,7 @@ class JobOptions:
 
 @dataclass(frozen=True)
 class SubmitRequest:
-    """The arguments of `hpctrain submit` as the user gave them, before any site defaults apply."""
+    """The arguments of `hpctrain submit` as the user gave them, before cluster defaults apply."""
 
     config: Path | None = None
     """The configuration file; None: the built-in run."""
@@ -207,7 +216,7 @@ class SubmitRequest:
 
 @dataclass(frozen=True)
 class OptionSpec:
-    """Name, type, default and metadata of one submit option."""
+    """Name, type, default and help text of one command-line option of `hpctrain submit`."""
 
     name: str
     value_type: Any
@@ -232,7 +241,9 @@ def check_count(flag: str, value: int, minimum: int) -> None:
 
 
 def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with each older name replaced by the standard one. Local, pure.
+    """Replace the old names of job submission options, such as `at_least`, with the current ones.
+
+    Local, pure.
 
     Raises:
         UsageError: An option is given under both of its names.
@@ -244,7 +255,11 @@ def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def iter_option_specs(*classes: type) -> Iterator[OptionSpec]:
-    """Yield the spec of every field of these dataclasses that is a submit option. Local, pure."""
+    """Yield the name, type and default of each dataclass field that is a command-line option.
+
+    These are the fields annotated with `CliOption`, from which `hpctrain submit` gets its options.
+    Local, pure.
+    """
     for cls in classes:
         hints = get_type_hints(cls, include_extras=True)
         for member in fields(cls):

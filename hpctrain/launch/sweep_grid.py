@@ -28,7 +28,9 @@ class GridPoint:
     """Configuration overrides, each table.key=value."""
 
     def run_folder(self, out: Path) -> Path:
-        """Return this run's folder, given the prefix `out` that all runs of the grid share. Local.
+        """Return the output folder of this run of a grid search: `out` with the run's name added.
+
+        Local.
 
         Raises:
             UsageError: The folder's name would be too long.
@@ -45,7 +47,7 @@ class GridPoint:
 
 
 def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoint, ...]:
-    """Return every combination of the grid's values, with the last key changing fastest.
+    """Return every combination of a hyperparameter grid's values, the last key changing fastest.
 
     Local, pure.
 

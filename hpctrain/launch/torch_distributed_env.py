@@ -124,7 +124,10 @@ def assign_rank_env(ranks: Sequence[RankInfo]) -> list[dict[str, str]]:
 
 
 def _rendezvous_file_name(start: str) -> str:
-    """Return the name of the rendezvous file, derived from an id of this launch."""
+    """Return the name of the shared file in which rank 0 publishes its address to the others.
+
+    It is derived from an id of this launch, so that concurrent launches use different files.
+    """
     return f".hpctrain-ddp-{hashlib.sha256(start.encode()).hexdigest()[:16]}"
 
 
@@ -169,7 +172,10 @@ def _accept_peers(
 
 
 def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
-    """Read a new connection's rank description; None if it is invalid or has a wrong token."""
+    """Read the rank number, host and GPUs that another rank sends after connecting to rank 0.
+
+    Returns None if the message is invalid or has the wrong secret token.
+    """
     peer.settimeout(_HANDSHAKE_TIMEOUT_S)
     try:
         message = json.loads(peer.makefile().readline())
@@ -181,7 +187,7 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
 def _send_env_to_peers(
     local: RankInfo, peers: dict[int, tuple[RankInfo, socket.socket]]
 ) -> dict[str, str]:
-    """On rank 0, send every peer its environment variables, and return those of rank 0."""
+    """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
     envs = assign_rank_env([local, *(peers[number][0] for number in sorted(peers))])
     common = {"MASTER_PORT": str(_reserve_port()), RUN_ID: RUN_ID_PREFIX + secrets.token_hex(4)}
     common |= _TORCHRUN_DEFAULTS
@@ -229,7 +235,10 @@ def _read_rendezvous_file(file: Path) -> dict[str, Any] | None:
 
 
 def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
-    """On ranks above 0, poll for rank 0's address, connect, and return this rank's variables."""
+    """Get this rank's torchrun environment variables (RANK, MASTER_ADDR, ...) from rank 0 by TCP.
+
+    It runs on the ranks above 0, and first polls the shared `file` for rank 0's address.
+    """
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
     start_s, warned = time.monotonic(), False
@@ -255,7 +264,10 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
 
 
 def _receive_env(peer: socket.socket, token: str, local: RankInfo) -> dict[str, str]:
-    """Identify this rank to rank 0 and wait for its variables, sent once all ranks are up."""
+    """Identify this rank to rank 0, and wait for its torchrun environment variables.
+
+    Rank 0 sends them once all ranks have connected.
+    """
     with peer, suppress(OSError, ValueError):
         peer.settimeout(_STARTUP_TIMEOUT_S + _UNREACHABLE_TIMEOUT_S)
         peer.sendall(json.dumps({"token": token, "rank": asdict(local)}).encode() + b"\n")

@@ -1,4 +1,8 @@
-"""Builds the communicating parts of a run: the gradient exchange and the replicas' sync rules."""
+"""Builds the communicating parts of training: gradient reduction and model synchronization.
+
+A replica is a group of ranks that reduce their gradients together and so hold identical
+parameters. Sync rules, such as local SGD's periodic averaging, synchronize different replicas.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,9 @@ if TYPE_CHECKING:
 
 
 def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
-    """Return a function that maps a scope, such as "node", to the group of each rank. Collective.
+    """Return a function that divides the ranks into groups by a topology level, such as "node".
+
+    That function returns the group of each rank. Collective.
 
     Raises:
         UsageError: The groups do not fit the ranks, or the network switches are unknown.
@@ -48,7 +54,10 @@ def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
 def build_exchange_and_optimizer(
     run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver
 ) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimiser]:
-    """Divide the ranks into replicas, and build the gradient exchange and optimizer. Collective.
+    """Build the optimizer and the object that reduces gradients across ranks.
+
+    The ranks are first divided into replicas, which are groups that reduce their gradients together
+    and so hold identical parameters; that layout is returned too. Collective.
 
     Raises:
         HpctrainError: The exchange does not fit these ranks.
@@ -90,7 +99,10 @@ def build_sync_rules(
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
     shard_source: ShardedPayloadSource | None = None,
 ) -> RuleChain:
-    """Build the sync rules of a configured run or a custom training loop. Collective.
+    """Build the algorithms that synchronize separately training copies of the model (replicas).
+
+    An example of such a sync rule is local SGD's periodic parameter averaging. `hpctrain train` and
+    custom training loops both use this function. Collective.
 
     Args:
         configs: The configuration of each rule, the innermost scope first.
@@ -125,7 +137,10 @@ def build_sync_rules(
 
 
 def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
-    """Return the training set and the probe set on which a rule compares replicas, if any. Local.
+    """Split off the training samples on which the losses of different model copies are compared.
+
+    Returns the remaining training set and these probe samples, which are None if no configured
+    synchronization algorithm needs any. Local.
 
     Raises:
         ConfigError: No samples would be left to train on.
@@ -139,7 +154,9 @@ def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None
 def make_probe_forward(
     flat: FlatModel, spec: Spec, probe: Samples, replica_comm: Communicator, count: int
 ) -> Callable[[], tuple[float, int]]:
-    """Return a function that evaluates this rank's share of the first `count` probe samples.
+    """Return a function that computes the model's loss on fixed samples, to compare model copies.
+
+    It evaluates this rank's share of the first `count` samples of `probe`, without gradients.
 
     The function returns the sum of the losses and the number of samples. Local.
     """

@@ -37,14 +37,18 @@ _LOGGED_FIELDS = ("loss", "correct", "samples")
 
 @dataclass(frozen=True)
 class ControlUpdate:
-    """The control all-reduces that completed at a step; a field is None if its own did not."""
+    """The statistics whose all-reduce over all ranks completed at a training step.
+
+    `sums` has the loss, sample counts and timings, and `maxima` the stop request and checkpoint
+    progress. A field is None if its all-reduce did not complete at this step.
+    """
 
     sums: SumStats | None = None
     maxima: MaxStats | None = None
 
     @property
     def stop_reason(self) -> str | None:
-        """The reason for which all ranks stop after this step; None to continue."""
+        """Why all ranks must stop training after this step, such as "SIGTERM"; None to continue."""
         return (
             describe_stop_reason(int(self.maxima.stop_code))
             if self.maxima and self.maxima.stop_code
@@ -53,7 +57,10 @@ class ControlUpdate:
 
 
 class StopPoller:
-    """All-reduces stop requests and checkpoint progress, at every step or every few seconds.
+    """All-reduces stop requests and checkpoint progress, so that all ranks act at the same step.
+
+    It does so at every training step, or only every few seconds if the ranks do not run in
+    lockstep.
 
     Args:
         message: Carries the all-reduces.
@@ -66,7 +73,9 @@ class StopPoller:
         self.reset()
 
     def reset(self) -> None:
-        """Reset the schedule, because the run has gone back to an earlier step.
+        """Forget when stop requests were last all-reduced, and poll for them at every step again.
+
+        This is needed when training has been rolled back to an earlier step.
 
         No all-reduce may be in flight. Local.
         """
@@ -80,11 +89,13 @@ class StopPoller:
 
     @property
     def delay_steps(self) -> int:
-        """The number of further steps until all ranks know a value that one of them reports now."""
+        """The number of training steps until a stop request made on one rank is known to all."""
         return 0 if self._synchronous else 2 * self._interval_steps
 
     def poll(self, step: int, maxima: MaxStats, *, done: bool = False) -> MaxStats | None:
-        """Contribute this rank's maxima if a poll is due, and return a completed result.
+        """Start an all-reduce of this rank's stop request and checkpoint progress, if one is due.
+
+        Returns the maxima over all ranks from an all-reduce that has completed, or None.
 
         Collective.
 
@@ -106,7 +117,11 @@ class StopPoller:
         return self._message.wait_maxima() if done else reduced
 
     def _adapt_interval(self, seconds: float) -> None:
-        """Set the polling interval from the all-reduced time, so that it is equal on all ranks."""
+        """Choose how many steps lie between two all-reduces of stop requests.
+
+        The aim is one every `POLL_INTERVAL_S` seconds. The elapsed time `seconds` is itself
+        all-reduced, so every rank chooses the same number.
+        """
         step, (step_before, seconds_before) = self._last_poll_step, self._previous_poll
         self._previous_poll = step, seconds
         if step_before:
@@ -115,7 +130,10 @@ class StopPoller:
 
 
 class ControlPlane:
-    """Runs the all-reduces of each step's control values. The constructor is collective.
+    """All-reduces each training step's loss, inf/NaN flag, stop request and checkpoint progress.
+
+    This lets all ranks log the same values and take the same decisions. The constructor is
+    collective.
 
     Args:
         comm: All ranks.
@@ -142,11 +160,14 @@ class ControlPlane:
 
     @property
     def synchronous(self) -> bool:
-        """True if there is one replica, so that all ranks reduce together at every step."""
+        """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
         return self._world_message is self._replica_message
 
     def start_allreduce(self, sums: SumStats, maxima: MaxStats) -> None:
-        """Start the non-blocking all-reduce of a step's values. Collective over the replica."""
+        """Start a non-blocking all-reduce of this step's loss, counters and stop request.
+
+        Collective over the replica, which is the group of ranks that hold identical parameters.
+        """
         self._local = sums, maxima
         pending = (
             self.asynchronous and self._world_message.in_flight and not self._world_message.test()
@@ -154,24 +175,33 @@ class ControlPlane:
         self._replica_message.start(sums, replace(maxima, pending=float(pending)))
 
     def wait_for_replica(self) -> tuple[SumStats, SumStats]:
-        """Return this rank's sums and those of its replica. Collective over the replica."""
+        """Wait for the all-reduce of this step's loss and sample counts.
+
+        Returns this rank's own values, and their sums over its replica (the ranks that hold
+        identical parameters). Collective over the replica.
+        """
         self._replica = self._replica_message.wait()
         return self._local[0], self._replica[0]
 
     @property
     def local_sums(self) -> SumStats:
-        """This rank's contribution to the most recent control all-reduce. Local."""
+        """The loss, sample counts and timings that this rank last passed to an all-reduce.
+
+        Local.
+        """
         return self._local[0]
 
     @property
     def poll_delay_steps(self) -> int:
-        """The number of further steps until all ranks know a value that one of them reports now."""
+        """The number of training steps until a stop request made on one rank is known to all."""
         if self.synchronous:
             return 0
         return 2 if self.asynchronous else self._poller.delay_steps
 
     def collect_reduced(self, step: int, done: bool) -> ControlUpdate:
-        """Return the all-reduces over all ranks that completed since the last call. Collective.
+        """Return the loss sums and stop requests whose all-reduce completed since the last call.
+
+        It also starts the next all-reduce over all ranks if one is due. Collective.
 
         Call it once per step, after `wait_for_replica`.
 
@@ -192,14 +222,18 @@ class ControlPlane:
         return ControlUpdate(sums, self._poller.poll(step, maxima, done=done))
 
     def flush_sums(self) -> SumStats | None:
-        """All-reduce and return the sums that are still pending when a run ends early.
+        """All-reduce and return the loss and sample counts of steps that are not yet logged.
 
-        Collective.
+        It is called when training ends early, and returns None if every step is all-reduced at once
+        anyway. Collective.
         """
         return None if self.synchronous else self._collect_sums(done=True)
 
     def state(self) -> State:
-        """Return the pending sums for a checkpoint, so that a resumed run logs them. Local."""
+        """Return this rank's not yet logged loss, accuracy and sample sums, for a checkpoint.
+
+        Training that resumes from the checkpoint then still logs them. Local.
+        """
         if self.synchronous:
             return State()
         pending = [
@@ -210,7 +244,10 @@ class ControlPlane:
         return State({"unheard": Placed(tensor, "per_rank", "sum")})
 
     def load_state(self, state: State) -> None:
-        """Restore the pending sums; checkpoints of earlier releases have none. Local."""
+        """Restore the loss, accuracy and sample sums that were not yet logged at a checkpoint.
+
+        They enter the next all-reduce. Checkpoints of earlier releases do not have them. Local.
+        """
         if "unheard" in state.tensors and not self.synchronous:
             sent, local = state.tensors["unheard"].tensor.tolist()
             self._in_flight, self._accumulated = (
@@ -224,7 +261,11 @@ class ControlPlane:
             self._must_resend = not self.asynchronous
 
     def _collect_sums(self, done: bool) -> SumStats | None:
-        """Wait for the all-reduce of the previous interval and start the next one. Collective."""
+        """Finish the previous all-reduce of loss and sample sums, and start the next one.
+
+        Returns the previous result. If training is `done`, it waits for the new all-reduce too and
+        includes it. Collective.
+        """
         reduced = self._world_message.wait_sums()
         self._world_message.start_sums(self._accumulated)
         self._in_flight, self._accumulated = self._accumulated, SumStats()
@@ -236,7 +277,11 @@ class ControlPlane:
         return reduced
 
     def _collect_async(self) -> ControlUpdate:
-        """Start an all-reduce if none is in flight, or read it once the whole replica has it."""
+        """Advance the global all-reduce of losses and stop requests in asynchronous training.
+
+        It starts one if none is in flight. Otherwise it returns the result once that has arrived on
+        all ranks that share this rank's copy of the model.
+        """
         if not self._world_message.in_flight:
             self._world_message.start(self._accumulated, self._local[1])
             self._in_flight, self._accumulated = self._accumulated, SumStats()
@@ -248,19 +293,25 @@ class ControlPlane:
         return self.drain()
 
     def drain(self) -> ControlUpdate:
-        """Wait for the all-reduces in flight, if any, and return their results. Collective."""
+        """Wait for any unfinished all-reduces of losses and stop requests; return their results.
+
+        Collective.
+        """
         return ControlUpdate(self._world_message.wait_sums(), self._world_message.wait_maxima())
 
     def reset(self) -> None:
-        """Forget pending sums after `drain`, because the run has gone back to an earlier step.
+        """Discard the loss and sample sums not yet logged, after a rollback to an earlier step.
 
-        Local.
+        Call `drain` first, so that no all-reduce is in flight. Local.
         """
         self._in_flight, self._accumulated = SumStats(), SumStats()
         self._poller.reset()
 
     def allreduce_totals(self, sums: SumStats) -> SumStats:
-        """Return `sums` added over all ranks, outside the training loop. Collective."""
+        """Sum statistics such as timings and bytes sent over all ranks, in a blocking all-reduce.
+
+        It is for use outside the training loop. Collective.
+        """
         self.drain()
         self._world_message.start(sums, MaxStats())
         return self._world_message.wait()[0]
@@ -272,6 +323,9 @@ class ControlPlane:
 
 
 def _accumulate(before: SumStats, after: SumStats) -> SumStats:
-    """Return `after` with the per-interval sums of `before` added to it."""
+    """Add the loss, correct-answer, sample and inf/NaN counts of `before` to those of `after`.
+
+    All other fields are running totals already, so the result takes them from `after`.
+    """
     both = {name: getattr(before, name) + getattr(after, name) for name in _PER_INTERVAL_FIELDS}
     return replace(after, **both)

@@ -30,7 +30,7 @@ class CpuAffinity:
 
     @property
     def warning(self) -> str:
-        """A warning if the launcher's binding leaves cores idle; otherwise ""."""
+        """A warning if the MPI launcher's CPU binding leaves cores of the node idle, else ""."""
         if self.bound_cores >= self.available_cores:
             return ""
         return (

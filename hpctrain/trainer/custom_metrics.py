@@ -31,7 +31,9 @@ class CustomMetrics:
         self._batches: list[Any] = []
 
     def add_batch(self, inputs: BatchData, targets: BatchData) -> None:
-        """Store the model's outputs and the targets of a batch, if metrics are configured.
+        """Run the model on a validation batch, and store its outputs and the targets on the CPU.
+
+        They are the input of the user's metric function; nothing happens if none is configured.
 
         Local.
         """
@@ -45,7 +47,9 @@ class CustomMetrics:
             self._batches.append(pair)
 
     def concat_batches(self) -> list[Any]:
-        """Return [[outputs, targets]] of all stored batches, or [] if there are none. Local.
+        """Concatenate the model outputs and targets of this rank's stored validation batches.
+
+        Returns [[outputs, targets]], or [] if there are none. Local.
 
         Raises:
             ConfigError: The batches have shapes that cannot be concatenated.
@@ -71,7 +75,10 @@ class CustomMetrics:
         return dict(comm.broadcast_json(metrics))
 
     def _drop_invalid_names(self, metrics: dict[str, float]) -> dict[str, float]:
-        """Return the metrics whose names are admitted, and warn of the others. Local."""
+        """Drop the user's metrics whose names cannot be logged, with a warning about them.
+
+        Local.
+        """
         ctx = self._ctx
         named = [(ctx.metric_names.accept_name(name), value) for name, value in metrics.items()]
         for text in ctx.metric_names.pop_warnings().values():
@@ -80,7 +87,10 @@ class CustomMetrics:
 
 
 def _predict(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
-    """Return the outputs for the metric function, from `module.predict` if that exists."""
+    """Run the model without gradients, and return its outputs for the user's metric function.
+
+    If the model has a `predict` method, that is called in place of `forward`.
+    """
     inputs = cast_floats(inputs, parameter_dtype(module))
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
     args = user_method_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
@@ -104,7 +114,10 @@ def _to_numpy_compatible(tensor: Tensor) -> Tensor:
 
 
 def _concat_nested(parts: Sequence[Any], ctx: TrainingContext) -> Any:
-    """Concatenate equally nested batches along the sample axis, in the first one's containers."""
+    """Concatenate batches that are nested dicts or lists of tensors along the sample axis.
+
+    All batches must have the same structure. The result has the container types of the first one.
+    """
     leaves = zip(*(iter_leaves(part) for part in parts), strict=True)
     concatenated = iter([_concat_padded(tensors, ctx.spec.ignore_index) for tensors in leaves])
     return map_tensors(parts[0], lambda _: next(concatenated))

@@ -169,7 +169,10 @@ def _allow_tf32(*, allowed: bool) -> Iterator[None]:
 
 
 def suggest_gpu_speedups(train: Train, device: torch.device) -> str | None:
-    """Return the unused settings that would speed up a run on a GPU, or None. Local."""
+    """Suggest settings that are off but would speed up GPU training: bfloat16, torch.compile.
+
+    Returns None if there is nothing to suggest. Local.
+    """
     if device.type == "cpu":
         return None
     keys = []
@@ -184,7 +187,7 @@ def suggest_gpu_speedups(train: Train, device: torch.device) -> str | None:
 
 
 def describe_device(device: torch.device) -> str:
-    """Return the device's name for the banner, with a hint if GPUs stay unused. Local."""
+    """Return the device's name for the startup summary, with a hint if GPUs stay unused. Local."""
     idle = device.type == "cpu" and torch.cuda.device_count() > 0
     return f'{device} (there are GPUs: train.device = "auto" takes them)' if idle else str(device)
 

@@ -33,7 +33,7 @@ class EarlyStopping:
         """The step of the last evaluation, which a resumed run may repeat."""
 
     def check_metric_exists(self, names: Collection[str]) -> None:
-        """Raise ConfigError unless the tracked metric is among `names`. Local."""
+        """Raise ConfigError unless the metric that selects the best model is in `names`. Local."""
         if self._name and self._name not in names:
             raise ConfigError(
                 f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}'
@@ -81,7 +81,9 @@ class EarlyStopping:
     def restore_from_metrics(
         self, metrics_file: Path | None, step: int, comm: Communicator
     ) -> None:
-        """Restore the best value from the metrics file, if it tracked the same metric. Collective.
+        """Restore the best validation result so far from the metrics log when training resumes.
+
+        Nothing is restored if the earlier training tracked another metric. Collective.
 
         Args:
             metrics_file: The run's metrics.jsonl; only rank 0 reads it.

@@ -91,7 +91,9 @@ def train(
 def parse_options(
     *, out: Path | None, resume: str, walltime: str | float | None, dry_run: bool = False
 ) -> StartOptions:
-    """Validate the command-line options of an attempt and convert them. Local.
+    """Validate the options --out, --resume, --walltime and --dry-run of `hpctrain train`.
+
+    Returns them converted into a `StartOptions`. Local.
 
     Raises:
         UsageError: --walltime is not a duration, or --resume is neither a keyword nor a folder.
@@ -157,7 +159,10 @@ def run_training(
 
 
 def _dry_run(trainer: Trainer) -> list[str]:
-    """Compute one gradient without an update, and return a report of its memory. Collective."""
+    """Run forward and backward on one batch without an optimizer step, to test a configuration.
+
+    Returns the lines of a report on the memory that it used. Collective.
+    """
     ctx = trainer.ctx
     sanity_check(ctx, trainer.evaluator.early_stopping, ctx.config.evaluate.batch)
     decision = ctx.batch_controller.next_batch(ctx.clock).decision
@@ -223,7 +228,7 @@ def format_mpirun_command(ranks: int, library: str) -> str:
 def _suggest_next_commands(
     loaded: LoadedConfig, folder: Path | None, stop_reason: str | None, world: ProcessGroupInfo
 ) -> list[str]:
-    """Return the commands with which a user can resume or inspect the run that has ended."""
+    """Return the commands to print after training, which resume it or inspect its results."""
     if stop_reason:
         return [f"the same command with --out {quote(str(folder))} --resume auto"]
     lines = [f"hpctrain status {quote(str(folder))}"]

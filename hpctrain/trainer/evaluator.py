@@ -36,7 +36,10 @@ class Evaluator:
         """The metrics of the last evaluation."""
 
     def is_due(self) -> bool:
-        """Return True once in each evaluation interval. Local, and identical on all ranks."""
+        """Return True if the configured number of steps or epochs calls for a validation now.
+
+        It returns True only once per interval. Local, and identical on all ranks.
+        """
         clock = self._ctx.clock
         due = self._by_epochs.should_fire(clock.epoch) | self._by_steps.should_fire(
             clock.step
@@ -70,12 +73,18 @@ class Evaluator:
         ctx.logger.log_evaluation(ctx.clock, results, eval_s, custom, stopping.metrics_fields())
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return the evaluation schedule's state for a checkpoint. Local."""
+        """Return the counters that decide when the next validation is due, for a checkpoint.
+
+        The name of the metric that selects the best model is included. Local.
+        """
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
         return {**fired, "keep_best": self.early_stopping.metric}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the evaluation schedule from a checkpoint, after the clock. Local."""
+        """Restore from a checkpoint the counters that decide when the next validation is due.
+
+        The training step and epoch must have been restored before. Local.
+        """
         self._by_epochs.resume(int(counters["by_epochs"] or 0), self._ctx.clock.epoch)
         self._by_steps.resume(int(counters["by_steps"] or 0), self._ctx.clock.step)
         self.early_stopping.metric = str(counters.get("keep_best", self.early_stopping.metric))

@@ -17,7 +17,10 @@ _NEARLY_FULL = 0.9
 
 
 def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
-    """Return the bytes that this rank holds between two steps, by component. Local."""
+    """Return this rank's memory use in bytes for parameters, gradients, optimizer state and more.
+
+    It counts what stays allocated between two training steps, so no activations. Local.
+    """
     states, vector_bytes = ctx.state_dict(), ctx.flat.params_P.nbytes
 
     def state_bytes(name: str) -> int:
@@ -76,7 +79,10 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
 
 
 def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
-    """Return the unused settings that would reduce the run's memory, the cheapest first. Local."""
+    """Suggest configuration changes that would reduce memory use, such as smaller micro-batches.
+
+    The changes that cost least come first. Local.
+    """
     run, settings = ctx.config, []
     if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
         settings.append('train.precision = "bfloat16"')

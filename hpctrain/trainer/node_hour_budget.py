@@ -23,7 +23,7 @@ from hpctrain.units import format_node_hours, parse_node_seconds
 
 
 class NodeHourBudget:
-    """The node-hour budget of a run and the learning-rate schedule that follows from it.
+    """Limits training to a number of node-hours, and decays the learning rate as they run out.
 
     The constructor is collective, and all methods are local.
 
@@ -47,7 +47,10 @@ class NodeHourBudget:
             ]
 
     def update_schedule(self, next_batch: NextBatch, clock: TrainingClock) -> tuple[NextBatch, str]:
-        """Update the learning-rate schedule before a step, and add any change to its decision.
+        """Fit the learning-rate schedule to the node-hours that remain, before a training step.
+
+        A change of the schedule is added to the step's batch-size decision, so that it is logged
+        with it.
 
         Args:
             next_batch: The batch policy's decision for the step.
@@ -81,24 +84,35 @@ class NodeHourBudget:
         return replace(next_batch, decision=decision, should_log=True), message
 
     def lr_factor(self, samples: int) -> float:
-        """Return the factor by which the schedule multiplies the learning rate after `samples`."""
+        """Return the learning-rate multiplier that applies after `samples` training samples."""
         return self._schedule.segment.lr_factor_at(samples, self._schedule.final_fraction)
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return the schedule's state for a checkpoint."""
+        """Return the state of the budget-driven learning-rate schedule, for a checkpoint."""
         return self._schedule.counters()
 
     def load_counters(self, counters: Mapping[str, Counter], clock: TrainingClock) -> None:
-        """Restore the schedule. A complete run has more to train if its budget was raised."""
+        """Restore the budget-driven learning-rate schedule from a checkpoint.
+
+        It also sets the sample count at which training ends, so training that was complete
+        continues if its node-hour budget has been raised.
+        """
         same = self._schedule.load_counters(counters)
         clock.total_samples = (same and self._schedule.segment.end) or UNBOUNDED_SAMPLES
 
     def note_evaluation(self, samples: int) -> None:
-        """Inform the schedule of an evaluation, whose time it must not count as training."""
+        """Report a validation pass, so that its duration is not counted as training time.
+
+        The learning-rate schedule needs the training speed to predict when the budget runs out.
+        """
         self._schedule.mark_evaluation(samples)
 
     def _replay_segment(self, samples: int) -> LrSegment | None:
-        """Return the recorded run's schedule segment at `samples` if it is a new one, else None."""
+        """Switch to the learning-rate schedule that an earlier training run logged at `samples`.
+
+        This reproduces that run without measuring time. Returns the piece of the schedule that now
+        applies, or None if it has not changed.
+        """
         assert self._plan is not None
         reached = bisect_right(self._plan, samples, key=lambda line: line.samples)
         if not reached:

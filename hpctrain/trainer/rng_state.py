@@ -32,7 +32,10 @@ class RngState:
         self._seed_all(int(sequence.generate_state(1)[0]))
 
     def state(self) -> State:
-        """Return the state of all generators as integer tensors. Local."""
+        """Return the Python, NumPy and torch RNG states as integer tensors, for a checkpoint.
+
+        Local.
+        """
         tensors = GLOBAL_RNGS.state()
         if torch.cuda.is_initialized():  # reading it would initialize CUDA in a CPU run
             tensors["cuda"] = torch.cuda.get_rng_state(self.gpu or "cuda")
@@ -40,7 +43,10 @@ class RngState:
         return State(tensors=placed)
 
     def load_state(self, state: State) -> None:
-        """Restore the generators; keep the current seeds if the world size has changed. Local."""
+        """Restore the Python, NumPy and torch random number generators from a checkpoint.
+
+        The current seeds are kept if the world size has changed. Local.
+        """
         tensors = {name: placed.tensor for name, placed in state.tensors.items()}
         if "torch" not in tensors:
             return

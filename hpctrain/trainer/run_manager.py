@@ -36,7 +36,7 @@ from hpctrain.transport.watchdog import Watchdog
 
 
 class RunManager:
-    """Owns the checkpoints, stop requests and logging of one run.
+    """Manages a training run's checkpoints, its log files, and requests to stop it early.
 
     The constructor is collective, and all ranks call the methods in the same order.
 
@@ -94,7 +94,9 @@ class RunManager:
     def enable_finite_check(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
     ) -> None:
-        """Make later checkpoints refuse a state with inf or NaN, which ends the run. Local.
+        """Make later checkpoint saves fail if the model or optimizer state holds inf or NaN.
+
+        Such a failure ends training. Local.
 
         Args:
             initial: The state before a checkpoint is restored; it shows what is infinite by design.
@@ -108,7 +110,9 @@ class RunManager:
     def load_checkpoint(
         self, parts: dict[str, State], lazy: Collection[str] = ()
     ) -> dict[str, State]:
-        """Return the resume checkpoint's state of these components, or {} if there is none. Local.
+        """Read the state of the model, optimizer and other `parts` from the checkpoint to resume.
+
+        Returns {} if training does not resume from a checkpoint. Local.
 
         The tensors of the components in `lazy` are read one at a time, whenever they are used.
 
@@ -179,7 +183,10 @@ class RunManager:
     def poll_control_values(
         self, late: int = 0, update_s: float = 0.0
     ) -> tuple[int, tuple[float, float, float]]:
-        """Return this rank's stop code and checkpoint progress, for the control all-reduce. Local.
+        """Return whether this rank was asked to stop, and how far its checkpoint write has come.
+
+        The caller all-reduces both, so that all ranks stop, or commit the checkpoint, at the same
+        step. Local.
 
         Args:
             late: The number of further steps until all ranks know the result.
@@ -189,7 +196,10 @@ class RunManager:
         return self.stop.poll(self.checkpointer.save_s + update_s, late), (done, failed, requested)
 
     def advance_checkpoint(self, position: TrainingProgress, reduced: Sequence[float]) -> None:
-        """Advance the background checkpoint from the all-reduced progress of all ranks. Local.
+        """Move the checkpoint that is written in the background on to its next stage, and log it.
+
+        `reduced` is the all-reduced write progress; the checkpoint is committed once all ranks have
+        written their part. Local.
 
         Raises:
             WriteError: On all ranks, if writing failed and `checkpoint.on_error = "stop"`.

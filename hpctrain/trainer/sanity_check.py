@@ -18,7 +18,9 @@ from hpctrain.trainer.training_context import TrainingContext
 
 @torch.no_grad()
 def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_samples: int) -> None:
-    """Run the model on one or two small validation batches, preserving all state. Local.
+    """Run the model on one or two small validation batches, to find mistakes before training.
+
+    The model's buffers and the RNG state stay unchanged. Local.
 
     Raises:
         ConfigError: Batch normalisation would get a single sample, or [evaluate] names a metric

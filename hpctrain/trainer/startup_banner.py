@@ -54,7 +54,10 @@ def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
 
 
 def describe_task(data: DataSets) -> str:
-    """Describe the task so that a mistake stands out, as in "3 classes: cat, dog, owl". Local."""
+    """Describe the learning task in one line for the startup summary: "3 classes: cat, dog, owl".
+
+    This lets the user notice wrongly loaded data. Local.
+    """
     spec = data.spec
     text = {
         "classification": f"{spec.n_outputs:,} classes",
@@ -75,7 +78,10 @@ def describe_task(data: DataSets) -> str:
 
 
 def _describe_missing_classes(data: DataSets) -> Iterator[str]:
-    """Yield a note for classes that a data set lacks, as the start of a sorted file does."""
+    """Yield a note if the training or validation set lacks samples of some classes.
+
+    That happens when a set is cut from the start of a file that is sorted by label.
+    """
     n_classes = data.spec.n_outputs
     if data.spec.task != "classification" or data.spec.many_labels:
         return
@@ -95,7 +101,10 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
 
 
 def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity) -> list[str]:
-    """Return the lines that describe a run's ranks, data, model, batch and methods. Local."""
+    """Return the summary printed when training starts: ranks, data, model, batch size and more.
+
+    Each list item is one line. Local.
+    """
     run, data, comm = loaded.run, ctx.data, ctx.comm
     location, policy = _describe_data_location(run), _describe_batch_policy(run)
     placement = f"{comm.topology.describe()}, {describe_device(ctx.device)}"
@@ -143,7 +152,10 @@ def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
 
 
 def _describe_batch_policy(run: Run) -> str:
-    """Return the end of the batch line: the policy that changes the batch, if there is one."""
+    """Describe the method that adapts the batch size during training, for the startup summary.
+
+    Returns "" if no adaptive method is configured.
+    """
     batch = run.batch
     if not isinstance(batch, AdaptiveTable):
         return ""
@@ -152,7 +164,10 @@ def _describe_batch_policy(run: Run) -> str:
 
 
 def _describe_data_location(run: Run) -> str:
-    """Return the folders that the data came from, since files are searched in several."""
+    """Return a phrase for the startup summary that says where the data files were found.
+
+    It is shown because the files are searched for in several folders.
+    """
     try:
         files = run.data.find_files().values()
     except DataError:  # the files were removed after they were read, which does no harm
@@ -164,7 +179,9 @@ def _describe_data_location(run: Run) -> str:
 def log_run_start(
     trainer: Trainer, loaded: LoadedConfig, facts: dict[str, str], cores: CpuAffinity
 ) -> None:
-    """Open the metrics file and the display, and record how the run starts. Local, on rank 0.
+    """Start logging, print the startup summary, and save the configuration and environment.
+
+    Local, on rank 0.
 
     A resumed run writes its settings once it has made a step with them. A complete run that has
     nothing left to train changes no file.
@@ -212,7 +229,10 @@ def log_run_start(
 
 
 def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
-    """Return a message for each data file that differs from the one that env.json lists. Local."""
+    """Return a message for each data file that has changed since it was recorded in `env_file`.
+
+    That file, env.json, is written when training starts. Local.
+    """
     try:
         files = run.data.find_files()
     except DataError:  # the files were removed after they were read, which does no harm

@@ -14,7 +14,10 @@ _UNUSED_PARAMS_STEP = 10
 
 
 class StepLogger:
-    """Writes the metrics and warnings of each step. All methods are local."""
+    """Logs each training step's metrics, and one-time warnings such as about slow data loading.
+
+    All methods are local.
+    """
 
     def __init__(self, ctx: TrainingContext) -> None:
         self._ctx = ctx
@@ -24,7 +27,11 @@ class StepLogger:
     def log_step(
         self, sums: SumStats | None, progress: TrainingProgress, batch: Batch, lr: float
     ) -> None:
-        """Log the step that ended at `progress`, with the all-reduced `sums`, if any."""
+        """Log a finished training step: loss, learning rate, batch size, traffic and warnings.
+
+        `progress` is the step and sample count after it. `sums` has the all-reduced loss and
+        timings, or is None if no all-reduce completed at this step.
+        """
         ctx, traffic = self._ctx, self._ctx.comm.ledger
         ctx.logger.log_step(
             progress,

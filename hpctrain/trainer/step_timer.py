@@ -20,7 +20,7 @@ from hpctrain.transport.control_allreduce import SumStats
 
 @dataclass(frozen=True)
 class _TimedStep:
-    """The time marks of a step that the host has finished enqueuing."""
+    """The timestamps or CUDA events of one training step, kept until the GPU has finished it."""
 
     marks: list[tuple[str, Any]]
     """Pairs of the phase that ended and its time or CUDA event."""
@@ -32,7 +32,10 @@ class _TimedStep:
 
 
 class StepTimer:
-    """Adds the seconds of each phase of every step to `totals`. All methods are local."""
+    """Measures the time that training steps spend on data loading, compute and communication.
+
+    The seconds are added to `totals`. All methods are local.
+    """
 
     def __init__(self, device: torch.device, totals: SumStats) -> None:
         self._on_gpu, self._totals = device.type == "cuda", totals
@@ -43,16 +46,25 @@ class StepTimer:
         self._started_s = self._fetched_s = 0.0
 
     def begin_step(self, started_s: float) -> None:
-        """Start timing a step whose batch was requested at `time.perf_counter()` `started_s`."""
+        """Start timing a training step, once its batch has been fetched.
+
+        `started_s` is the value of `time.perf_counter()` when the batch was requested.
+        """
         self._started_s, self._fetched_s = started_s, time.perf_counter()
         self._marks = [("", self._record_time())]
 
     def end_phase(self, phase: Literal["compute", "exchange", "sync"]) -> None:
-        """Attribute the time since the last mark to this phase of the step."""
+        """End a timed phase of the training step, which began where the previous phase ended.
+
+        "exchange" is gradient communication, and "sync" the synchronization of model copies.
+        """
         self._marks.append((f"{phase}_s", self._record_time()))
 
     def end_step(self, samples: int) -> None:
-        """Finish timing a step of `samples` local samples, and count all ended steps."""
+        """Finish timing a training step in which this rank processed `samples` samples.
+
+        The durations of all steps that the device has completed by now are added to the totals.
+        """
         step_s, input_s = time.perf_counter() - self._started_s, self._fetched_s - self._started_s
         self._uncounted.append(_TimedStep(self._marks, self._last_mark, step_s, input_s, samples))
         self._last_mark = self._marks[-1][1]

@@ -2,9 +2,9 @@
 
 A signal handler only sets a flag. `StopRequest.poll` reads it after each step, the control
 all-reduce (`control_plane.py`) passes it to all ranks, and the training loop (`trainer.py`, or
-`custom_loop/resume/resume_manager.py`) writes a checkpoint and exits with code 75. The handler must not do
-more: it runs between any two instructions, so even printing a line can crash (a buffered writer is
-entered twice). SIGUSR2 is never used, because it kills MPICH's launcher.
+`custom_loop/resume/resume_manager.py`) writes a checkpoint and exits with code 75. The handler must
+not do more: it runs between any two instructions, so even printing a line can crash (a buffered
+writer is entered twice). SIGUSR2 is never used, because it kills MPICH's launcher.
 
 The deadline rule. With `left` seconds to the earliest known end of the job, stop when
 
@@ -58,12 +58,20 @@ _QUERY_AHEAD_S = 30.0
 
 
 def describe_stop_reason(code: int) -> str:
-    """Return the text for a stop reason's code, to follow "stopped by". Local."""
+    """Return a readable name, such as "SIGTERM", for the code of a reason to stop training.
+
+    The text is worded to follow "stopped by". Local.
+    """
     return _DESCRIPTIONS[code]
 
 
 def stop_margin_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
-    """Return how many seconds before the deadline a run must stop, by the module's rule. Local."""
+    """Return how many seconds before the job's time limit training must stop to checkpoint safely.
+
+    `save_s` is the longest checkpoint write, `poll_s` the longest time between two checks for a
+    stop, `total_s` the job's whole time, and `late` the extra steps until all ranks agree. The
+    module's docstring has the formula. Local.
+    """
     needed = save_s + (2 + late) * poll_s
     reserve = save_s + min(_RESERVE_S, total_s / 10)
     return min(needed + reserve, max(total_s / 2, needed))
@@ -93,7 +101,9 @@ _early_signal = NONE
 
 
 def catch_early_sigusr1() -> None:
-    """Install a handler that remembers SIGUSR1 for a `StopRequest` created later. Local.
+    """Install a handler that remembers a SIGUSR1 (checkpoint and stop) sent during startup.
+
+    A `StopRequest` that is created later acts on it. Local.
 
     A program calls this first: schedulers send the signal up to a minute early, and importing torch
     and starting MPI take long. Without a handler the signal would kill the process.
@@ -102,7 +112,10 @@ def catch_early_sigusr1() -> None:
 
 
 def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> None:
-    """Remember SIGUSR1 from `import hpctrain` on, under a launcher or in a batch job. Local.
+    """Make sure that a scheduler's SIGUSR1 (checkpoint and stop) does not kill a starting script.
+
+    It is called by `import hpctrain`. Under an MPI launcher or in a batch job, it installs a
+    handler that remembers the signal until training can act on it. Local.
 
     A handler that the script has installed stays, and one that it installs later replaces this one.
     """
@@ -117,7 +130,10 @@ def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> 
 
 
 def block_sigusr1_until_import() -> None:
-    """Block SIGUSR1 across an exec, until the new program imports hpctrain. Local."""
+    """Block SIGUSR1 before a user's script is exec'ed, so that the signal cannot kill it early.
+
+    The script unblocks it when it imports hpctrain, which installs a handler. Local.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     os.environ[SIGNAL_BLOCKED_ENV] = "1"
     if _early_signal:
@@ -130,7 +146,10 @@ def _remember_early_signal(number: int, frame: FrameType | None) -> None:
 
 
 class StopRequest:
-    """Context manager that watches for signals, the deadline and the STOP file on one rank.
+    """Context manager that detects on one rank when training should checkpoint and stop.
+
+    It watches for signals, for the approach of the job's time limit, and for a file named STOP in
+    the run's output folder.
 
     The first SIGUSR1, SIGTERM or Ctrl-C requests a stop; a second Ctrl-C kills. Outside of the main
     thread (ranks as threads) Python allows no handlers; deadline and STOP file are still watched.
@@ -190,10 +209,11 @@ class StopRequest:
         self._old_handlers.clear()
 
     def poll(self, save_s: float, late: int = 0) -> int:
-        """Return the code of the most urgent stop reason on this rank, or NONE. Local.
+        """Check whether a signal, the time limit or a STOP file asks this rank to stop training.
 
-        Call it once per step. `save_s` and `late` are those of the deadline rule in the module's
-        docstring.
+        Returns the code of the most urgent reason, or NONE. Call it once per step. `save_s` is the
+        longest checkpoint write in seconds, and `late` the number of extra steps until all ranks
+        agree; see the deadline rule in the module's docstring. Local.
         """
         now = self._clock()
         if self._last_poll_s is not None:
@@ -214,9 +234,9 @@ class StopRequest:
         return max(self._reason, self._signalled)
 
     def is_last_chance(self, save_s: float) -> bool:
-        """Return True if half of the time reserve is used, so a checkpoint must start now.
+        """Return True if the job's time limit is so near that a checkpoint must start now.
 
-        Local.
+        That is when half of the safety reserve before the limit has been used up. Local.
         """
         total_s = max(self.end_s - self._start_s, 0.0)
         needed_s = save_s + 2 * self._poll_s

@@ -36,7 +36,10 @@ from hpctrain.transport.control_allreduce import MaxStats
 
 
 class StepRunner(ABC):
-    """Base class of the two ways to run a training step, with the phases that both share."""
+    """Base class that runs one training step: forward, backward, gradient reduction and update.
+
+    Its subclasses differ in whether the host reads the loss before or after the optimizer step.
+    """
 
     defers_readback = False
     """True if `run` returns the control values of the previous step instead of its own."""
@@ -48,7 +51,9 @@ class StepRunner(ABC):
 
     @abstractmethod
     def run(self, batch: Batch, lr: float, started_s: float) -> ControlUpdate:
-        """Train on one global batch, advance the clock and log the step. Collective.
+        """Train on one global batch, advance the step and sample counters, and log the step.
+
+        Collective.
 
         Ranks wait for the other ranks of their replica, and for the members of each sync rule
         that is due.
@@ -67,11 +72,14 @@ class StepRunner(ABC):
         """
 
     def flush(self) -> ControlUpdate:
-        """Read back and log the pending step, if there is one. Collective."""
+        """Fetch from the GPU and log the loss of the last training step, if that was postponed.
+
+        Collective.
+        """
         return ControlUpdate()
 
     def _forward_backward(self, batch: Batch, lr: float) -> None:
-        """Fill the flat gradient from this rank's micro-batches.
+        """Run forward and backward on this rank's micro-batches, accumulating their gradients.
 
         Local, except that the last backward pass starts the gradient exchange.
         """
@@ -139,7 +147,10 @@ class StepRunner(ABC):
         )
 
     def _collect_control(self) -> ControlUpdate:
-        """Collect the completed control all-reduces and pass them to the components. Collective.
+        """Fetch the all-reduced losses, timings and stop requests that have arrived.
+
+        They are passed on to the progress counters, the gradient-noise measurement and the
+        batch-size controller. Collective.
 
         Raises:
             NonFinite: A replica has inf or NaN, and no sync rule can restore it.
@@ -163,7 +174,9 @@ class StepRunner(ABC):
         return control
 
     def _raise_non_finite(self, step: int, batch: Batch, local_loss: float) -> None:
-        """Find the ranks with inf or NaN, finish a pending checkpoint, and raise. Collective.
+        """Raise an error on all ranks that says which ranks had inf or NaN in their loss or data.
+
+        It first waits for any checkpoint that is being written. Collective.
 
         Raises:
             DataError: The samples themselves hold inf or NaN.
@@ -189,7 +202,10 @@ class StepRunner(ABC):
 
 
 class BlockingStep(StepRunner):
-    """Runs a step in which the host checks the all-reduced loss before the optimizer step."""
+    """Runs training steps that wait for the all-reduced loss before the optimizer step.
+
+    The host can then skip the update if any rank has found inf or NaN.
+    """
 
     def run(self, batch: Batch, lr: float, started_s: float) -> ControlUpdate:
         ctx, clock, on_gpu = self._ctx, self._ctx.clock, self._ctx.device.type == "cuda"
@@ -315,7 +331,11 @@ class DeferredStep(StepRunner):
 
 
 def make_step_runner(ctx: TrainingContext) -> StepRunner:
-    """Return a `DeferredStep` where the run allows it, otherwise a `BlockingStep`. Local."""
+    """Create the object that executes training steps, without GPU synchronization if possible.
+
+    That is a `DeferredStep` where the device and the configuration allow the loss to be read after
+    the optimizer step, and otherwise a `BlockingStep`. Local.
+    """
     can_defer = (
         ctx.device.type == "cuda"
         and ctx.control_plane.synchronous
@@ -328,7 +348,10 @@ def make_step_runner(ctx: TrainingContext) -> StepRunner:
 
 
 def accumulate_gradients(ctx: TrainingContext, batch: Batch) -> None:
-    """Add the gradients of this rank's micro-batches to the flat gradient. Local."""
+    """Run forward and backward on this rank's micro-batches, adding to the existing gradients.
+
+    Local.
+    """
     for inputs, targets in batch.micro_batches:
         _backward_micro_batch(ctx, inputs, targets, batch)
 
@@ -336,7 +359,10 @@ def accumulate_gradients(ctx: TrainingContext, batch: Batch) -> None:
 def _backward_micro_batch(
     ctx: TrainingContext, inputs: BatchData, targets: BatchData, batch: Batch
 ) -> Tensor:
-    """Add the gradient of (sum of a micro-batch's losses) / batch_replica to the flat gradient.
+    """Run forward and backward on one micro-batch, adding to the existing gradients.
+
+    The summed loss is divided by `batch.batch_replica`, the number of samples on all ranks that
+    reduce their gradients together.
 
     Returns:
         A detached tensor of shape (2,): the sum of the losses and the number of correct answers.

@@ -69,7 +69,7 @@ class Trainer:
         return None
 
     def next_batch_decision(self) -> Decision:
-        """Choose and log the global batch size and learning-rate gain of the next step.
+        """Choose and log the next step's global batch size and its learning-rate multiplier.
 
         Collective if the batch policy measures something, otherwise local.
         """
@@ -100,7 +100,10 @@ class Trainer:
         )
 
     def state_dict(self) -> dict[str, State]:
-        """Return everything that a checkpoint holds, by component. Local."""
+        """Return the whole training state for a checkpoint: model, optimizer, counters and more.
+
+        The keys are the names of these components. Local.
+        """
         ctx = self.ctx
         counters = self.evaluator.state_counters() | {"settings": ctx.config_toml}
         counters |= (

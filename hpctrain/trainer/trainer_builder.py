@@ -45,7 +45,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class StartOptions:
-    """The command-line options of one attempt of a run, which are not part of its configuration."""
+    """The options of `hpctrain train` that may differ each time a run is started or resumed.
+
+    They are not part of the run's configuration file.
+    """
 
     out: Path | None = None
     """The run folder; None for the next free runs/NAME-NNN."""
@@ -60,7 +63,7 @@ class StartOptions:
 
 @dataclass(frozen=True)
 class ProcessGroupInfo:
-    """The communicator of all ranks, with the callbacks that only its transport can provide."""
+    """The world communicator, with backend callbacks that abort all ranks and report versions."""
 
     comm: Communicator
     facts: Callable[[], dict[str, str]] = dict
@@ -148,7 +151,10 @@ def build_run_manager(
     cleanup: ExitStack,
     watchdog: Watchdog,
 ) -> tuple[LoadedConfig, RunManager]:
-    """Lock the run folder, and return the configuration to use and the run manager. Collective.
+    """Lock the run's output folder, and create the manager of its checkpoints and logs.
+
+    The configuration to use is returned too, since a resumed run may take it from that folder.
+    Collective.
 
     Raises:
         HpctrainError: The folder is locked or not writable, or holds a run with other settings.

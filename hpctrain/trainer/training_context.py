@@ -57,7 +57,7 @@ from hpctrain.transport.watchdog import Watchdog
 
 
 class TrainingContext:
-    """The model, optimizer, exchange, loader and other components of one run on this rank.
+    """Builds and holds one rank's model, optimizer, data loader and other training components.
 
     The constructor is collective. The order of its statements fixes the order in which
     communicators are duplicated and random numbers are drawn, so it is part of the results.
@@ -158,7 +158,10 @@ class TrainingContext:
         return self.run_manager.logger
 
     def heartbeat(self, phase: str) -> None:
-        """Report the current step and phase to the stall watchdog. Local."""
+        """Tell the watchdog that detects hung ranks which step and phase this rank has reached.
+
+        Local.
+        """
         self.watchdog.mark_progress(self.clock.step, phase)
 
     def autocast(self) -> AbstractContextManager[None]:
@@ -182,7 +185,10 @@ class TrainingContext:
             self.rng.load_state(rng_state)
 
     def state_dict(self) -> dict[str, State]:
-        """Return the state of every component under its name in a checkpoint. Local."""
+        """Return the state of the model, optimizer, data loader and others, for a checkpoint.
+
+        The keys are the names under which the checkpoint stores these components. Local.
+        """
         states = {
             name: component.state() for name, component in self._stateful_components().items()
         }
@@ -191,7 +197,7 @@ class TrainingContext:
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
-        """Restore every component from a checkpoint. Local.
+        """Restore the model, optimizer, data loader and other components from a checkpoint. Local.
 
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.
@@ -226,7 +232,10 @@ class TrainingContext:
         return self.flat.grad_norm() if norm is None else float(norm)
 
     def _build_sampler(self, train: Samples) -> tuple[TrainingClock, GlobalBatchSampler]:
-        """Return the clock that counts steps and samples, and the global batch sampler. Local."""
+        """Build the step and sample counter, and the sampler that splits batches among ranks.
+
+        Local.
+        """
         config, rank, size = self.config, self.comm.rank, self.comm.size
         clock = TrainingClock.from_config(config.train, len(train), config.batch.batch_global)
         shards = partition_dataset(config.data, train, size, config.seed)
@@ -270,7 +279,10 @@ class TrainingContext:
         return False
 
     def _build_noise_measurement(self) -> NoiseMonitor:
-        """Build the gradient-noise measurement with the estimator that fits the run. Collective."""
+        """Build the monitor that estimates the gradient noise scale during training.
+
+        The estimator is chosen to suit the configuration and the number of ranks. Collective.
+        """
         config, replicas = self.config, self.replicas.n_replicas
         estimator = choose_noise_estimator(
             config.batch.measure,

@@ -20,7 +20,9 @@ from hpctrain.transport.communicator import Communicator
 
 
 class UnusedParameters:
-    """Tracks with gradient hooks which parameters the backward passes of each step reach.
+    """Uses gradient hooks to find the parameters that receive no gradient in a training step.
+
+    The optimizer then skips them, as PyTorch does where `.grad` is None.
 
     Args:
         flat: The model.
@@ -48,11 +50,13 @@ class UnusedParameters:
         return bool(self._used_locally.all())
 
     def begin_step(self) -> None:
-        """Clear the flags before the backward passes of a step. Local."""
+        """Mark all parameters as having no gradient yet, before a step's backward passes. Local."""
         self._used_locally[:] = 0
 
     def allreduce_flags(self, all_used: bool = False) -> None:
-        """All-reduce which parameters got a gradient, and set `positions`, before the update.
+        """Find with an all-reduce the parameters that got no gradient on any rank in this step.
+
+        Their indices are stored in `positions`. Call it before the optimizer step.
 
         Collective, unless `all_used` says that all parameters were used on some rank. It must be
         identical on all ranks.
@@ -64,11 +68,14 @@ class UnusedParameters:
         self._never_used.intersection_update(self.positions)
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return the names of the never-used parameters for a checkpoint. Local."""
+        """Return the names of the parameters that never got a gradient, for a checkpoint. Local."""
         return {"unreached": json.dumps(self.names)} if self._never_used else {}
 
     def load_counters(self, counters: dict[str, Counter]) -> None:
-        """Restore the never-used parameters; checkpoints of earlier releases list none. Local."""
+        """Restore from a checkpoint which parameters have never received a gradient.
+
+        Checkpoints of earlier releases list none. Local.
+        """
         names = json.loads(str(counters.get("unreached", "[]")))
         self._never_used = {p for p, name in enumerate(self._names) if name in names}
 

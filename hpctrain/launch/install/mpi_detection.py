@@ -53,7 +53,10 @@ def remove_from_path(folder: Path, search_path: str) -> str:
 
 
 def find_site_mpi(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
-    """Return the site's MPI installation or None, and a note if an incomplete one was found."""
+    """Find the system's mpirun and mpicxx on PATH, ignoring those in the virtual environment.
+
+    Returns that MPI installation or None, and a note for the user if only one of the two was found.
+    """
     path = remove_from_path(venv, search_path)
     mpirun, mpicxx = find_executable(MPI_LAUNCHERS, path), find_executable(MPI_COMPILERS, path)
     if mpirun and mpicxx:
@@ -78,7 +81,9 @@ def parse_library_version(text: str) -> str:
 
 
 def query_mpicxx_library(mpicxx: Path | str, env: Mapping[str, str]) -> str:
-    """Compile and run a probe with `mpicxx`; return the version of the MPI library that it links.
+    """Return the name and version of the MPI library that the compiler wrapper `mpicxx` links.
+
+    It compiles and runs a small test program to find out.
 
     Raises:
         SetupError: The probe does not compile, or does not run.
