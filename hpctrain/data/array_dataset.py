@@ -19,7 +19,9 @@ _CHUNK_ROWS = 64
 
 @dataclass(frozen=True)
 class ArraySamples:
-    """A `Samples` dataset whose samples are the rows of two in-memory NumPy arrays.
+    """A dataset whose samples are the rows of two in-memory NumPy arrays, inputs and targets.
+
+    It implements the `Samples` protocol, so it returns whole batches by sample index.
 
     Args:
         inputs: (n, *input_shape) uint8 or float32.

@@ -41,7 +41,10 @@ def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndar
 def sample_crop_flip(
     seed: int, epoch: int, samples_B: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return each image's random crop offsets (top, left; 0 to 2·PAD) and flip flag. Local."""
+    """Draw the random crop position and horizontal flip of each image, for augmentation. Local.
+
+    Returns the top and left offsets (0 to 2·PAD) and a flip flag per image.
+    """
     bits_B = per_sample_seeds(RngStream.AUGMENT, seed, epoch, samples_B)
     n_offsets = np.uint64(2 * PAD + 1)
     mask = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 offsets is below 1e-7

@@ -28,7 +28,10 @@ Partition = Literal["iid", "shard", "dirichlet"]
 
 
 class Source(Table):
-    """Base class of the [data] section: the data's location and its partition among ranks."""
+    """Base class of the dataset configurations, the [data] section of the TOML file.
+
+    It says where the data is and how the training samples are divided among the ranks.
+    """
 
     root: str = ""
     """Base folder for relative paths. By default they are searched in $HPCTRAIN_DATA, then in the
@@ -73,15 +76,25 @@ class Source(Table):
         """
 
     def with_default_workers(self, processes: int) -> Source:
-        """Return this configuration with `processes` data workers per rank, if unset. Local."""
+        """Return this dataset config with a default number of data-loading processes. Local.
+
+        `processes` is per rank and applies only if the user has set no number. This base version
+        changes nothing.
+        """
         return self
 
     def with_pair_items(self) -> Source:
-        """Return this configuration for a model that takes only (input, target) pairs. Local."""
+        """Return this dataset config, adapted to a model that needs (input, target) pairs. Local.
+
+        This base version changes nothing; custom datasets convert their dictionary items.
+        """
         return self
 
     def format_summary(self) -> str:
-        """Format the keys that identify the dataset as one line, without any file I/O. Local."""
+        """Return a one-line description of the dataset, such as its kind and file names. Local.
+
+        It is built from the configuration alone, without any file I/O.
+        """
         explicit = {"kind"} | self.model_fields_set
         texts = [
             f"{name} = {json.dumps(value, default=str)}"
@@ -101,7 +114,9 @@ class Source(Table):
         return find_required_files(self)
 
     def describe_missing_files(self, environment: Mapping[str, str] = os.environ) -> str | None:
-        """Return a message on missing data files and how to get them, or None. Local.
+        """Return a message on which dataset files are missing and how to get them. Local.
+
+        The result is None if none is missing.
 
         It imports no torch and reads no data. Files that a custom function opens are not checked.
 
@@ -115,7 +130,7 @@ class Source(Table):
         return describe_missing_data(self, environment)
 
     def _has_labels(self) -> bool:
-        """Return True if samples can have class labels, which a Dirichlet partition needs."""
+        """Return True if this dataset can have class labels, as a Dirichlet partition needs."""
         return True
 
 
@@ -154,12 +169,19 @@ class OnDisk(Source):
     """
 
     def with_paths(self, paths: Mapping[str, str]) -> Source:
-        """Return a copy of this configuration with new file paths, given by key. Local."""
+        """Return a copy of this dataset config that points to other data files. Local.
+
+        `paths` maps a config key, such as "train", to its new path. It is used after the files have
+        been copied to a node-local disk.
+        """
         return self.model_copy(update=dict(paths))
 
 
 class ItemSource(Source):
-    """Base configuration of map-style datasets, whose items are read singly and collated."""
+    """Base configuration of datasets that are indexed like a `torch.utils.data.Dataset`.
+
+    Their items are read one by one and collated into batches.
+    """
 
     kind: str
     workers: int = Field(default=0, ge=0, le=256)
@@ -199,11 +221,12 @@ class ItemSource(Source):
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return a picklable function that creates the datasets, and its arguments.
 
-        The function returns (train, validation or None). Data workers call it too.
+        The function returns (training set, validation set or None). Each data-loading process calls
+        it too, to open its own copy.
         """
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """Open the map-style datasets on this rank and start its data workers. Local."""
+        """Open the PyTorch datasets on this rank and start its data-loading processes. Local."""
         from hpctrain.data.sources.custom_dataset import load
 
         return load(self, node, seed)
@@ -310,7 +333,10 @@ class ImageFolder(OnDisk, Images):
         return self if self.workers is not None else self.model_copy(update={"workers": processes})
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """List the image files by class and start the data workers. Collective over the node."""
+        """Open the image dataset and start the processes that decode its files.
+
+        Collective over the node.
+        """
         from hpctrain.data.sources.image_folder import load
 
         return load(self, node, seed)
@@ -590,13 +616,20 @@ class CustomData(ItemSource):
         return self
 
     def with_pair_items(self) -> Source:
-        """Return a copy that turns dictionary items into (input, target) pairs. Local."""
+        """Return a copy of this config that converts dict items to (input, target) pairs. Local.
+
+        Built-in models need such pairs. Nothing is converted with a custom `collate` function or
+        with task = "own".
+        """
         source = self.model_copy()
         source._in_pairs = self.collate is None and self.task != "own"
         return source
 
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """Return the function that calls the user's dataset function, and its arguments."""
+        """Return a picklable function that creates the user's datasets, and its arguments.
+
+        It calls the "package.module:function" that `data.kind` names.
+        """
         from hpctrain.data.sources.custom_dataset import call_dataset_function
 
         arguments = (self.kind, self.args, self.inputs, self.targets, self._in_pairs)

@@ -21,7 +21,7 @@ class PublishedFile:
 
 @dataclass(frozen=True)
 class PublishedSet:
-    """A data set that `hpctrain data` downloads."""
+    """The name, description and files of an example dataset that `hpctrain data` can download."""
 
     name: str
     description: str
@@ -111,7 +111,10 @@ has no character that the training text lacks. In the data folder:
 
 
 def find_dataset_name(paths: Collection[str]) -> str | None:
-    """Return the name of the data set that has a file at one of these relative paths. Local."""
+    """Return the name of the example dataset that one of these files belongs to, or None. Local.
+
+    The paths are relative to the data folder. Error messages use the name to suggest a download.
+    """
     for data_set in DATASETS.values():
         if any(file.path in paths for file in data_set.files):
             return data_set.name

@@ -74,7 +74,11 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
         return self._to_pair(self.dataset[row])
 
     def __getitems__(self, rows: Sequence[int]) -> list[tuple[Any, Any]]:
-        """Read several items in one call if the dataset supports it, about 10 times faster."""
+        """Return the (input, target) pairs at several indices.
+
+        They are read in one call if the wrapped dataset supports it, which is about 10 times
+        faster.
+        """
         fetch = getattr(self.dataset, "__getitems__", None)
         items = fetch(rows) if fetch else map(self.dataset.__getitem__, rows)
         return [self._to_pair(item) for item in items]
@@ -96,9 +100,10 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
 
 
 def infer_input_and_label(dataset: Any) -> tuple[str, str]:
-    """Return the (input, label) field names of two-field dictionary items, else ("", "").
+    """Guess which field of a dataset's dictionary items is the input and which is the label.
 
-    The label is recognized by its name, such as "label" or "target".
+    The label is recognized by its name, such as "label" or "target". Returns the two field names,
+    or ("", "") unless items have exactly two fields and one of them is a label.
     """
     first = dataset[0] if len(dataset) else None
     fields = list(first) if isinstance(first, Mapping) else []
@@ -120,7 +125,10 @@ def _as_list(names: FieldNames) -> list[str]:
 
 
 def _select_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
-    """Return one field of an item, or several: as a vector if all are scalars, else a dict."""
+    """Extract the named field or fields from a dataset item that is a dictionary.
+
+    Several fields become one vector if all are scalars, and otherwise a dictionary.
+    """
     if isinstance(names, str):
         return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]
     values = {name: _select_fields(item, name) for name in names}

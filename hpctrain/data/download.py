@@ -127,7 +127,10 @@ def _remove_stale_partials(target: Path) -> None:
 
 
 def _iter_verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
-    """Yield the downloaded blocks, then raise DataError if size or checksum are wrong."""
+    """Download a file and yield its bytes block by block.
+
+    At the end it raises `DataError` if the file's size or checksum is wrong.
+    """
     digest, received = hashlib.new(file.algorithm, usedforsecurity=False), 0
     request = urllib.request.Request(url, headers={"User-Agent": f"hpctrain/{__version__}"})
     try:
@@ -155,7 +158,10 @@ def _iter_verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, Non
 
 
 def _format_download_error(url: str, error: Exception) -> str:
-    """Describe a failed transfer. A proxy's address is left out, as it may hold a password."""
+    """Build the error message for a failed download, with its cause and what to try next.
+
+    A proxy's address is left out, as it may hold a password.
+    """
     cause = error.reason if isinstance(error, urllib.error.URLError) else error
     if isinstance(error, urllib.error.HTTPError):
         error.close()

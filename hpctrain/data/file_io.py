@@ -34,7 +34,7 @@ _WORKING_DIRECTORY = "the working directory"
 
 @dataclass(frozen=True)
 class DataRoot:
-    """The folders that are searched for the relative paths of the [data] section."""
+    """The folders in which dataset files are looked up when the config gives a relative path."""
 
     folders: Sequence[Path]
     chosen_by: str
@@ -42,9 +42,10 @@ class DataRoot:
 
     @classmethod
     def resolve(cls, configured: str, environment: Mapping[str, str] = os.environ) -> DataRoot:
-        """Build the search path: data.root, else $HPCTRAIN_DATA and the working directory.
+        """Choose the folders in which to look for dataset files. Local.
 
-        Local.
+        They are the `data.root` setting if it is given, else $HPCTRAIN_DATA (if set) and the
+        working directory.
         """
         if configured:
             return cls([Path(os.path.expanduser(configured)).absolute()], "data.root")
@@ -73,7 +74,7 @@ class DataRoot:
         )
 
     def first_existing(self, names: Sequence[str]) -> Path | None:
-        """Return the first of `names` that exists, or None. Local."""
+        """Return the first of the file `names` that exists in a data folder, or None. Local."""
         return next(filter(os.path.exists, self._candidate_paths(names)), None)
 
     def format_missing_hint(self, names: Sequence[str], key: str) -> str:
@@ -89,7 +90,10 @@ class DataRoot:
         return f"{elsewhere} {action}:\n  {self.download_command(data_set)}"
 
     def download_command(self, data_set: str) -> str:
-        """Return the `hpctrain data` command that downloads a dataset to this root. Local."""
+        """Return the shell command (`hpctrain data`) that downloads an example dataset. Local.
+
+        The command puts it into the folder that is searched first.
+        """
         # A job's $HPCTRAIN_DATA need not be set in the shell where the command is typed.
         root = [] if self.chosen_by == _WORKING_DIRECTORY else ["--root", str(self.folders[0])]
         return shlex.join(["hpctrain", "data", data_set, *root])
@@ -100,7 +104,10 @@ class DataRoot:
 
 
 def compression_variants(name: str) -> list[str]:
-    """Return a file name followed by its uncompressed, .gz, .bz2 and .xz variants. Local."""
+    """List the names that a data file may have: as given, uncompressed, .gz, .bz2 and .xz.
+
+    Local.
+    """
     stem, ending = os.path.splitext(name)
     plain = stem if ending in COMPRESSED else name
     return list(dict.fromkeys([name, plain, *(plain + other for other in COMPRESSED)]))
@@ -167,7 +174,10 @@ def check_memmap_intact(array: Any) -> None:
 
 
 def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
-    """Return the size and modification time of each existing data path, for env.json. Local."""
+    """Return the size and modification time of each dataset file that exists. Local.
+
+    They are saved in env.json, so that a resumed job can warn about changed data.
+    """
     stats: dict[str, dict[str, str | int]] = {}
     for key, path in files.items():
         with suppress(OSError):
@@ -178,9 +188,10 @@ def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]
 
 
 def describe_changed_files(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[str]:
-    """Return a warning for each data file whose size or mtime changed since the last launch.
+    """Return a warning for each dataset file that has changed since training last started. Local.
 
-    Both arguments are results of `stat_data_files`. Local.
+    Files are compared by size and modification time. Both arguments are results of
+    `stat_data_files`.
     """
     warnings = []
     for key, new in now.items():

@@ -73,7 +73,9 @@ def label_range(labels: Any, ignored: int | None) -> tuple[int, int]:
 
 
 def regression_target_hint(values: Any) -> str:
-    """Return a hint if regression targets are constant or look like class labels, else "". Local.
+    """Return a warning if regression targets are constant or look like class labels. Local.
+
+    Either suggests that the task is misconfigured. The result is "" if the targets look normal.
 
     Args:
         values: (N, ...) floats, as an array, a tensor or an HDF5 dataset.

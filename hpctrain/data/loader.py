@@ -74,13 +74,16 @@ class MicroBatches:
         )
 
     def split_in_two(self) -> MicroBatches:
-        """Return the same samples regrouped into two micro-batches. Local."""
+        """Return the same batch, divided into two micro-batches of about equal size. Local."""
         return replace(self, size=-(-len(self.targets) // 2), first_transfer=None)
 
 
 @dataclass(frozen=True)
 class Batch:
-    """One rank's portion of a global batch, split into micro-batches, with the batch sizes."""
+    """The samples that one rank trains on in one step, split into micro-batches.
+
+    It also records the epoch and how many samples the step has on this rank and on all ranks.
+    """
 
     epoch: int
     batch_global: int
@@ -103,7 +106,10 @@ Result = TypeVar("Result")
 def prefetch_map(
     load: Callable[[Key], Result], keys: Sequence[Key], processes: int
 ) -> Iterator[Result]:
-    """Yield `load(key)` for each key in order, prefetching if there are data workers. Local."""
+    """Yield `load(key)` for each key in order, loading ahead in background threads. Local.
+
+    There are `processes` threads, one per data-loading process; with 0, nothing is loaded ahead.
+    """
     if not processes:
         yield from map(load, keys)
         return
@@ -117,7 +123,9 @@ def prefetch_map(
 
 
 class Loader:
-    """Loads each training step's batch in the sampler's order, with prefetching. Local.
+    """The training data loader: returns this rank's batch for each step, reading ahead. Local.
+
+    A `GlobalBatchSampler` decides the order of the samples, and background threads prefetch them.
 
     It assumes that the next steps request the same batch_global. If they do not, the prefetched
     batches are discarded and no sample is skipped. The prefetch threads use neither the
@@ -158,7 +166,7 @@ class Loader:
 
     @property
     def samples_seen(self) -> int:
-        """Samples served since the start, over all ranks and epochs."""
+        """Number of training samples consumed so far, summed over all ranks and epochs."""
         return self._sampler.samples_seen
 
     def count_samples(self, steps: int, batch_global: int) -> int:
@@ -167,11 +175,14 @@ class Loader:
 
     @property
     def never_single(self) -> bool:
-        """True if no rank may receive exactly one sample, as batch normalization requires."""
+        """True if no rank is ever given a batch of one sample, which would break batch norm."""
         return self._sampler.never_single
 
     def check_min_rank_batch(self, batch_global: int) -> None:
-        """Raise `ConfigError` if batch normalization would get a single sample on some rank."""
+        """Raise `ConfigError` if this global batch size leaves a rank with only one sample.
+
+        This is checked only for models whose batch normalization cannot handle a single sample.
+        """
         self._sampler.check_min_rank_batch(batch_global)
 
     def next_batch(self, batch_global: int, samples_left: int | None = None) -> Batch:
@@ -200,7 +211,10 @@ class Loader:
         return batch
 
     def state(self) -> State:
-        """Return the sampler's checkpoint state, not counting prefetched batches. Local."""
+        """Return the position in the training data, to be saved in a checkpoint. Local.
+
+        Batches that were prefetched but not yet used do not count as consumed.
+        """
         return self._sampler.state()
 
     def load_state(self, state: State) -> None:
@@ -225,7 +239,7 @@ class Loader:
         self.close()
 
     def _schedule_prefetch(self, batch_global: int, samples_left: int | None) -> None:
-        """Submit the following steps' batches to the thread pool, up to the prefetch depth."""
+        """Start loading upcoming batches in background threads until enough are queued."""
         assert self._pool is not None
         for step, _ in self._prefetched:
             if samples_left is not None:
@@ -238,7 +252,10 @@ class Loader:
                 samples_left -= step.batch_global
 
     def _start_next_copy(self) -> None:
-        """Start the GPU copy of the next batch if it is loaded; else its thread does so later."""
+        """Start copying the next step's first micro-batch to the GPU, to overlap with compute.
+
+        If that batch has not been read yet, the thread that reads it starts the copy later.
+        """
         if self._copier is not None and self._prefetched:
             self._next_step, job = self._prefetched[0]
             if job.done() and not job.exception() and (micro := job.result().micro_batches):
@@ -250,7 +267,7 @@ class Loader:
         self._prefetched.clear()
 
     def _load_batch(self, step: GlobalBatchRange) -> Batch:
-        """Read this rank's samples for a step and split them into micro-batches."""
+        """Read this rank's samples for one training step and split them into micro-batches."""
         if self._copier is not None:
             self._copier.set_thread_device()
         local = self._sampler.rank_indices(step)

@@ -32,7 +32,10 @@ class ItemReader:
     """
 
     def read_batch(self, dataset: Any, rows: Sequence[int]) -> tuple[BatchData, BatchData]:
-        """Read and collate items into (inputs, targets); targets are empty for non-pairs. Local.
+        """Read the given dataset items and collate them into a batch (inputs, targets). Local.
+
+        If the items are not (input, target) pairs, the inputs hold everything and the targets are
+        empty.
 
         Raises:
             DataError: The items cannot be collated into tensors, or a file cannot be read.
@@ -73,7 +76,10 @@ class ItemReader:
         return self._check_and_cast(batch, rows), NestedBatch(None, len(rows))
 
     def _check_and_cast(self, batch: Any, rows: Sequence[int]) -> BatchData:
-        """Check that each collated tensor has one row per item, and cast it to a batch dtype."""
+        """Check that each tensor of a collated batch has one row per sample, and fix its dtype.
+
+        Integers become int64 and half precision becomes float32.
+        """
         for leaf in iter_leaves(batch):
             if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) != len(rows):
                 kind = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
@@ -88,7 +94,10 @@ class ItemReader:
 
 @dataclass(frozen=True)
 class DatasetSamples:
-    """A `Samples` view of selected items of a map-style PyTorch dataset."""
+    """Wraps selected items of a map-style PyTorch dataset, so that they can be read in batches.
+
+    It implements the `Samples` protocol for the training or the validation split.
+    """
 
     dataset: Dataset[Any]
     rows: np.ndarray
@@ -103,11 +112,15 @@ class DatasetSamples:
 
     @property
     def nbytes(self) -> int:
-        """Always 0, because the memory use of a custom dataset is unknown."""
+        """Memory used by the dataset in bytes; always 0, as it is unknown for a custom dataset."""
         return 0
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
-        """Read a batch, then validate its targets and convert them for the task."""
+        """Read the samples at `indices` and return them as a batch (inputs, targets).
+
+        The targets are validated and converted to what the loss expects, such as int64 class
+        indices.
+        """
         rows, spec = self.rows[indices].tolist(), self.spec
         if self.workers is None:
             inputs, targets = self.reader.read_batch(self.dataset, rows)
@@ -170,7 +183,10 @@ class DatasetSamples:
 
 
 def describe_item_structure(inputs: BatchData, targets: BatchData) -> str:
-    """Describe items that are not (input, target) tensor pairs, with a remedy; "" for pairs."""
+    """Explain, for an error message, why a dataset's items are not (input, target) tensor pairs.
+
+    The text says what they are instead and which setting converts them. It is "" for such pairs.
+    """
     tree = inputs.tree if isinstance(inputs, NestedBatch) else None
     if isinstance(tree, Mapping) and isinstance(targets, NestedBatch):
         return (
@@ -205,7 +221,11 @@ def _pil_to_tensor(image: Any) -> Tensor:
 
 
 def _describe_mismatched_item(items: Sequence[Any], rows: Sequence[int]) -> str:
-    """Describe the first item that holds None or differs in shape from the first; else ""."""
+    """Explain, for an error message, why dataset items could not be stacked into a batch.
+
+    It names the first item that holds None or differs in shape from the first one; "" if there is
+    none.
+    """
     first: list[tuple[int, ...]] = []
     for item, row in zip(items, rows, strict=True):
         parts = item.values() if isinstance(item, Mapping) else item

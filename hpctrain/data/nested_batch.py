@@ -49,7 +49,7 @@ class NestedBatch:
         )
 
     def record_stream(self, stream: torch.cuda.Stream) -> None:
-        """Call `Tensor.record_stream` on every tensor of the batch."""
+        """Mark the batch's tensors as in use by a CUDA stream, with `Tensor.record_stream`."""
         for tensor in iter_leaves(self.tree):
             tensor.record_stream(stream)
 

@@ -70,7 +70,10 @@ def _resolve_stage_dir(stage: str) -> Path:
 
 
 def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
-    """Copy a file or folder into a private directory under `stage`; return the copy's path."""
+    """Copy a dataset file or folder to the node-local disk, and return the path of the copy.
+
+    The copy lies in a directory under `stage` that only this user can open.
+    """
     if source.resolve() in (stage.resolve(), *stage.resolve().parents):
         raise ConfigError(
             f"data.stage: {stage} lies in {source}, which would hold its own copy; name a folder "
@@ -121,7 +124,9 @@ def _list_files(folder: Path) -> dict[str, list[str]]:
 
 
 def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
-    """Create the staged copy's directories and delete files that the source no longer has.
+    """Prepare the node-local folder to which a dataset is copied.
+
+    It creates the subdirectories and deletes previously copied files that the source no longer has.
 
     Otherwise nodes with and without an earlier copy would train on different samples.
 
@@ -179,7 +184,10 @@ def _is_up_to_date(source: Path, target: Path) -> bool:
 
 
 def _is_abandoned(partial: Path) -> bool:
-    """Return True if no process holds the lock of a partly copied file."""
+    """Return True if a partly copied file was left behind by a process that has died.
+
+    The copying process keeps the file locked, so a file that can be locked is abandoned.
+    """
     with suppress(OSError), partial.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 def partition_dataset(
     source: Source, train: Samples, size: int, seed: int
 ) -> list[np.ndarray] | None:
-    """Return each rank's sample indices under `data.partition`, or None for iid.
+    """Divide the training samples among the ranks unevenly by class, to simulate non-IID data.
+
+    Returns each rank's sample indices as `data.partition` prescribes, or None for "iid", where all
+    ranks draw from one global shuffle.
 
     The result is identical on all ranks. Local.
 

@@ -40,9 +40,10 @@ def _seed_global_rngs(bits: int) -> None:
 
 
 class SeedingIndex:
-    """A sample index that seeds the `DataLoader` worker in which it is unpickled.
+    """A sample index that carries an RNG seed to a `DataLoader` worker process.
 
-    The worker receives the plain index.
+    Unpickling it in the worker seeds the global RNGs there and yields the plain index. This makes
+    random augmentations reproducible.
     """
 
     def __init__(self, bits: int, index: Any) -> None:

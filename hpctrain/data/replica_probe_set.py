@@ -16,7 +16,7 @@ from hpctrain.errors import ConfigError
 
 
 class Subset:
-    """A re-indexed subset of a `Samples` dataset.
+    """A view of selected samples of a dataset, indexed from 0, like `torch.utils.data.Subset`.
 
     Args:
         base: The full dataset.
@@ -35,7 +35,7 @@ class Subset:
         return len(self._rows)
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
-        """Return (inputs, targets) for the given indices into the subset."""
+        """Return the batch (inputs, targets) of the samples at `indices` within this subset."""
         return self._base.batch(self._rows[indices], epoch)
 
     def labels(self) -> np.ndarray | None:
@@ -45,23 +45,28 @@ class Subset:
 
 
 class StoredSubset(Subset):
-    """A subset of a `StoredSamples` dataset, which is copied to the GPU in compact form."""
+    """A subset of a dataset whose batches go to the GPU in a compact dtype, such as uint8."""
 
     def __init__(self, base: StoredSamples, rows: np.ndarray) -> None:
         super().__init__(base, rows)
         self._stored = base
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        """Return (inputs, targets) with the inputs in their compact stored dtype."""
+        """Return a batch (inputs, targets) with unconverted inputs, such as uint8 images.
+
+        They are smaller than float32 inputs, and so cheaper to copy to the GPU.
+        """
         return self._stored.stored(self._rows[indices], epoch)
 
     def expand(self, inputs: Tensor) -> Tensor:
-        """Convert compact stored inputs to model inputs, on their current device."""
+        """Convert raw inputs, such as uint8 images, to the model's inputs, on the same device."""
         return self._stored.expand(inputs)
 
 
 def split_probe_set(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
-    """Split off `count` random samples and return (remaining samples, probe set).
+    """Withhold `count` random training samples, on which the model replicas' losses are compared.
+
+    Returns (remaining training samples, withheld samples).
 
     The split is identical on all ranks. Local.
 

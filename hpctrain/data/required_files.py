@@ -59,7 +59,10 @@ def describe_missing_data(source: config.Source, environment: Mapping[str, str])
 
 
 def registered_dataset_name(source: config.Source) -> str | None:
-    """Return the dataset's name for `hpctrain data`, or None if it is not an example. Local."""
+    """Return the name of the example dataset that a dataset config uses, or None. Local.
+
+    It is the name to pass to the download command, `hpctrain data`.
+    """
     files = _list_required(source).values()
     return find_dataset_name([path for file in files for path in file.paths])
 
@@ -101,13 +104,19 @@ def _list_required(source: config.Source) -> dict[str, _RequiredFile]:
 
 
 def _configured_paths(source: config.Source, *keys: str) -> dict[str, str]:
-    """Return the values of the given config keys, omitting optional ones that are empty."""
+    """Return the file paths that the given keys of a dataset config are set to, by key.
+
+    Optional keys that are empty are omitted.
+    """
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
     return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
 
 
 def _idx_paths(folder: str, name: str) -> list[str]:
-    """Return an IDX file's candidate paths, including torchvision's raw/ and ".idx" names."""
+    """Return the paths at which to look for an MNIST-style IDX file.
+
+    They include compressed versions, torchvision's raw/ folder and the ".idx" spelling of the name.
+    """
     names = [name, name.replace("-idx", ".idx")]
     places = [Path(folder) / below / variant for below in ("", "raw") for variant in names]
     paths = (path for place in places for path in compression_variants(str(place)))

@@ -36,7 +36,10 @@ from hpctrain.state import Counter, Placed, State
 
 @dataclass(frozen=True)
 class SamplerPosition:
-    """The sampler's epoch and its cursor within that epoch; identical on all ranks."""
+    """How far training has advanced through the data: the epoch and the offset within it.
+
+    It is identical on all ranks.
+    """
 
     epoch: int = 0
     cursor: int = 0
@@ -45,7 +48,10 @@ class SamplerPosition:
 
 @dataclass(frozen=True)
 class GlobalBatchRange:
-    """The range of sampler positions that one training step consumes; identical on all ranks."""
+    """The slice of an epoch's shuffled sample order that forms one step's global batch.
+
+    It is identical on all ranks.
+    """
 
     start: SamplerPosition
     stop: int
@@ -78,8 +84,8 @@ class GlobalBatchSampler:
         n_samples: The size of the training set.
         seed: The run's seed.
         rank, size: This rank and the world size.
-        shards: Each rank's sample indices (see `non_iid_partition.py`), with every sample in exactly one
-            shard; None = iid.
+        shards: Each rank's sample indices (see `non_iid_partition.py`), with every sample in
+            exactly one shard; None = iid.
         replica: The ranks whose gradients are all-reduced with this rank's; None = all.
 
     Raises:
@@ -151,7 +157,9 @@ class GlobalBatchSampler:
     def plan_step(
         self, at: SamplerPosition, batch_global: int, samples_left: int | None = None
     ) -> GlobalBatchRange:
-        """Compute the range of the step that starts at position `at`, without advancing.
+        """Compute which slice of the epoch's sample order forms the next global batch.
+
+        The batch starts at position `at`. The sampler does not advance, so a loader can look ahead.
 
         Raises:
             ConfigError: batch_global or samples_left is below 1.
@@ -174,7 +182,10 @@ class GlobalBatchSampler:
         )
 
     def _cut_iid(self, start: int, batch_global: int, samples_left: int | None) -> tuple[int, int]:
-        """Return the (start, stop) cursors of the next global batch under iid sampling."""
+        """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
+
+        This is for iid sampling, where all ranks draw from one shuffle of the whole dataset.
+        """
         last = min(self._end, start + (samples_left or self._end))
         stop = min(start + max(batch_global, 1 + self.never_single), last)
         if 0 < last - stop < self.min_last_batch <= (last - start) / 2:
@@ -192,7 +203,11 @@ class GlobalBatchSampler:
     def _sharded_bounds(
         self, start: int, batch_global: int, samples_left: int | None
     ) -> tuple[int, int]:
-        """Return the (start, stop) cursors of the next global batch with per-rank shards."""
+        """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
+
+        This is for non-IID sampling, where the ranks take turns to draw from their own fixed shards
+        of the dataset.
+        """
         stop = min(start + batch_global, self._end)
         # Skip positions that belong only to ranks with exhausted shards.
         while self._consumed(stop) == self._consumed(start):
@@ -207,11 +222,18 @@ class GlobalBatchSampler:
         return start, stop
 
     def _has_single_sample_rank(self, start: int, stop: int) -> bool:
-        """Return True if some rank would take exactly one sample between these cursors."""
+        """Return True if a global batch would leave some rank with exactly one sample.
+
+        Batch normalization cannot handle that. `start` and `stop` are the batch's offsets in the
+        epoch.
+        """
         return 1 in self._consumed_P(stop) - self._consumed_P(start)
 
     def rank_indices(self, step: GlobalBatchRange) -> RankIndices:
-        """Return this rank's sample indices for `step`. One background thread may call it."""
+        """Return the dataset indices of this rank's share of the global batch `step`.
+
+        One background thread may call it.
+        """
         epoch, start, stop = step.start.epoch, step.start.cursor, step.stop
         shuffled = self._epoch_permutation(epoch)
         if self._counts_P is None:
@@ -260,7 +282,9 @@ class GlobalBatchSampler:
             at = step.after
 
     def check_min_rank_batch(self, batch_global: int) -> None:
-        """Check that no rank gets exactly one sample per step, if `never_single` is set. Local.
+        """Check that this global batch size leaves no rank with exactly one sample. Local.
+
+        Batch normalization cannot handle that. Nothing is checked unless `never_single` is set.
 
         Raises:
             ConfigError: A rank would; the message says what to change.
@@ -286,7 +310,10 @@ class GlobalBatchSampler:
             )
 
     def state(self) -> State:
-        """Return the sampler's position and identity for a checkpoint. Local."""
+        """Return the epoch and the offset within it, to be saved in a checkpoint. Local.
+
+        The dataset size, seed and partition are included, so that a resume can verify them.
+        """
         epoch, cursor = self.position.epoch, self.position.cursor
         counters = {"epoch": epoch, "cursor": cursor, **self._fingerprint()}
         if not self.asynchronous:
@@ -294,7 +321,9 @@ class GlobalBatchSampler:
         return State({"own": Placed(torch.tensor([epoch, cursor]), "per_rank", "reset")}, counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the position from a checkpoint; under iid, at any world size. Local.
+        """Restore the epoch and the offset within it from a checkpoint. Local.
+
+        The world size may have changed, unless each rank has a fixed shard of the dataset.
 
         Raises:
             ConfigError: The checkpoint has another dataset size, seed or partition.
@@ -308,7 +337,10 @@ class GlobalBatchSampler:
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())
 
     def _fingerprint(self) -> dict[str, Counter]:
-        """Return the values that must match between a checkpoint and the resumed run."""
+        """Return the settings that determine the sample order: dataset size, seed and sharding.
+
+        They must be the same when training resumes from a checkpoint.
+        """
         sharded = self._counts_P is not None
         return {
             "n_samples": self.n_samples,
@@ -318,11 +350,11 @@ class GlobalBatchSampler:
         }
 
     def _consumed(self, cursor: int) -> int:
-        """Return the number of samples that all ranks have consumed in an epoch up to `cursor`."""
+        """Return how many samples all ranks together have used up to an offset in the epoch."""
         return cursor if self._counts_P is None else int(self._consumed_P(cursor).sum())
 
     def _consumed_P(self, cursor: int | np.ndarray) -> np.ndarray:
-        """Return, per rank, the number of samples consumed from its shard up to `cursor`."""
+        """Return how many samples of its data shard each rank has used up to an epoch offset."""
         turns_P = (cursor + self._size - 1 - np.arange(self._size)) // self._size
         assert self._counts_P is not None
         passed_P: np.ndarray = np.minimum(turns_P, self._counts_P)

@@ -56,7 +56,10 @@ Fill = Callable[[dict[str, np.ndarray]], dict[str, Any]]
 
 @dataclass(frozen=True)
 class LoadPlan:
-    """The shapes of a dataset's arrays, with a function that fills them once allocated."""
+    """Describes how to load a dataset into shared memory without making a second copy.
+
+    It holds the shapes of the arrays to allocate, and a function that then fills them in place.
+    """
 
     arrays: Shapes
     fill: Fill
@@ -89,7 +92,10 @@ def available_memory_bytes(root: Path = Path("/")) -> int | None:
 
 
 def _cgroup_free_bytes(root: Path) -> Iterator[int]:
-    """Yield the headroom of each enclosing memory cgroup (v1 or v2); page cache counts as free."""
+    """Yield the bytes left under each cgroup (v1 or v2) memory limit that applies to this process.
+
+    Page cache counts as free.
+    """
     try:
         rows = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -199,7 +205,10 @@ def _check_free_memory(nbytes: int) -> None:
 
 
 def _compute_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Shape, Any]], int]:
-    """Return each array's (offset, bytes, shape, dtype) in one aligned buffer, and its size."""
+    """Lay out several arrays one after the other, aligned, in one shared-memory buffer.
+
+    Returns each array's (offset, bytes, shape, dtype), and the size of the buffer.
+    """
     layout, end = {}, 0
     for name, (shape, dtype_like) in shapes.items():
         dtype = np.dtype(dtype_like)

@@ -87,7 +87,10 @@ GLOBAL_RNGS = RngSet(
 
 
 class SharedRng(RngSet):
-    """RNGs that are identical on all ranks, and are reseeded if one rank's use diverges."""
+    """Random generators that are kept identical on all ranks, for shuffles and weight init.
+
+    Their use is tracked by a checksum, and they are reseeded if one rank's use diverges.
+    """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__(torch.Generator(), random.Random(), np.random.RandomState())  # noqa: NPY002
@@ -100,14 +103,20 @@ class SharedRng(RngSet):
         """(length, prior checksum) of the last dataset shuffle since the last check, or zeros."""
 
     def record_use(self, size: int, *, order: bool) -> None:
-        """Add the next use of the RNGs to the checksum; `order` marks a possible shuffle."""
+        """Add a random draw of `size` values to the checksum that detects diverging ranks.
+
+        Call it before the draw. `order` is True if the draw may be a shuffle of the dataset.
+        """
         if order and size >= self._largest_shuffle:
             self._largest_shuffle = size
             self._last_shuffle = size & _MASK, self._checksum
         self._checksum = hash((self._checksum, size)) & _MASK
 
     def checksum_terms(self) -> list[int]:
-        """Return this rank's RNG checksums and their squares, to be summed over all ranks."""
+        """Return the numbers to all-reduce in order to check that all ranks' RNGs still agree.
+
+        They are this rank's checksums of its random draws, and their squares.
+        """
         return [term for n in (self._checksum, *self._last_shuffle) for term in (n, n**2)]
 
     def verify_checksums(self, sums: list[int], ranks: int) -> bool:
@@ -143,7 +152,9 @@ ACTIVE_RNG = _ThreadLocalRng()
 
 @functools.cache
 def patch_rng_functions() -> None:
-    """Patch the process's shuffle, weight-init and seed functions to use the active `SharedRng`.
+    """Monkey-patch the shuffle and weight-init functions to give equal results on all ranks.
+
+    They then draw from the calling thread's active `SharedRng` instead of the global RNGs.
 
     This covers `torch.randperm` (and so `random_split`), `torch.nn.init`, `random.shuffle`,
     `random.sample` of a whole population, `shuffle` and `permutation` of `numpy.random`, and the
@@ -175,7 +186,11 @@ def patch_rng_functions() -> None:
 def _redirect_to_shared_rng(
     original: Any, draw: Callable[..., Any], applies: Callable[..., bool] = lambda *_, **__: True
 ) -> Any:
-    """Wrap `original` to call `draw(shared_rng, ...)` instead while a shared RNG applies."""
+    """Wrap a random function so that it uses the RNG that is identical on all ranks.
+
+    The wrapper calls `draw(shared_rng, ...)` if such an RNG is active and `applies` accepts the
+    arguments. Otherwise, and in a forward or backward pass, it calls `original`.
+    """
 
     @functools.wraps(original)
     def function(*args: Any, **kwargs: Any) -> Any:
@@ -191,7 +206,7 @@ def _redirect_to_shared_rng(
 
 
 def _wrap_torch_function(original: Any) -> Any:
-    """Wrap `torch.randperm` or a `torch.nn.init` function to use the shared RNG."""
+    """Wrap `torch.randperm` or a `torch.nn.init` function to give equal results on all ranks."""
 
     def applies(*_: Any, generator: torch.Generator | None = None, **__: Any) -> bool:
         return generator is None or generator is torch.default_generator
@@ -208,7 +223,7 @@ def _wrap_torch_function(original: Any) -> Any:
 
 
 def _wrap_shuffle(original: Any, library: str) -> Any:
-    """Wrap a shuffle function of `random` or `numpy.random` to use the shared RNG."""
+    """Wrap a shuffle function of `random` or `numpy.random` to give equal results on all ranks."""
 
     def applies(*args: Any, **kwargs: Any) -> bool:
         k = kwargs.get("k", args[1] if len(args) > 1 else None)
@@ -224,12 +239,15 @@ def _wrap_shuffle(original: Any, library: str) -> Any:
 
 
 def _first_argument(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Return a call's first argument: the object to shuffle or fill, or a length."""
+    """Return the first argument of a call to a random function, whether positional or by keyword.
+
+    It is the object to shuffle or fill, or a length.
+    """
     return args[0] if args else next(kwargs[n] for n in _FIRST_ARG_NAMES if n in kwargs)
 
 
 def _wrap_seed(original: Any, library: str) -> Any:
-    """Wrap a global seed function so that it also seeds the shared RNG."""
+    """Wrap a function like `torch.manual_seed` to also seed the RNG that all ranks keep equal."""
 
     def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
         if args or kwargs:  # without a seed, each rank would get different entropy
@@ -241,7 +259,10 @@ def _wrap_seed(original: Any, library: str) -> Any:
 
 
 def _wrap_sampler_iter(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Iterator[int]]:
-    """Wrap a random sampler's `__iter__` to use the shared RNG if it has no generator."""
+    """Wrap a `DataLoader` sampler's `__iter__` so that it shuffles identically on all ranks.
+
+    A sampler that has its own generator is not affected.
+    """
 
     @functools.wraps(original)
     def __iter__(self: Any) -> Iterator[int]:

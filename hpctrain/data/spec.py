@@ -18,7 +18,10 @@ Task = Literal["classification", "language", "regression", "own"]
 
 @dataclass(frozen=True)
 class Spec:
-    """The task, shapes and dtypes of one dataset sample, from which a model is built."""
+    """Describes a dataset's learning task, input shape and dtype, and number of outputs.
+
+    A model is built to fit this description.
+    """
 
     task: Task
     input_shape: tuple[int, ...]
@@ -40,7 +43,7 @@ class Spec:
 
 
 class Samples(Protocol):
-    """Protocol for one dataset split that returns batches by sample index. Local."""
+    """Protocol for a training or validation dataset that returns batches by sample index. Local."""
 
     @property
     def nbytes(self) -> int:
@@ -66,14 +69,20 @@ class Samples(Protocol):
 class StoredSamples(Samples, Protocol):
     """Protocol for datasets that are copied to the GPU in compact form, such as uint8 images.
 
-    `batch` is bitwise identical to `stored` followed by `expand` on the inputs.
+    `batch` is bitwise identical to `read_raw_batch` followed by `to_model_inputs` on the inputs.
     """
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        """Return (inputs, targets) with the inputs in their compact stored dtype."""
+        """Return a batch (inputs, targets) with unconverted inputs, such as uint8 images.
+
+        They are smaller than float32 inputs, and so cheaper to copy to the GPU.
+        """
 
     def expand(self, inputs: Tensor) -> Tensor:
-        """Convert compact stored inputs to model inputs on their device, without a host sync."""
+        """Convert raw inputs, such as uint8 images, to the normalized inputs of the model.
+
+        This happens on the device that they are on, without a host sync.
+        """
 
 
 class Closable(Protocol):
@@ -88,7 +97,7 @@ SAME_SPLIT_HINT = "the held-out set is the training set"
 
 @dataclass
 class DataSets:
-    """The training and validation sets, with their sample specification and metadata."""
+    """A loaded dataset: its training and validation splits, their shapes and task, and metadata."""
 
     train: Samples
     test: Samples
@@ -116,11 +125,13 @@ class DataSets:
 
     @property
     def nbytes(self) -> int:
-        """Memory used by both splits, in bytes per node."""
+        """Memory used by the training and validation sets together, in bytes per node."""
         return self.train.nbytes + self.test.nbytes
 
     def close(self) -> None:
-        """Free the shared memory and stop the data workers. Collective over the node.
+        """Free the dataset's shared memory and stop its data-loading processes.
+
+        Collective over the node.
 
         No sample may be read afterwards.
         """

@@ -8,7 +8,11 @@ import numpy as np
 
 
 class RngStream(IntEnum):
-    """Identifiers of the independent random streams; changing a value breaks exact resume."""
+    """Names each use of random numbers in the data pipeline, such as shuffling or augmentation.
+
+    The value is mixed into the seed, so that the uses are independent. Changing a value breaks
+    exact resume.
+    """
 
     ORDER = 1
     PARTITION = 2
@@ -23,7 +27,9 @@ class RngStream(IntEnum):
 
 
 def make_generator(purpose: RngStream, *key: int) -> np.random.Generator:
-    """Return a NumPy PCG64 generator seeded by (purpose, *key). Local.
+    """Return a reproducible NumPy PCG64 generator for one purpose, such as shuffling. Local.
+
+    It is seeded by (purpose, *key), where the keys are integers such as the seed and the epoch.
 
     The purpose comes first because a seed sequence ignores trailing zeros. All streams of one
     purpose must use the same number of keys.
@@ -34,7 +40,9 @@ def make_generator(purpose: RngStream, *key: int) -> np.random.Generator:
 def per_sample_seeds(
     purpose: RngStream, seed: int, epoch: int, samples_B: np.ndarray
 ) -> np.ndarray:
-    """Return a random uint64 for each sample index that does not depend on the batch. Local.
+    """Return a uint64 random seed for each sample, for example for its augmentation. Local.
+
+    It depends on the purpose, the seed, the epoch and the sample's index, but not on the batch.
 
     Source: the output function of SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom
     number generators", OOPSLA 2014), applied to a counter; the start is a hash of (seed, epoch).

@@ -87,7 +87,7 @@ class WorkerPool:
                 self._processes.append(process)
 
     def read_batch(self, split: Any, rows: Sequence[int], epoch: int) -> Any:
-        """Read one batch in an idle worker and return it. Thread-safe. Local.
+        """Have an idle data-loading process read one batch, and return it. Thread-safe. Local.
 
         Raises:
             DataError: The worker died.
@@ -114,7 +114,7 @@ class WorkerPool:
 
 
 def _stop_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseProcess]) -> None:
-    """Close the workers' pipes, wait for them to exit, and kill those that do not."""
+    """Shut down the data-loading processes: close their pipes, wait, and kill any that remain."""
     while not idle.empty():
         idle.get().close()
     deadline = time.monotonic() + _JOIN_TIMEOUT_S
@@ -127,7 +127,10 @@ def _stop_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseProce
 def _worker_loop(
     connection: Connection, make: ReaderFactory, args: Any, seed: int, worker_id: int, count: int
 ) -> None:
-    """Serve batch requests in a data worker until the rank closes the pipe or dies."""
+    """Run a data-loading process: receive sample indices and send back the batches.
+
+    It ends when the training process closes the pipe or dies.
+    """
     for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
@@ -148,7 +151,7 @@ def _worker_loop(
 
 
 def _exit_with_parent() -> None:
-    """Exit this worker as soon as its parent rank ends, even in the middle of a slow read."""
+    """End this data-loading process as soon as its parent ends, even during a slow read."""
     rank = parent_process()
     assert rank is not None
     rank.join()
@@ -156,7 +159,10 @@ def _exit_with_parent() -> None:
 
 
 def _read_seeded(read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int) -> Any:
-    """Read a batch with the global RNGs reseeded for each item."""
+    """Read a batch, reseeding the global RNGs before each sample.
+
+    Random augmentations then depend only on the seed, the epoch and the sample's index.
+    """
     bits = per_sample_seeds(RngStream.ITEM, seed, epoch, np.asarray(rows)).tolist()
     with temporary_seed(bits[0]) as reseed:
         return read(split, _ReseedingIndices(rows, bits, reseed), epoch)

@@ -23,7 +23,10 @@ _WORKERS: WeakSet[BaseProcess] = WeakSet()
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
-    """Block stop signals in this context, so that processes started in it inherit the mask."""
+    """Block SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 for the duration of a `with` block.
+
+    Processes started in it inherit the mask, so these signals cannot kill them during start-up.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
@@ -33,7 +36,9 @@ def stop_signals_blocked() -> Iterator[None]:
 
 @contextmanager
 def shield_new_workers() -> Iterator[None]:
-    """Block stop signals while DataLoader workers start, and kill those workers at exit.
+    """Protect DataLoader workers started in a `with` block from SIGTERM and similar signals.
+
+    They must survive until the final checkpoint is written, and are killed at exit instead.
 
     The workers must use `IgnoreStopSignals` as their `worker_init_fn`.
     """
@@ -57,7 +62,9 @@ Finalize(None, _kill_remaining_workers, exitpriority=0)  # before multiprocessin
 
 
 class IgnoreStopSignals:
-    """A DataLoader `worker_init_fn` that makes the worker ignore stop signals.
+    """A DataLoader `worker_init_fn` that makes the worker ignore SIGINT, SIGTERM and SIGUSR1/2.
+
+    The worker then keeps running until the training process has written its final checkpoint.
 
     Args:
         init_fn: The loader's original `worker_init_fn`, which is called afterwards.

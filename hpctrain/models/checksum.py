@@ -41,7 +41,10 @@ def checksum_tensors(tensors: Iterable[Tensor]) -> bytes:
 
 
 def _device_checksum(raw_N: Tensor) -> Tensor:
-    """Reduce bytes to (3,) int64: weighted sums of row sums, column sums and the remaining bytes.
+    """Compute a checksum of a byte tensor on its GPU, without copying the bytes to the host.
+
+    The bytes are viewed as a matrix of int32. The result is (3,) int64: weighted sums of the row
+    sums, the column sums and the remaining bytes.
 
     The large sums wrap around in the words' own type, because a wider one would copy the tensor.
     """

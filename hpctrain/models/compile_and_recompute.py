@@ -98,7 +98,10 @@ def _checkpointed_forward(layer: nn.Module) -> Callable[..., Any]:
 
 
 class _BufferReplay:
-    """Context that recomputes a layer with its original buffers, then restores the updated ones.
+    """Context manager that keeps activation checkpointing from updating a layer's buffers twice.
+
+    The forward pass is recomputed with the buffers' original values, and the updated values are put
+    back afterwards.
 
     Such buffers are running statistics and the vectors of spectral normalization.
 
@@ -117,7 +120,10 @@ class _BufferReplay:
         self._after: dict[str, Tensor] = {}
 
     def changed_buffers(self) -> set[str]:
-        """Return the names of the buffers that the first forward pass has changed. Local."""
+        """Return the names of the layer's buffers that its forward pass has modified. Local.
+
+        An example is the running mean of batch normalization.
+        """
         buffers = dict(self._layer.named_buffers())
         return {name for name, old in self._before.items() if not torch.equal(old, buffers[name])}
 
@@ -145,7 +151,11 @@ def iter_layers(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _find_blocks(module: nn.Module) -> Iterator[nn.Module]:
-    """Yield the composite blocks below a module, descending into containers of blocks."""
+    """Yield a model's building blocks, such as its transformer or residual blocks.
+
+    A block is a submodule that has submodules itself. Containers of blocks, such as a `ModuleList`,
+    are searched recursively.
+    """
     is_container = _is_block_container(module)
     for child in _composite_children(module):
         has_containers = not is_container and any(map(_is_block_container, child.modules()))
@@ -157,7 +167,10 @@ def _find_blocks(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _is_block_container(module: nn.Module) -> bool:
-    """Return True for a `Sequential`, `ModuleList` or `ModuleDict` of several composite blocks."""
+    """Return True for a `Sequential`, `ModuleList` or `ModuleDict` that holds several blocks.
+
+    A block is a module that has submodules itself, such as a transformer layer.
+    """
     return isinstance(module, _CONTAINER_TYPES) and len(_composite_children(module)) > 1
 
 

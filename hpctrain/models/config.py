@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ModelKeys(Table):
-    """Base class with the keys that every [model] section has."""
+    """Base class of all model configurations, the [model] section of the TOML file."""
 
     start: str = ""
     """Initial weights (warm start): a safetensors file, such as the model.safetensors of a
@@ -38,7 +38,9 @@ class ModelKeys(Table):
 
     @abstractmethod
     def build(self, spec: Spec) -> nn.Module:
-        """Build the module for the data that `spec` describes; it maps inputs to outputs. Local.
+        """Create the `nn.Module`, sized for the dataset that `spec` describes. Local.
+
+        The module maps a batch of inputs to outputs.
 
         Raises:
             ConfigError: The model does not support the data.
@@ -46,16 +48,22 @@ class ModelKeys(Table):
 
 
 class ModelTable(ModelKeys):
-    """Base class of the built-in models' configurations, which declare the data they support."""
+    """Base class of the configurations of the built-in models, such as the MLP, CNN and GPT.
+
+    Each subclass declares which datasets its model supports.
+    """
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Return True if the model supports the data; by default float vectors or images. Local."""
+        """Return True if this model can be trained on the dataset that `spec` describes. Local.
+
+        By default that means classification or regression on float vectors or images.
+        """
         supported = spec.task in ("classification", "regression") and not spec.many_labels
         return supported and spec.input_dtype == "float32"
 
     def require_fit(self, spec: Spec) -> None:
-        """Check that this model supports the data that `spec` describes. Local.
+        """Check that this model can be trained on the dataset that `spec` describes. Local.
 
         Raises:
             ConfigError: It does not. The message lists the built-in models that do.
@@ -90,7 +98,7 @@ class Logistic(ModelTable):
     """Add a bias (intercept) term."""
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build the linear model for the data that `spec` describes. Local.
+        """Build a single linear layer, sized for the dataset that `spec` describes. Local.
 
         Raises:
             ConfigError: the data are not float vectors or images.
@@ -139,7 +147,7 @@ class Cnn(ModelTable):
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Return True if the inputs are float images of shape (channels, height, width). Local."""
+        """Return True if a CNN suits the dataset: float images (channels, height, width). Local."""
         return super().fits(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
@@ -166,7 +174,10 @@ class Resnet20(ModelTable):
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Return True if the inputs are float images of shape (channels, height, width). Local."""
+        """Return True if ResNet-20 suits the data: float images (channels, height, width).
+
+        Local.
+        """
         return super().fits(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
@@ -206,7 +217,7 @@ class Gpt(ModelTable):
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Return True if the task is language modelling on token sequences. Local."""
+        """Return True if GPT suits the dataset: language modelling on token sequences. Local."""
         return spec.task == "language"
 
     def build(self, spec: Spec) -> nn.Module:
@@ -238,7 +249,10 @@ class CustomModel(ModelKeys):
 
     @property
     def pretrained(self) -> bool:
-        """True if `kind` names a `from_pretrained` method, which is called without `spec`."""
+        """True if the model is loaded by a `from_pretrained` method, as in Hugging Face.
+
+        Such a method is called without `spec`, the description of the dataset.
+        """
         return self.kind.endswith(".from_pretrained")
 
     def check_data_config(self, data: Source) -> None:
@@ -251,7 +265,9 @@ class CustomModel(ModelKeys):
             )
 
     def build(self, spec: Spec) -> nn.Module:
-        """Call the user's function with `spec` and return the module that it builds. Local.
+        """Create the model by calling the function that the user named in `model.kind`. Local.
+
+        The function receives `spec`, the description of the dataset's shapes and task.
 
         Raises:
             ConfigError: The function is missing, rejects the arguments, or returns no module.

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
-    """Call the user's model function with `spec`, and validate the module that it returns. Local.
+    """Create a model by calling the user's own function, and validate the result. Local.
+
+    The function receives `spec`, the description of the dataset's shapes and task.
 
     Raises:
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not

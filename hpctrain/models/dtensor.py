@@ -59,7 +59,9 @@ def _is_sharded(placement: Any) -> bool:
 
 
 def shard_to_placed(tensor: Any) -> Placed:
-    """Return this rank's shard of a `DTensor`, flattened, with its spans in the full tensor. Local.
+    """Prepare this rank's shard of a `DTensor` for saving in a checkpoint. Local.
+
+    The result holds the flattened shard and the index ranges that it covers in the full tensor.
 
     If the ranks hold several replicas of the full tensor, the caller must add the replica index to
     the result's `PieceLayout` before saving it.
@@ -91,7 +93,9 @@ def shard_to_placed(tensor: Any) -> Placed:
 
 
 def prefix_with_shard(state: State, shard: int) -> State:
-    """Prefix the tensor names of a state with a shard index, for a checkpoint. Local.
+    """Prefix the tensor names of a checkpoint state with the index of a model shard. Local.
+
+    This keeps the states of a sharded model's parts apart in one checkpoint.
 
     Such a state belongs to one shard of the model, and is dropped if the world size changes.
     """
@@ -104,9 +108,9 @@ def prefix_with_shard(state: State, shard: int) -> State:
 
 
 def select_shard_state(state: State, shard: int) -> State:
-    """Return the part of a checkpointed state that `prefix_with_shard` stored for a shard.
+    """Extract the tensors that belong to one shard of the model from a checkpoint state. Local.
 
-    Local.
+    It undoes `prefix_with_shard`, which put the shard's index before their names.
     """
     return State(State(state.tensors).below(str(shard)).tensors, state.counters)
 

@@ -48,7 +48,10 @@ class EmaWeights:
             self._flat.params_P.copy_(saved_P)
 
     def state(self) -> State:
-        """Return the averaged weights, named like the model's parameters, and the step count."""
+        """Return the moving average of the weights and its step count, for a checkpoint.
+
+        The tensors are named like the model's parameters.
+        """
         named = zip(self._flat.names, self._flat.views(self._average_P), strict=True)
         tensors = {f"param.{name}": Placed(view) for name, view in named}
         return State(tensors, {"steps": self._steps})

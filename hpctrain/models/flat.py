@@ -40,7 +40,10 @@ _ALIGNMENT_BYTES = 16
 
 
 class FlatModel:
-    """A module whose parameters and gradients are views of two flat vectors.
+    """Wraps an `nn.Module` so that all its parameters lie in one contiguous 1-D tensor.
+
+    All gradients lie in a second one. Each parameter and each `.grad` is a view into these flat
+    vectors, so they can be all-reduced and updated without copies.
 
     Attributes:
         module: The module. Move it to its device and dtype *before* wrapping it.
@@ -122,7 +125,9 @@ class FlatModel:
 
     @property
     def params_P(self) -> Tensor:
-        """The flat parameter vector (P,); always the same memory, even after `p.data = ...`. Local.
+        """All trainable parameters as one flat vector (P,), of which they are views. Local.
+
+        It is always the same memory, even after `p.data = ...`.
 
         A caller that keeps it, or a slice of it, must call `adopt_parameters` before each use.
         """
@@ -136,25 +141,34 @@ class FlatModel:
             submodule.training = False
 
     def view(self, position: int, entries_N: Tensor) -> Tensor:
-        """View a flat slice with the shape and strides of the parameter at `position`. Local."""
+        """Reshape a 1-D tensor, without a copy, like the model's parameter number `position`.
+
+        The view has that parameter's shape and strides. Local.
+        """
         channels_last = self._channels_last[position]
         return view_as_weight(entries_N, self.shapes[position], channels_last=channels_last)
 
     def views(self, vector_P: Tensor) -> list[Tensor]:
-        """Split a flat vector (P,) into one view per parameter, shaped like that parameter.
+        """Split a 1-D tensor with one entry per model weight into views shaped like the parameters.
 
-        Local.
+        `vector_P` (P,) is laid out like the flat parameter vector. Local.
         """
         return [self.view(position, vector_P[where]) for position, where in enumerate(self.slices)]
 
     @property
     def layout(self) -> dict[str, Counter]:
-        """Checkpoint counters "channels_last.<name>" that mark the channels-last weights. Local."""
+        """Which weights are stored in channels-last memory format, for a checkpoint. Local.
+
+        Each such weight has an entry "channels_last.<name>" with the value True.
+        """
         named = zip(self.names, self._channels_last, strict=True)
         return {f"{CHANNELS_LAST}{name}": True for name, last in named if last}
 
     def take_layout(self, counters: Mapping[str, Counter]) -> None:
-        """Rearrange parameters and gradients to match a saved `layout`, keeping values. Local.
+        """Convert each weight to the memory format that a checkpoint recorded for it. Local.
+
+        The format is channels-last or contiguous, as saved from `layout`. Parameters and gradients
+        keep their values.
 
         The caller must overwrite any other flat vectors, such as optimizer moments.
         """
@@ -164,7 +178,10 @@ class FlatModel:
 
     @torch.no_grad()
     def _set_channels_last(self, flags: list[bool]) -> None:
-        """Store the flagged parameters and their gradients channels-last, keeping the values."""
+        """Store each weight and its gradient channels-last if its flag is set, else contiguously.
+
+        The values are kept.
+        """
         if flags == self._channels_last:
             return
         values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
@@ -189,7 +206,11 @@ class FlatModel:
         self._set_channels_last(flags.astype(bool).tolist())
 
     def place_gradients(self, memory_P: Tensor) -> None:
-        """Zero `memory_P` (P,), such as shared memory, and use it as the gradient vector. Local."""
+        """Move the model's gradient storage into a given buffer, such as shared memory. Local.
+
+        `memory_P` (P,) is zeroed and becomes the flat gradient vector, of which every `.grad` is a
+        view.
+        """
         if (memory_P.shape, memory_P.dtype) != (self.grads_P.shape, self.grads_P.dtype):
             raise ValueError(
                 f"gradients are {tuple(self.grads_P.shape)} {self.grads_P.dtype}; got memory for "
@@ -201,7 +222,9 @@ class FlatModel:
 
     @torch.no_grad()
     def adopt_parameters(self) -> None:
-        """Copy parameters whose `.data` was reassigned back into `params_P`, and rebind them.
+        """Make all parameters views of the flat parameter vector again, after `p.data = ...`.
+
+        The reassigned values are copied into the vector, `params_P`.
 
         Local.
 
@@ -236,7 +259,7 @@ class FlatModel:
         return float(vector_ops.norm(self.grads_P))
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
-        """Return True if `parameter.grad` is the parameter's view of `grads_P`. Local.
+        """Return True if `parameter.grad` is still a view into the flat gradient vector. Local.
 
         False after `optimizer.zero_grad(set_to_none=True)` or an assignment to `.grad`.
         """
@@ -248,7 +271,9 @@ class FlatModel:
         )
 
     def adopt_gradient(self, parameter: nn.Parameter) -> None:
-        """Copy a parameter's reassigned `.grad` into `grads_P`, and rebind it to its view. Local.
+        """Make a parameter's `.grad` a view into the flat gradient vector again. Local.
+
+        Use it after `.grad` was reassigned; the new values are copied into the vector, `grads_P`.
 
         A gradient of None becomes zeros.
         """
@@ -261,13 +286,19 @@ class FlatModel:
         parameter.grad = view
 
     def adopt_gradients(self) -> None:
-        """Copy every `.grad` that was reassigned or set to None back into `grads_P`. Local."""
+        """Make every `.grad` a view into the flat gradient vector again. Local.
+
+        Gradients that were reassigned are copied into the vector, `grads_P`; None becomes zeros.
+        """
         for parameter in self.parameters:
             if not self.owns_gradient(parameter):
                 self.adopt_gradient(parameter)
 
     def attach_gradients(self) -> None:
-        """Make every `.grad` the view into `grads_P`; `grads_P` keeps its values. Local."""
+        """Point every parameter's `.grad` at its slice of the flat gradient vector. Local.
+
+        The vector, `grads_P`, keeps its values.
+        """
         for parameter, view in self._grad_views.items():
             parameter.grad = view
 
@@ -337,7 +368,10 @@ def all_finite(values: Tensor) -> bool:
 
 
 def _has_unaligned_gpu_params(parameters: list[nn.Parameter], slices: list[slice]) -> bool:
-    """Return True if a GPU parameter would start unaligned, which breaks reused compiled code."""
+    """Return True if a GPU parameter would not be 16-byte aligned in the flat parameter vector.
+
+    `torch.compile` reuses code that assumes this alignment for all equal layers, which then fails.
+    """
     if not parameters or parameters[0].device.type == "cpu":
         return False
     itemsize = parameters[0].element_size()
@@ -345,7 +379,11 @@ def _has_unaligned_gpu_params(parameters: list[nn.Parameter], slices: list[slice
 
 
 def _alias_in_new_storage(part_N: Tensor) -> Tensor:
-    """Return the same memory as a tensor with a separate storage and a storage offset of 1."""
+    """Return a tensor that shares the given memory but has its own storage object, at offset 1.
+
+    The offset makes `torch.compile` treat it as unaligned, and so generate code that is safe for
+    any address.
+    """
     before = part_N.as_strided((1 + len(part_N),), (1,), part_N.storage_offset() - 1)
     return dlpack.from_dlpack(before)[1:]
 

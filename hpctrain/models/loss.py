@@ -131,7 +131,10 @@ def has_variable_counts(module: nn.Module, spec: Spec) -> bool:
 
 
 def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData) -> float:
-    """Return the batch's loss denominator: its valid tokens or pixels, else its samples. Local.
+    """Return the number by which a batch's summed loss is divided to get the mean. Local.
+
+    It is the number of tokens or pixels that are not ignored if the loss is averaged over those,
+    and otherwise the number of samples.
 
     Args:
         module: The model. With a custom loss it may have a method `counts`, which takes the same
@@ -206,7 +209,11 @@ def cast_floats(part: BatchData, dtype: torch.dtype) -> BatchData:
 
 
 def user_method_args(inputs: BatchData, targets: BatchData) -> list[Any]:
-    """Return the arguments for a user's loss method, with the nesting of the data set's items."""
+    """Convert a batch to the arguments of a model's custom `per_sample_loss` or `counts` method.
+
+    They are (inputs, targets), or the inputs alone if there are no targets, nested like the
+    dataset's items.
+    """
     parts = [part.tree if isinstance(part, NestedBatch) else part for part in (inputs, targets)]
     return parts[:1] if parts[1] is None else parts
 
@@ -238,7 +245,9 @@ def token_loss(outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype) -> L
 def masked_loss_sum(
     outputs: Tensor, targets: Tensor, valid: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """Return each sample's summed loss and number of correct valid tokens or pixels. Local.
+    """Sum the cross-entropy over each sample's tokens or pixels, skipping masked ones. Local.
+
+    Returns each sample's summed loss and its number of correct predictions.
 
     Args:
         outputs: Logits (B, classes, ...).
@@ -258,7 +267,9 @@ def masked_loss_sum(
 
 
 def _use_lean_cross_entropy(outputs: Tensor) -> bool:
-    """Return True if `LeanCrossEntropy` applies: in eager mode on a GPU.
+    """Return True if the memory-saving cross-entropy is to be used instead of torch's.
+
+    `LeanCrossEntropy` is used in eager mode on a GPU.
 
     CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
     """
@@ -316,7 +327,10 @@ def _check_output_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
 def _validate_custom_loss(
     returned: Tensor | tuple[Tensor, Tensor], n_samples: int, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """Check the shapes of a custom loss's result; return (loss_B, correct_B or NaN) in `dtype`."""
+    """Check that a user-defined loss returned one value per sample, and convert it to `dtype`.
+
+    Returns the per-sample loss and correctness; the latter is NaN if the user did not report it.
+    """
     loss_B, correct_B = returned if isinstance(returned, tuple) else (returned, None)
     if correct_B is None:
         correct_B = torch.full((n_samples,), torch.nan, dtype=dtype, device=loss_B.device)

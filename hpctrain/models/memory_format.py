@@ -14,7 +14,10 @@ class ChannelsLast(nn.Module):
     """Converts images (B, C, H, W) to the channels-last memory format, keeping shape and values."""
 
     def forward(self, images: Tensor) -> Tensor:
-        """Return the images with (B, H·W·C) contiguous, copying only if necessary. Local."""
+        """Convert a batch of images to channels-last memory format, copying only if needed.
+
+        Afterwards (B, H·W·C) is contiguous. Local.
+        """
         b, c, h, w = images.shape
         # Not `contiguous(memory_format=channels_last)`: with one channel that returns its argument,
         # whose strides convolutions read as channels first, and under vmap it does not exist.

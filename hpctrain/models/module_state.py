@@ -30,7 +30,9 @@ _SavedTensors = Mapping[str, Placed]
 
 
 class _StateDictIndex:
-    """Separates a module's `state_dict()` into its parameters and buffers, and the rest. Local.
+    """Sorts a module's `state_dict()` entries into parameters, buffers and extra state. Local.
+
+    Checkpoints save and restore the three in different ways.
 
     Attributes:
         entries: What `state_dict()` returned. Empty with FSDP1, whose `state_dict()` would gather
@@ -61,7 +63,10 @@ class _StateDictIndex:
 
 
 def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
-    """Return `state_dict(keep_vars=True)` with the names of the unwrapped module. Local."""
+    """Return a module's `state_dict(keep_vars=True)` without wrapper prefixes in its keys. Local.
+
+    An example is the "_orig_mod." that `torch.compile` adds.
+    """
     return {strip_wrappers(k): value for k, value in module.state_dict(keep_vars=True).items()}
 
 
@@ -160,7 +165,11 @@ def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -
 
 
 def _memory_key(tensor: Tensor) -> object:
-    """Return a key for the memory that a tensor views, since `state_dict()` detaches tensors."""
+    """Return a hashable key that is equal for tensors that view the same memory in the same way.
+
+    It matches `state_dict()` entries to parameters and buffers. Object identity cannot, since
+    `state_dict()` detaches tensors.
+    """
     if is_lazy(tensor) or tensor.layout != torch.strided:
         return id(tensor)
     local = local_shard(tensor)
@@ -199,7 +208,10 @@ def _extra_entries(module: nn.Module, contents: _StateDictIndex) -> dict[str, An
 
 
 def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:
-    """Serialize the extra entries into `state`, and record the first one that is unsupported."""
+    """Add the `state_dict()` entries that are neither parameters nor buffers to a checkpoint.
+
+    Entries that cannot be serialized are skipped, and the first of them is noted in `state`.
+    """
     if not extra:
         return
     skipped: list[UsageError] = []
@@ -221,7 +233,10 @@ def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
 
 
 def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:
-    """Create the buffers that are None or empty until the first forward pass fills them."""
+    """Create, from a checkpoint, the buffers that a freshly built module does not have yet.
+
+    Such buffers are None or empty until the first forward pass fills them.
+    """
     for path, part in module.named_modules():
         for name, buffer in torch_compat.buffer_dict(part).items():
             saved = stored.get(_buffer_key(path, name))
@@ -233,7 +248,7 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
 
 
 def _check_same_names(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:
-    """Raise `ConfigError` if the saved tensors' names differ from the module's."""
+    """Raise `ConfigError` if a checkpoint's parameter and buffer names are not the model's."""
     # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
     wrapped = (name for name, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in name)
     optional = {f"buffer.{strip_wrappers(name)}" for name in wrapped}
@@ -248,7 +263,10 @@ def _check_same_names(module: nn.Module, live: _Tensors, stored: _SavedTensors) 
 
 @torch.no_grad()
 def _copy_values(live: _Tensors, stored: _SavedTensors) -> list[str]:
-    """Copy the stored values one tensor at a time, and return the names whose shape differs."""
+    """Copy a checkpoint's tensors into a module's parameters and buffers, one at a time.
+
+    Returns the names of those that were not copied because their shape differs.
+    """
     resized = []
     for name, tensor in live.items():
         if name not in stored:

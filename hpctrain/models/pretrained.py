@@ -74,7 +74,10 @@ def _check_language_model(model: Any, spec: Spec) -> None:
 
 
 def _is_causal(model: Any, n_embeddings: int) -> bool:
-    """Test that the first logits do not depend on the second token; no config tells reliably."""
+    """Return True if a language model is causal, so that it cannot see future tokens.
+
+    It tests that the first logits do not depend on the second token; no config tells reliably.
+    """
     if model.config.is_encoder_decoder or not model.can_generate():
         return False
     token = n_embeddings // 2

@@ -99,12 +99,18 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
 
 
 def count_objects(text: str) -> int:
-    """Return the number of objects in serialized text; restoring them needs `current`. Local."""
+    """Count the custom Python objects, such as RNGs, in the JSON text of a saved state. Local.
+
+    They are not pickled, so `deserialize` can only restore them into existing objects (`current`).
+    """
     return text.count('{"object": ')  # quotes inside strings are escaped
 
 
 def dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
-    """Return the full shapes of the DTensors in serialized text, by tensor index. Local."""
+    """Return the unsharded shape of each `DTensor` in the JSON text of a saved state. Local.
+
+    The keys are positions in the list of tensors that was saved with the text.
+    """
     shapes: dict[int, tuple[int, ...]] = {}
 
     def collect(packed: dict[str, Any]) -> dict[str, Any]:
@@ -118,14 +124,21 @@ def dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
 
 @dataclass(eq=False)
 class _ObjectPlaceholder:
-    """Holds an object's saved state until `_restore_objects` finds the live object."""
+    """Stands in for a custom Python object while a checkpoint is being deserialized.
+
+    It holds the object's saved state until `_restore_objects` loads that into the existing object.
+    """
 
     kind: str
     content: Any
 
 
 def _restore_objects(value: Any, current: Any) -> Any:
-    """Replace each placeholder by the object at the same position in `current`, restored."""
+    """Load the saved states of custom Python objects into the objects that the script has now.
+
+    `value` is a deserialized nested value with a placeholder for each object. Each is replaced by
+    the object at the same position in `current`, with its state restored.
+    """
     if isinstance(value, _ObjectPlaceholder):
         if value.kind == "skipped":
             return current
@@ -158,7 +171,10 @@ class _Serializer:
     _enclosing: set[int] = field(default_factory=set)
 
     def encode(self, value: Any, label: str) -> Any:
-        """Return the JSON form of a value, and append its tensors to `tensors`."""
+        """Convert a nested value to JSON-compatible data, for a checkpoint without pickle.
+
+        Each tensor is appended to `tensors` and replaced by its index there.
+        """
         if type(value) in _JSON_SCALARS:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
@@ -203,7 +219,11 @@ class _Serializer:
         return {"complex" if is_complex else "tensor": len(self.tensors) - 1}
 
     def _encode_object(self, value: Any, label: str) -> dict[str, Any]:
-        """Encode an arbitrary object by its state, skip it, or raise `UsageError`."""
+        """Convert a custom Python object, such as an RNG, to JSON-compatible data via its state.
+
+        References such as functions are skipped. An unsupported object raises `UsageError`, or is
+        skipped too if errors are being collected.
+        """
         if self.objects:
             from hpctrain.models import stateful_objects
 

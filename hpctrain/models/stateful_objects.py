@@ -18,7 +18,9 @@ _DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
 
 
 def is_script_reference(value: Any) -> bool:
-    """Return True for `state_dict()` values that are not state, and so are not saved. Local.
+    """Return True for values in a `state_dict()` that a checkpoint leaves out. Local.
+
+    They are references that the training script creates again, not state.
 
     These are functions, optimizers, process groups, dtypes and devices.
     """
@@ -30,7 +32,9 @@ def is_script_reference(value: Any) -> bool:
 
 
 def get_object_state(value: Any) -> Any:
-    """Return an object's state, or None if its kind is unknown. Local.
+    """Extract the state of a Python object for a checkpoint; None if its type is unsupported.
+
+    Local.
 
     Known are objects with `state_dict()`, random generators of torch, NumPy and Python,
     dataclasses, namespaces, named tuples, enumerations, and the states of torch's DDP hooks.

@@ -23,14 +23,22 @@ from hpctrain.transport.pinned_memory import pinned_copy
 
 
 class RankWeights(Protocol):
-    """Protocol for the weight of this rank's loss in the gradient mean over all ranks."""
+    """Protocol that tells synchronized batch norm how much this rank's batch counts.
+
+    Ranks may have different batch sizes, so their gradients are averaged with different weights.
+    """
 
     loss_weight: float
     """The weight of this rank's loss; 0 if its batch is only padding."""
 
     @property
     def grad_scale(self) -> float:
-        """The factor by which this rank's gradients will still be multiplied during backward."""
+        """The weight of this rank's gradients in the average over all ranks, if not yet applied.
+
+        The gradients are multiplied by it as autograd produces them; it is 1 if the loss has been
+        weighted already. Synchronized batch norm needs it to weight the gradients that it
+        all-reduces in the backward pass.
+        """
 
 
 def convert_to_sync_batchnorm(

@@ -32,7 +32,7 @@ def open_arrays(
 
 
 def _open_split(root: str, inputs: str, targets: str, prefix: str) -> ArrayPairDataset:
-    """Open and validate the input and target arrays of one split."""
+    """Open and validate the input and target arrays of the training or the validation set."""
     names = ((inputs, "inputs"), (targets, "targets"))
     arrays = [_open_array(root, name, prefix + key) for name, key in names]
     for array, (name, _) in zip(arrays, names, strict=True):
@@ -54,7 +54,10 @@ def _open_split(root: str, inputs: str, targets: str, prefix: str) -> ArrayPairD
 
 
 def _open_array(root: str, name: str, key: str) -> Any:
-    """Open the array FILE or FILE:NAME, memory-mapped where the format allows."""
+    """Open an array in a NumPy or HDF5 file, memory-mapped where the format allows.
+
+    `name` is FILE, or FILE:NAME for one of several arrays in the file.
+    """
     file, _, member = name.partition(":")
     path = DataRoot.resolve(root).find_file(f"the array of data.{key}", [file], key=key)
     check_regular_file(path)

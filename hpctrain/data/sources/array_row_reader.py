@@ -26,7 +26,10 @@ class ArrayPairDataset:
         return _to_native_order(self._inputs[row]), _to_native_order(self.targets[row])
 
     def read_batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Read several rows in one indexing call, about 10 times faster than singly. Local."""
+        """Read the given rows of the input and target arrays as a pair of tensors. Local.
+
+        One indexing call per array is about 10 times faster than reading the rows singly.
+        """
         check_memmap_intact(self._inputs)
         check_memmap_intact(self.targets)
         ordered, inverse = np.unique(rows, return_inverse=True)  # HDF5 needs sorted indices

@@ -43,7 +43,10 @@ def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
 
 
 def _plan_load(config: CifarBinary) -> LoadPlan:
-    """Return the shapes of the CIFAR-10 arrays and a function that fills them."""
+    """Work out the shapes of CIFAR-10's image and label arrays, before allocating shared memory.
+
+    Returns them with a function that reads the files into the allocated arrays.
+    """
     base.check_image_config(config, *_SHAPE)
     path = config.find_files()["path"]
     n_train = base.apply_limit(config.train_files * config.records_per_file, config.limit_train)
@@ -64,7 +67,7 @@ def _plan_load(config: CifarBinary) -> LoadPlan:
 
 
 def _file_offsets(config: CifarBinary) -> dict[str, tuple[str, int]]:
-    """Return each file's split and the index of its first record in that split."""
+    """Return, for each CIFAR-10 file, where its images go: ("train" or "test", first row)."""
     train = {
         f"data_batch_{number + 1}.bin": ("train", number * config.records_per_file)
         for number in range(config.train_files)

@@ -118,7 +118,7 @@ def _encoding_from_bom(raw: bytes) -> str:
 
 
 def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
-    """Return the lines up to the last row from which the layout is inferred."""
+    """Decode the first lines of a CSV file, from which its separator and header are detected."""
     lines, n_rows = [], 0
     try:
         for line in islice(io.TextIOWrapper(io.BytesIO(raw), encoding, "replace"), _START_LINES):
@@ -180,7 +180,10 @@ def _detect_separator(rows: list[str]) -> str:
 
 
 def _longest_equal_run(widths: Iterable[int]) -> int:
-    """Return the length of the longest run of rows with the same number (above 1) of cells."""
+    """Return the most consecutive CSV rows that have the same number of cells (above 1).
+
+    This scores how well a candidate separator fits the file.
+    """
     return max((len(list(run)) for width, run in groupby(widths) if width > 1), default=0)
 
 
@@ -194,7 +197,10 @@ def _count_filled_cells(line: str, sep: str) -> int:
 
 
 def _has_decimal_commas(texts: Any) -> bool:
-    """Return True if some comma must be a decimal mark and no number has a decimal point."""
+    """Return True if a CSV table writes decimals with a comma, as in 3,14.
+
+    That is so if some comma cannot be a thousands separator and no number has a decimal point.
+    """
     cells = texts.stack()
     commas = cells[cells.str.fullmatch(r"[-+]?\d+,\d+")]
     thousands = commas.str.fullmatch(r"[-+]?[1-9]\d{0,2},\d{3}")
@@ -213,7 +219,11 @@ def _check_no_totals_row(path: Path, frame: Any) -> None:
 
 
 def _find_totals_label(frame: Any) -> str:
-    """Describe a text in the last row that does not fit the rest of its column; "" if none."""
+    """Detect a label such as "Total" in a table's last row, which marks a row of sums.
+
+    Any text that does not fit the rest of its column counts. Returns a description for the error
+    message, or "" if there is none.
+    """
     import pandas
 
     for name, column in frame.select_dtypes(exclude="number").items():
@@ -230,7 +240,10 @@ def _find_totals_label(frame: Any) -> str:
 
 
 def _find_summed_column(frame: Any) -> str:
-    """Describe a last row in which most numbers are column sums; "" otherwise."""
+    """Detect a table's last row in which most numbers are the sums of their columns.
+
+    Returns a description for the error message, or "" if the row looks like an ordinary sample.
+    """
     numbers = frame.select_dtypes("number")
     values_ND = numbers.to_numpy(np.float64, na_value=np.nan)
     above_ND, last_D = values_ND[:-1], np.nan_to_num(values_ND[-1])

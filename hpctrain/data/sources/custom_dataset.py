@@ -35,7 +35,9 @@ _MAX_LABEL_SCAN = 10_000
 
 
 def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
-    """Create the datasets on this rank, infer their `Spec` and start the data workers. Local.
+    """Create the user's PyTorch datasets on this rank and start the data-loading processes. Local.
+
+    The task, the input shape and the number of classes are inferred from the data.
 
     Raises:
         ConfigError: the module or function is missing, the arguments do not fit, or what was
@@ -85,7 +87,7 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
 
 
 def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spec, str]:
-    """Infer the task, shapes and class count from the first item and the configuration.
+    """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
         The `Spec`, and a hint for `DataSets.question`.
@@ -163,7 +165,10 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
 
 
 def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
-    """Yield every item's target, or nothing if the dataset is too large to scan."""
+    """Yield the label of every item in a dataset, in order to count its classes.
+
+    Nothing is yielded if the dataset is too large to read in full.
+    """
     rows = range(len(dataset) if len(dataset) <= _MAX_LABEL_SCAN else 0)
     return (reader.read_batch(dataset, [row])[1] for row in rows)
 
@@ -237,7 +242,7 @@ def _make_item_reader(kind: str, collate: str | None) -> ItemReader:
 def _make_worker_reader(
     kind: str, make: Callable[..., tuple[Any, Any]], arguments: tuple[Any, ...], collate: str | None
 ) -> BatchReader:
-    """Recreate the datasets inside a data worker and return its batch-reading function."""
+    """Recreate the datasets in a data-loading process, and return a function that reads batches."""
     with temporary_seed(_FACTORY_SEED):
         train, test = make(*arguments)
     splits = (train, train if test is None else test)

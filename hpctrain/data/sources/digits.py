@@ -48,7 +48,10 @@ def load(config: Digits, node: Communicator, seed: int) -> DataSets:
 
 
 def _plan_load(config: Digits) -> LoadPlan:
-    """Split the digits, and return the array shapes and a function that fills the arrays."""
+    """Split the digits dataset into training and validation images, ready for loading.
+
+    Returns the shapes of the shared-memory arrays to allocate, and a function that fills them.
+    """
     pixels, labels = _read_digits()
     train, test = train_test_split(labels, len(labels), config.test_fraction)
     rows = {"train": train[: config.limit_train], "test": test[: config.limit_test]}

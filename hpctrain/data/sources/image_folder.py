@@ -50,7 +50,9 @@ _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
-    """List the image files by class, split them and start the data workers.
+    """Open a dataset of image files with one folder per class, and start the loader processes.
+
+    The files are listed and divided into a training and a validation set.
 
     Collective over the node; its first rank scans the folders.
 
@@ -160,7 +162,10 @@ def _drop_hidden(names: Sequence[str]) -> list[str]:
 
 
 def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
-    """Return a message if the class folders look like splits or there is only one, else ""."""
+    """Return an error message if an image dataset's class folders look like a mistake, else "".
+
+    That is so if they have names such as "train" and "test", or if there is only one.
+    """
     kinds = {"train": _TRAIN_NAMES, "test": _TEST_NAMES}
     parts = {key: [n for n in classes if n.lower() in names] for key, names in kinds.items()}
     named = [f'data.{key} name its folder "{hits[0]}"' for key, hits in parts.items() if hits]
@@ -179,7 +184,10 @@ def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class ImageFileSamples:
-    """One split of an image-folder dataset, decoded from files on demand; a `StoredSamples`."""
+    """A training or validation set of image files, which are decoded when a batch is read.
+
+    It implements the `StoredSamples` protocol.
+    """
 
     files: Sequence[str]
     """All image paths of the folder. A worker receives only the paths of its batch."""
@@ -199,7 +207,7 @@ class ImageFileSamples:
 
     @property
     def nbytes(self) -> int:
-        """Always 0, because the images stay on disk."""
+        """Memory used by the dataset in bytes; always 0, because the images stay on disk."""
         return 0
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:

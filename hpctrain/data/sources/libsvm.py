@@ -43,7 +43,9 @@ _SPARSE = {"ends": np.int64, "indices": np.int32, "values": np.float32}
 
 @dataclass(frozen=True)
 class SparseSamples:
-    """A `Samples` dataset stored as a sparse matrix, from which dense batches are built.
+    """A dataset whose features are stored as a sparse matrix and made dense batch by batch.
+
+    It implements the `Samples` protocol.
 
     Args:
         rows: The non-zero features.
@@ -100,7 +102,10 @@ def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
 
 
 def _plan_load(config: Libsvm) -> LoadPlan:
-    """Parse the LIBSVM files, choose dense or sparse storage, and return the load plan."""
+    """Parse the LIBSVM files and choose between dense and sparse storage for their features.
+
+    Returns the shapes of the shared-memory arrays to allocate, and a function that fills them.
+    """
     train = _read_split(config, "train")
     values, classes = np.unique(train.labels, return_inverse=True)
     regress = config.task == "regression"

@@ -56,7 +56,7 @@ class SparseRows:
         return SparseRows(ends, self.indices[offsets], self.values[offsets])
 
     def write_dense(self, dense: np.ndarray) -> None:
-        """Write the rows into an array (n, columns) of zeros. Local."""
+        """Write this sparse matrix into `dense`, a zero-filled array (n, columns). Local."""
         rows = np.repeat(np.arange(len(self.ends)), self.nnz_per_row())
         dense[rows, self.indices] += self.values
 

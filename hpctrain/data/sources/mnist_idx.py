@@ -40,7 +40,10 @@ def load(config: Idx, node: Communicator, seed: int) -> DataSets:
 
 
 def _plan_load(config: Idx) -> LoadPlan:
-    """Read the IDX headers, and return the array shapes and a function that fills the arrays."""
+    """Read the array shapes from the headers of MNIST-style IDX files, before allocating memory.
+
+    Returns them with a function that reads the images and labels into the allocated arrays.
+    """
     paths = config.find_files()
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
@@ -117,7 +120,10 @@ def _read_shape(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def _read_records(path: Path, target: np.ndarray, total: int) -> None:
-    """Read an IDX file's first records into `target`; if all `total` are read, check for EOF."""
+    """Fill the array `target` with the first images or labels of an MNIST-style IDX file.
+
+    If all `total` records are read, it also checks that the file ends there.
+    """
     with FileStream(path) as stream:
         _read_header(stream, (1, 3, 4))
         stream.read_into(target, f"record {len(target) - 1}")

@@ -32,7 +32,9 @@ _SPLITS = ("train", "test")
 
 
 def load(config: Synthetic, node: Communicator, seed: int) -> DataSets:
-    """Generate the dataset in the node's shared memory. Collective over the node.
+    """Generate a random dataset, labelled by a random teacher model, in shared memory.
+
+    Collective over the node.
 
     The data depends on `teacher_seed`, not on `seed`.
     """
@@ -47,7 +49,9 @@ def load(config: Synthetic, node: Communicator, seed: int) -> DataSets:
 
 
 def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:
-    """Return the teacher model's random float64 weights, determined by `teacher_seed`. Local.
+    """Draw the float64 weights of the teacher model that labels the synthetic dataset. Local.
+
+    They are determined by `teacher_seed`.
 
     They are W (outputs or hidden, features), b, and for the MLP also V (outputs, hidden).
     """
@@ -63,7 +67,10 @@ def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:
 
 
 def _plan_load(config: Synthetic) -> LoadPlan:
-    """Return the shapes of the synthetic arrays and a function that generates their contents."""
+    """Work out the shapes of the synthetic dataset's arrays, before allocating shared memory.
+
+    Returns them with a function that fills the allocated arrays with random samples.
+    """
     counts = {
         "train": apply_limit(config.n_train, config.limit_train),
         "test": apply_limit(config.n_test, config.limit_test),
@@ -93,7 +100,7 @@ def _plan_load(config: Synthetic) -> LoadPlan:
 def _generate_targets(
     config: Synthetic, inputs_BF: np.ndarray, truth: dict[str, np.ndarray], rng: np.random.Generator
 ) -> np.ndarray:
-    """Return the teacher model's noisy targets for a block of inputs."""
+    """Label synthetic inputs with the teacher model (the ground truth), adding random noise."""
     values = inputs_BF.astype(np.float64) @ truth["W"].T + truth["b"]
     if config.task == "linear":
         noisy: np.ndarray = values + config.noise * rng.standard_normal(values.shape)

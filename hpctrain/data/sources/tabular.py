@@ -66,7 +66,9 @@ def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
 
 
 def plan_table_load(config: NamedColumns) -> LoadPlan:
-    """Parse and preprocess a table, and return the plan that loads it into shared memory.
+    """Parse and preprocess a CSV or Parquet table, ready for loading into shared memory.
+
+    Returns the shapes of the arrays to allocate, and a function that fills them.
 
     Raises the same errors as `load`. Local.
     """
@@ -263,7 +265,10 @@ def _drop_incomplete_rows(
 
 
 def _text_lengths(path: Path, column: Any) -> Any:
-    """Return the length of each cell as text; refuse Parquet's lists, structures and images."""
+    """Return the number of characters in each cell of a table column.
+
+    A Parquet column of lists, structures or images raises `DataError`.
+    """
     with suppress(UnicodeDecodeError):
         if not any(isinstance(cell, np.ndarray | dict) for cell in column.dropna().iloc[:1]):
             return column.astype(str).str.strip().str.len()
@@ -276,7 +281,9 @@ def _text_lengths(path: Path, column: Any) -> Any:
 def _parse_column(
     config: NamedColumns, files: Mapping[str, Path], column: Any, known: Sequence[str]
 ) -> Any:
-    """Return a column as float64 numbers, or as texts in the spelling of the `known` categories.
+    """Convert a table column to float64 numbers or, if it holds categories, to strings.
+
+    Strings that match one of the `known` categories get its Unicode spelling.
 
     Raises:
         DataError: It holds something else, such as dates or numbers in another format.
@@ -330,7 +337,11 @@ def _na_values_hint(odd: str) -> str:
 
 
 def _number_format_hint(odd: str) -> str:
-    """Return advice on parsing a number in another format, with a pandas option if one exists."""
+    """Return advice, for an error message, on a table cell that could not be parsed as a number.
+
+    It may be a date or have a unit or a decimal comma. The advice names a pandas option if one
+    helps.
+    """
     if _DATE.match(odd):
         return "Convert dates to numbers, such as a year and a month; "
     if any(character.isdigit() and not character.isascii() for character in odd):
@@ -357,7 +368,9 @@ def _number_format_hint(odd: str) -> str:
 def _encode_targets(
     config: NamedColumns, path: Path, columns: list[Any], is_train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, Any]]:
-    """Infer the task, and return (N,) class indices or (N, outputs) values with their metadata.
+    """Decide whether a table's target columns mean classification or regression, and encode them.
+
+    Returns (N,) class indices or (N, outputs) values, with metadata such as the class names.
 
     The task depends only on the training file, so another validation file cannot change it.
     """
@@ -409,7 +422,11 @@ def _encode_targets(
 def _standardize(
     config: NamedColumns, prefix: str, values_ND: np.ndarray, train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, list[float]]]:
-    """Standardize columns by the training rows' mean and std; also return those as config keys."""
+    """Scale each column to mean 0 and standard deviation 1 over the training rows.
+
+    A mean and std in the configuration take precedence. The ones used are also returned, by config
+    key.
+    """
     if not config.standardise:
         return values_ND, {}
     mean_D, std_D = (np.array(getattr(config, prefix + key)) for key in ("mean", "std"))

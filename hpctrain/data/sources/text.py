@@ -28,7 +28,9 @@ _TEST_FRACTION = 0.1
 
 
 def load(config: Text, node: Communicator, seed: int) -> DataSets:
-    """Load the training and validation text as token windows. Collective over the node.
+    """Load the training and validation text as fixed-length sequences of tokens.
+
+    Collective over the node.
 
     Raises:
         DataError: a file is missing, corrupt, too short or not UTF-8, or the held-out text has
@@ -49,7 +51,10 @@ def load(config: Text, node: Communicator, seed: int) -> DataSets:
 
 
 def _plan_load(config: Text) -> LoadPlan:
-    """Open the text files, build the vocabulary, and return the plan that loads the tokens."""
+    """Open the text files and build the vocabulary, ready for loading into shared memory.
+
+    Returns the shapes of the token arrays to allocate, and a function that fills them.
+    """
     paths = config.find_files()
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
     train = _open_text(config, paths["train"], tokenizer)
@@ -108,7 +113,11 @@ def _split_position(config: Text, file: _TextFile) -> int:
 
 
 def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: int) -> _TokenRange:
-    """Return a split's token range, cut to its sample limit; raise if it holds no window."""
+    """Return the range of a text file's tokens to use for training or for validation.
+
+    The range is cut to the configured maximum number of samples. It raises `DataError` if the range
+    is too short for one sequence.
+    """
     limit = config.limit_train if split == "train" else config.limit_test
     shifted = split == "train"
     if limit is not None:
@@ -126,7 +135,7 @@ def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: i
 
 @dataclass(frozen=True)
 class _MappedFile:
-    """An uncompressed byte-level text file, which is memory-mapped instead of read."""
+    """An uncompressed text file whose bytes are the tokens, so that it can be memory-mapped."""
 
     path: Path
     count: int
@@ -137,7 +146,7 @@ _TextFile = _MappedFile | Corpus | TokenizedText
 
 @dataclass(frozen=True)
 class _TokenRange:
-    """The range of tokens in a text file that one split uses."""
+    """The range of tokens in a text file that forms the training set or the validation set."""
 
     file: _TextFile
     start: int
@@ -149,7 +158,11 @@ def _write_tokens(
     codebook: CharVocabulary | None,
     targets: list[tuple[np.ndarray, _TokenRange]],
 ) -> None:
-    """Write each token range into its array, freeing the text chunk by chunk."""
+    """Copy a text's token ids into the training and validation arrays.
+
+    Each array gets its own range of the text. The text is freed chunk by chunk, to limit memory
+    use.
+    """
     for offset, codes in corpus.drain_chunks():
         for array, part in targets:
             first, last = max(part.start, offset), min(part.stop, offset + len(codes))

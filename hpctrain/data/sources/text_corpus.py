@@ -23,7 +23,10 @@ _CODE_POINTS = 0x110000
 
 @dataclass
 class Corpus:
-    """A text file held in memory as chunks, which are freed one by one as they are encoded."""
+    """A text file for byte- or character-level language modelling, held in memory as chunks.
+
+    The chunks are freed one by one as they are converted to token ids.
+    """
 
     path: Path
     by_character: bool
@@ -56,7 +59,10 @@ class Corpus:
         return corpus
 
     def code_points_between(self, start: int, stop: int) -> set[int]:
-        """Return the code points between two positions; call before `drain_chunks`. Local."""
+        """Return the distinct Unicode code points in a range of the text. Local.
+
+        Call it before `drain_chunks`, which frees the text.
+        """
         points: set[int] = set()
         position = 0
         for codes in self._decode_chunks(self.chunks):
@@ -66,14 +72,17 @@ class Corpus:
         return points
 
     def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield (position, codes) for each chunk once, freeing the chunk afterwards."""
+        """Yield the text chunk by chunk, freeing each chunk afterwards; it works only once.
+
+        Each item is (position in the text, array of bytes or Unicode code points).
+        """
         position = 0
         for codes in self._decode_chunks(_pop_each(self.chunks)):
             yield position, codes
             position += len(codes)
 
     def _decode_chunks(self, chunks: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
-        """Yield each chunk as an array of bytes (uint8) or code points (uint32)."""
+        """Convert each chunk of text to an array of bytes (uint8) or code points (uint32)."""
         decoder = codecs.getincrementaldecoder("utf-8")()
         offset = 0
         for chunk in chunks:
@@ -124,7 +133,9 @@ class CharVocabulary:
 
 @dataclass(frozen=True)
 class TextSamples:
-    """A `Samples` dataset of non-overlapping token windows for next-token prediction.
+    """A language-modelling dataset that cuts a text into non-overlapping windows of tokens.
+
+    It implements the `Samples` protocol for next-token prediction.
 
     With a shift seed, the first window of epoch e starts at a random place of the first `context`
     tokens, so that every epoch cuts the text elsewhere; window i starts i·context later. Inputs are
@@ -162,7 +173,10 @@ class TextSamples:
         return None
 
     def epoch_offset(self, epoch: int) -> int:
-        """Return the random start of the epoch's first window, from 0 to context - 1. Local."""
+        """Return the token at which an epoch's first training sequence starts. Local.
+
+        It is random, from 0 to context - 1, so that each epoch cuts the text at different places.
+        """
         if self.shift_seed is None:
             return 0
         rng = make_generator(RngStream.SHIFT, self.shift_seed, epoch)
@@ -170,7 +184,10 @@ class TextSamples:
 
     @staticmethod
     def tokens_needed(windows: int, context: int, *, shifted: bool) -> int:
-        """Return the number of tokens that yields exactly `windows` windows. Local."""
+        """Return how many tokens a text needs for exactly `windows` sequences of `context`.
+
+        Local.
+        """
         return windows * context + (context if shifted else 1)
 
 

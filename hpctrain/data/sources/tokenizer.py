@@ -73,7 +73,10 @@ class TokenizedText:
         return cls(path, pieces, sum(map(len, pieces)))
 
     def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield (position, token ids) for each chunk once, freeing the chunk afterwards."""
+        """Yield the text's token ids chunk by chunk, freeing each chunk; it works only once.
+
+        Each item is (position in the text, token ids).
+        """
         position = 0
         while self.chunks:
             piece = self.chunks.pop(0)
