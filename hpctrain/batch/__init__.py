@@ -1,18 +1,19 @@
 """Batch size policies, which adapt the global batch size, and the learning rate schedule.
 
-The batch size changes in `batch_size_controller.py`: before each step, `BatchController.next_batch` queries
-the configured policy, and the trainer uses the batch size that it returns.
+The batch size changes in `batch_size_controller.py`: before each step,
+`BatchController.next_batch` queries the configured policy, and the trainer
+uses the batch size that it returns.
 
 The policies, one file per `batch.kind`:
 
-    fixed_batch_size.py        a constant batch size
-    goodput.py           maximizes goodput (Pollux) from the gradient noise and the step times
-    adabatch.py          grows by a constant factor every few epochs (AdaBatch)
-    divebatch.py         follows the gradient diversity of an epoch (DiveBatch)
-    norm_test_policy.py          grows until the gradient passes the norm test
+    fixed_batch_size.py         a constant batch size
+    goodput.py                  maximizes goodput (Pollux) from the gradient noise and step times
+    adabatch.py                 grows by a constant factor every few epochs (AdaBatch)
+    divebatch.py                follows the gradient diversity of an epoch (DiveBatch)
+    norm_test_policy.py         grows until the gradient passes the norm test
     gradient_cosine_policy.py   holds the cosine between two half-batch gradients (SimiGrad)
-    replay_policy.py     repeats the batch sizes of a recorded run
-    custom_policy.py     loads a user-defined policy
+    replay_policy.py            repeats the batch sizes of a recorded run
+    custom_policy.py            loads a user-defined policy
 
 Shared by the policies:
 
@@ -21,11 +22,11 @@ Shared by the policies:
     periodic_policy.py      base class of policies that decide every few steps
     scaling_efficiency.py   formulas for statistical efficiency and goodput
     step_time_model.py      linear model of the step time as a function of the batch size
-    batch_growth_guard.py         undoes harmful increases, using retreat.py and plateau.py
+    batch_growth_guard.py   undoes harmful increases, using retreat.py and plateau.py
 
 The learning rate:
 
-    lr_schedule.py       the `[lr]` section: warm-up, decay and scaling with the batch size
+    lr_schedule.py          the `[lr]` section: warm-up, decay and scaling with the batch size
     budget_lr_schedule.py   decay that ends when a budget of node-hours is spent
 """
 

@@ -17,7 +17,10 @@ from hpctrain.state import State
 
 
 class BatchOverride(NamedTuple):
-    """A batch size that the guard imposes, regardless of the noise and the step times."""
+    """A batch size that is imposed to undo or test an increase that may have harmed training.
+
+    It takes precedence over the batch size that the gradient noise and the step times suggest.
+    """
 
     batch: int
     reason: str
@@ -36,7 +39,10 @@ class BatchGrowthGuard:
     def propose_override(
         self, batch: int, seen: Seen, since: int, high: float, noise: str, sizes: Sequence[int]
     ) -> BatchOverride | None:
-        """Return a batch size override for a rollback or plateau test, or None if all is well.
+        """Return a batch size to impose if a recent increase seems to harm training, else None.
+
+        The increase is rolled back if the loss rose or the gradient noise scale collapsed. If the
+        loss has plateaued, half the batch size is tried for some steps.
 
         Args:
             batch: Current global batch size.
@@ -62,7 +68,11 @@ class BatchGrowthGuard:
         return None
 
     def _continue_test(self, tested: int, batch: int, seen: Seen, since: int) -> BatchOverride:
-        """Keep the halved batch size until the test ends, then keep or undo it by the result."""
+        """Continue the trial of half the batch size that a loss plateau started.
+
+        The halved size is used until the trial ends. It is then kept if the loss fell, and undone
+        otherwise.
+        """
         if not self.plateau.is_test_finished(seen.losses, since):
             return BatchOverride(batch, f"testing for a loss below that at {tested}", "keep")
         if not self.plateau.finish_test(seen.losses):
@@ -71,10 +81,10 @@ class BatchGrowthGuard:
         return BatchOverride(batch, "the loss fell in the test", "shrink")
 
     def state(self) -> State:
-        """Return the state of the rollback and of the plateau test for the checkpoint."""
+        """Return the history of batch size increases and any running trial, to checkpoint."""
         return State.nested({"retreat": self.rollback.state(), "plateau": self.plateau.state()})
 
     def load_state(self, state: State) -> None:
-        """Restore the rollback and the plateau test from a checkpoint."""
+        """Restore the history of batch size increases and any running trial from a checkpoint."""
         self.rollback.load_state(state.below("retreat"))
         self.plateau.load_state(state.below("plateau"))

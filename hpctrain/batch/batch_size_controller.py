@@ -49,7 +49,10 @@ class NextBatch:
 
 
 class BatchController:
-    """Feeds measurements to the batch size policy and returns each step's batch size.
+    """Determines the global batch size of each training step.
+
+    It collects measurements (gradient noise, step times, losses) and passes them to the configured
+    batch size policy, the algorithm that chooses the size.
 
     Args:
         config: The [batch] section.
@@ -158,16 +161,17 @@ class BatchController:
         self._time_model.record_step(round(samples), step_s, compute_s)
 
     def override_step_times(self, times: StepTimes) -> None:
-        """Give the policy these fixed step times in place of the measured ones. Local.
+        """Make batch size decisions use these fixed step times, not the measured ones. Local.
 
         For studies on simulated ranks, whose measured times are meaningless.
         """
         self._fixed_times = times
 
     def state(self) -> State:
-        """Return the policy's state, its inputs and the current decision for the checkpoint.
+        """Return the state of the batch size adaptation to save in a checkpoint.
 
-        Call it after `NoiseMonitor.finish_pending`. Local.
+        It holds the current batch size, the policy that chose it, and the measurements that the
+        policy uses. Call it after `NoiseMonitor.finish_pending`. Local.
         """
         parts = {"policy": self._policy.state(), "times": self._time_model.state()}
         if self._diversity is not None:
@@ -184,7 +188,7 @@ class BatchController:
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the policy, its inputs and the current decision from a checkpoint. Local.
+        """Restore the batch size, its policy and their measurements from a checkpoint. Local.
 
         Step times of another world size, and the state of another kind of policy, are discarded.
         """
@@ -207,12 +211,12 @@ class BatchController:
 
     @property
     def _needs_noise(self) -> bool:
-        """True if the policy or the AdaScale learning rate uses the gradient noise estimate."""
+        """True if the batch size policy or AdaScale needs an estimate of the gradient noise."""
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
 
     def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
-        """Collect the progress and the measurements that the policy decides on."""
+        """Collect the training progress and measurements from which the batch size is chosen."""
         return Seen(
             step=clock.step,
             samples=clock.samples,
@@ -228,7 +232,9 @@ class BatchController:
         )
 
     def _broadcast_noise(self, inputs: Seen) -> Seen:
-        """Replace the noise statistics by rank 0's, so that all ranks decide alike. Collective.
+        """Broadcast rank 0's gradient noise estimate, so all ranks choose the same batch size.
+
+        Collective.
 
         Each rank computes the mean gradient's norm itself, and its last digits depend on the number
         of threads. With several replicas this is not needed, as they use only all-reduced sums.
@@ -247,7 +253,11 @@ class BatchController:
         return [type(old)(new) for old, new in zip(values, numbers.tolist(), strict=True)]
 
     def _adascale_lr_gain(self, batch_global: int, noise: NoiseEstimate | None) -> float:
-        """Return AdaScale's learning rate factor; 1 for other [lr] kinds and in a replay."""
+        """Return the factor by which AdaScale corrects the learning rate for this batch size.
+
+        It is 1 if [lr] does not use AdaScale, or if an earlier run's recorded factors are being
+        repeated.
+        """
         if self._lr.kind != "adascale" or self._config.replays:
             return 1.0
         assert self._lr.reference_batch is not None
@@ -256,12 +266,15 @@ class BatchController:
         return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
 
     def _measures_epoch(self, epoch: int) -> bool:
-        """Return True if the policy needs the gradient diversity of this epoch."""
+        """Return True if the batch size policy needs the gradient diversity of this epoch."""
         batch = self._decision.batch_global if self._decision else self._config.batch_global
         return self._config.measures(epoch, batch)
 
     def _finish_epoch(self, epoch: int) -> None:
-        """Compute the finished epoch's gradient diversity, if the policy needs it. Collective."""
+        """Compute a finished epoch's gradient diversity, if the batch size depends on it.
+
+        Collective.
+        """
         self._epoch_b_s = None
         if not self._measures_epoch(epoch):
             return
@@ -274,9 +287,11 @@ class BatchController:
 
 
 def add_change_reason(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
-    """Return the decision with a reason filled in if it changes anything. Local, pure.
+    """Fill in the explanation of a decision that changes the batch size or the learning rate.
 
-    Only decisions with a reason are written to the batch plan.
+    Local, pure.
+
+    Only decisions with a reason are written to the log of decisions, batch_plan.jsonl.
 
     Args:
         decision: The policy's decision.

@@ -79,13 +79,16 @@ class BudgetSchedule:
         self._used_s = 0.0
 
     def counters(self) -> dict[str, Counter]:
-        """Return the schedule's state for the checkpoint, under keys starting with "budget."."""
+        """Return the planned learning rate decay and the measured speed, to checkpoint.
+
+        All keys start with "budget.".
+        """
         values = {"whole_s": self.budget_s, "sample_s": self._sample_s}
         values |= {"evaluation_s": self._evaluation_s, **asdict(self.segment)}
         return {f"budget.{name}": value for name, value in values.items()}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> bool:
-        """Restore the schedule from checkpoint counters, if they contain one.
+        """Restore the planned learning rate decay from checkpoint counters, if they contain one.
 
         Returns:
             True if they do and the budget has not been increased since, so the planned end holds.
@@ -102,7 +105,10 @@ class BudgetSchedule:
         return number("whole_s") >= self.budget_s
 
     def mark_evaluation(self, samples: int) -> None:
-        """Record that an evaluation starts, so that its time is excluded from the step speed."""
+        """Record that an evaluation starts, so that its time does not count as training time.
+
+        The measured training speed determines how many samples the node-hour budget still pays for.
+        """
         self._eval_started_at = samples
 
     def update_plan(self, samples: int, batch: int, used_s: float) -> LrSegment | None:
@@ -144,7 +150,7 @@ class BudgetSchedule:
         return self.segment
 
     def _plan_decay(self, samples: int, batch: int, left_s: float, *, starts: bool) -> LrSegment:
-        """Return the segment that completes the decay within the remaining `left_s` seconds."""
+        """Plan a linear learning rate decay that ends when `left_s` node-seconds are used up."""
         height = self.segment.lr_factor_at(samples, self.final_fraction)
         if starts:  # the run may have resumed with a larger budget
             height = max(height, min(left_s / self._decay_s, 1.0))

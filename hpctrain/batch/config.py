@@ -55,11 +55,14 @@ class BatchTable(KindConfig):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurements (noise, step times, diversity) that the policy requires. Local."""
+        """The measurements that the batch size policy requires to choose a batch size. Local.
+
+        They can be the gradient noise, the step times and an epoch's gradient diversity.
+        """
         return frozenset()
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Return True if the policy needs the gradient diversity of the given epoch. Local.
+        """Return True if the batch size policy needs the given epoch's gradient diversity. Local.
 
         Args:
             epoch: Index of the epoch, from 0.
@@ -92,7 +95,10 @@ class BatchTable(KindConfig):
         return self
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """Return a copy with another initial batch size, unvalidated, for a trial run. Local."""
+        """Return a copy of this config with another initial batch size, for a trial run. Local.
+
+        The copy is not validated.
+        """
         return self.model_copy(update={"batch_global": batch_global})
 
     def micro_for(self, ranks: int) -> int | None:
@@ -265,15 +271,25 @@ class DiveBatch(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The required measurement: epoch gradient diversity, by the chosen estimator. Local."""
+        """The measurement that DiveBatch sets the batch size from: gradient diversity. Local.
+
+        It is taken over an epoch, by the configured estimator.
+        """
         return frozenset({self.estimator})
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Return True for every `resize_every`-th epoch while the batch can still grow. Local."""
+        """Return True if the gradient diversity must be measured in this epoch. Local.
+
+        That is every `resize_every`-th epoch, as long as the batch size can still grow.
+        """
         return (epoch + 1) % self.resize_every == 0 and batch < self.batch_max
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """Run the common checks, and reject `rescale_lr` with an [lr] scaling rule. Local."""
+        """Check that DiveBatch is compatible with the rest of the configuration. Local.
+
+        In addition to the base class's checks, it rejects `rescale_lr` if [lr] already scales the
+        learning rate with the batch size.
+        """
         super().require_fit(train, lr, exact=exact, own_pace=own_pace)
         if self.rescale_lr and lr.kind != "none":
             raise ValueError(
@@ -302,11 +318,14 @@ class NormTest(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The required measurement: the gradient noise. Local."""
+        """The measurement from which this policy sets the batch size: gradient noise. Local."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """Create the norm test batch size policy. Local."""
+        """Create the policy that grows the batch until the gradient noise is small enough.
+
+        Local.
+        """
         from hpctrain.batch.norm_test_policy import NormTestPolicy
 
         return NormTestPolicy(self)
@@ -326,11 +345,11 @@ class Cosine(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The required measurement: the gradient noise. Local."""
+        """The measurement from which this policy sets the batch size: gradient noise. Local."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """Create the gradient cosine batch size policy. Local."""
+        """Create the policy that adapts the batch size to gradient cosine similarity. Local."""
         from hpctrain.batch.gradient_cosine_policy import CosinePolicy
 
         return CosinePolicy(self)
@@ -358,11 +377,11 @@ class Goodput(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The required measurements: the gradient noise and the step times. Local."""
+        """The measurements that set the batch size: gradient noise and step times. Local."""
         return frozenset({"noise", "times"})
 
     def build(self) -> BatchPolicy:
-        """Create the goodput batch size policy. Local."""
+        """Create the policy that picks the batch size with the most progress per second. Local."""
         from hpctrain.batch.goodput import GoodputPolicy
 
         return GoodputPolicy(self)
@@ -383,16 +402,26 @@ class Replay(BatchTable):
 
     @property
     def largest(self) -> int:
-        """Nominal batch size bound; the plan may exceed it, so any `micro_batch` passes. Local."""
+        """Nominal upper bound on the global batch size, used only for validation. Local.
+
+        The recorded batch sizes that are replayed may exceed it, so it is chosen to let any
+        `micro_batch` pass.
+        """
         return max(self.batch_global, self.micro_batch or 0)
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """Return a fixed-batch configuration, since a plan dictates its own first size. Local."""
+        """Return a config with the given constant batch size, for a trial run. Local.
+
+        A recorded sequence of batch sizes dictates its own first size, so it cannot start at
+        another.
+        """
         keys = {"batch_global": batch_global, "micro_batch": self.micro_batch}
         return Fixed().model_copy(update={**keys, "measure": self.measure})
 
     def build(self) -> BatchPolicy:
-        """Read the batch plan and create the policy that replays it. Local.
+        """Read an earlier run's batch sizes from a file, and create a policy repeating them.
+
+        Local.
 
         Raises:
             ConfigError: the plan cannot be read, or starts with another batch size.
@@ -423,11 +452,13 @@ class CustomBatch(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The required measurements, as listed in `goes_by`. Local."""
+        """The measurements that the user's batch size policy asks for in `goes_by`. Local."""
         return frozenset(self.goes_by)
 
     def build(self) -> BatchPolicy:
-        """Call the user's factory function, and clamp its policy to the batch size bounds. Local.
+        """Create the user-defined batch size policy, limited to the batch size bounds. Local.
+
+        It calls the factory function that `kind` names.
 
         Raises:
             ConfigError: the function cannot be loaded or called, or does not return a policy.

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 
 def build_custom_policy(config: CustomBatch) -> BatchPolicy:
-    """Call the user's factory function, and clamp its policy to the batch size bounds. Local.
+    """Create a user-defined batch size policy, limited to the configured batch size bounds. Local.
+
+    It calls the factory function that `batch.kind` names.
 
     Raises:
         ConfigError: the module or function is missing, the arguments do not match, or the function
@@ -44,14 +46,14 @@ class ClampedPolicy:
         self._config = config
 
     def decide(self, seen: Seen) -> Decision:
-        """Return the wrapped policy's decision with its batch size clamped to the bounds. Local."""
+        """Return the wrapped policy's next batch size, clamped to the configured bounds. Local."""
         decision = self._policy.decide(seen)
         return replace(decision, batch_global=self._config.within(decision.batch_global))
 
     def state(self) -> State:
-        """Return the wrapped policy's checkpoint state. Local."""
+        """Return the wrapped batch size policy's state to save in a checkpoint. Local."""
         return self._policy.state()
 
     def load_state(self, state: State) -> None:
-        """Restore the wrapped policy from a checkpoint. Local."""
+        """Restore the wrapped batch size policy from a checkpoint. Local."""
         self._policy.load_state(state)

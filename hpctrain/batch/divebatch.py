@@ -43,7 +43,11 @@ class DiveBatchPolicy:
         """Number of epochs completed at the last batch size decision."""
 
     def decide(self, seen: Seen) -> Decision:
-        """Return the next step's batch size, growing it after each measured epoch. Local."""
+        """Return the next step's global batch size. Local.
+
+        After each epoch whose gradient diversity was measured, the batch grows in proportion to
+        that diversity.
+        """
         config, epochs = self._config, seen.samples // seen.samples_per_epoch
         if epochs <= self.last_resize_epoch or not config.measures(epochs - 1, self.batch_size):
             return Decision(self.batch_size, self._lr_factor())
@@ -66,7 +70,7 @@ class DiveBatchPolicy:
         return State(counters={"batch": self.batch_size, "resized": self.last_resize_epoch})
 
     def load_state(self, state: State) -> None:
-        """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
+        """Restore the batch size from a checkpoint, clamped to the configured bounds. Local."""
         batch = state.counters.get("batch") or self._config.batch_global
         self.batch_size = self._config.within(int(batch))
         self.last_resize_epoch = int(state.counters.get("resized") or 0)

@@ -58,7 +58,9 @@ rules a report covers 16 steps, so one may predate the trial and one may straddl
 
 
 class GoodputPolicy(PeriodicBatchPolicy):
-    """Batch size policy that maximizes goodput, from the measured noise and step times.
+    """Chooses the batch size with the most training progress per second (goodput, as in Pollux).
+
+    It estimates the goodput from the measured gradient noise and step times.
 
     Args:
         config: The [batch] configuration section.
@@ -78,17 +80,29 @@ class GoodputPolicy(PeriodicBatchPolicy):
         self.guard = BatchGrowthGuard()
 
     def is_check_due(self, seen: Seen) -> bool:
-        """Return True every `check_every` steps, and when the noise is first resolved. Local."""
+        """Return True if the batch size should be reconsidered at this step. Local.
+
+        That is every `check_every` steps, and as soon as the gradient noise estimate first becomes
+        reliable.
+        """
         return (seen.resolved and not self.noise_resolved) or super().is_check_due(seen)
 
     def decide(self, seen: Seen) -> Decision:
-        """Return the next step's batch size, and note when the noise is first resolved. Local."""
+        """Return the next step's global batch size. Local.
+
+        Also remembers whether the gradient noise estimate has become reliable, which triggers one
+        extra check.
+        """
         decision = super().decide(seen)
         self.noise_resolved = self.noise_resolved or seen.resolved
         return decision
 
     def choose_batch_size(self, seen: Seen) -> Decision:
-        """Choose the batch size with the best goodput, unless the guard overrides it. Local."""
+        """Choose the batch size with the most training progress per second (goodput). Local.
+
+        If an earlier increase seems to have harmed training, the batch size that `BatchGrowthGuard`
+        imposes is used instead.
+        """
         noise, times = seen.noise, seen.times
         facts: DecisionFacts = {**scaling.noise_log_fields(noise), "action": "keep"}
         if noise is None:
@@ -132,7 +146,11 @@ class GoodputPolicy(PeriodicBatchPolicy):
         return self.change_batch_size(target, reason, facts)
 
     def state(self) -> State:
-        """Return the batch size and the state of the trial and the guard for the checkpoint."""
+        """Return the current batch size and the history of its changes, for the checkpoint.
+
+        This includes a running trial that times a doubled batch, and the increases that may still
+        be rolled back.
+        """
         state = super().state()
         state.counters["resolved"] = self.noise_resolved
         state.counters |= {"tried": self.trial_world_size, "base": self.pre_trial_batch}
@@ -140,7 +158,10 @@ class GoodputPolicy(PeriodicBatchPolicy):
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the policy, rounding its batch size down to a candidate size. Local."""
+        """Restore the batch size and the history of its changes from a checkpoint. Local.
+
+        The batch size is rounded down to one that the current configuration allows.
+        """
         super().load_state(state)
         self.batch_size = max([self._sizes[0], *(b for b in self._sizes if b <= self.batch_size)])
         self.noise_resolved = bool(state.counters.get("resolved"))
@@ -152,7 +173,10 @@ class GoodputPolicy(PeriodicBatchPolicy):
         self.pre_trial_batch = base if base in self._sizes else None
 
     def _scaled_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
-        """Return the (low, point, high) estimates of B_S, scaled by `noise_scale_factor`."""
+        """Return the (low, point, high) estimates of B_S, the gradient noise scale plus 1.
+
+        The noise scale is multiplied by the configured calibration factor, `noise_scale_factor`.
+        """
         point = noise.b_s if noise.resolved else noise.low
         factor = self._config.noise_scale_factor
         estimates = (noise.low, point, noise.high)

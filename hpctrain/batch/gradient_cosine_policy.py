@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 
 class CosinePolicy(PeriodicBatchPolicy):
-    """Batch size policy that holds the cosine of two half-batch gradients at a target.
+    """Adapts the batch size so that the gradients of a batch's two halves stay similar (SimiGrad).
+
+    Their cosine similarity is held at a target value.
 
     Args:
         config: The [batch] configuration section.
@@ -38,7 +40,10 @@ class CosinePolicy(PeriodicBatchPolicy):
     _config: Cosine
 
     def choose_batch_size(self, seen: Seen) -> Decision:
-        """Grow the batch if the gradient cosine is below the target, else shrink it. Local."""
+        """Grow the batch if two half-batch gradients are too dissimilar, else shrink it. Local.
+
+        Their cosine similarity is compared with the configured target.
+        """
         noise, config = seen.noise, self._config
         facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
         if noise is None:

@@ -175,7 +175,10 @@ class LrConfig(Table):
         return self
 
     def check_budget_schedule(self, train: Train) -> None:
-        """Check that a run with a node-hour budget uses the "wsd" schedule. Local.
+        """Check that a run limited by node-hours uses a warm-up-stable-decay schedule. Local.
+
+        Only that learning rate schedule ("wsd") does not need to know the length of the run in
+        advance.
 
         Raises:
             ValueError: `train.budget` is set with another schedule.

@@ -43,7 +43,11 @@ class NormTestPolicy(PeriodicBatchPolicy):
     _config: NormTest
 
     def choose_batch_size(self, seen: Seen) -> Decision:
-        """Run the norm test and return the batch size needed to pass it. Local."""
+        """Return the batch size at which the gradient noise is small enough. Local.
+
+        This is the norm test: the noise in a step's gradient must be at most `eta` times that
+        gradient's norm.
+        """
         facts: DecisionFacts = {**noise_log_fields(seen.noise), "action": "keep"}
         measured = self._variance_and_norm(seen)
         if measured is None:
@@ -64,7 +68,11 @@ class NormTestPolicy(PeriodicBatchPolicy):
         return self.change_batch_size(batch, reason, facts)
 
     def _variance_and_norm(self, seen: Seen) -> tuple[float, float] | None:
-        """Return (s2, |g_B|²) for the configured variant, or None if not measured yet."""
+        """Return the per-sample gradient variance and the batch gradient's squared norm.
+
+        The pair (s2, |g_B|²) comes from running averages or from the last step, as `variant`
+        selects. It is None before the first measurement.
+        """
         noise, latest = seen.noise, seen.latest
         if self._config.variant == "average":
             if noise is None:

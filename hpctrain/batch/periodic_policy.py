@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 
 
 class PeriodicBatchPolicy(ABC):
-    """Calls `choose_batch_size` every `check_every` steps, and keeps the result in between.
+    """Base class of policies that reconsider the global batch size every few steps.
+
+    It calls `choose_batch_size` every `check_every` steps, and keeps the result in between.
 
     Args:
         config: The [batch] configuration section.
@@ -30,17 +32,22 @@ class PeriodicBatchPolicy(ABC):
 
     @abstractmethod
     def choose_batch_size(self, seen: Seen) -> Decision:
-        """Choose the batch size for the coming steps from the measurements, with a reason.
+        """Choose the batch size for the coming steps from the latest training measurements.
+
+        The returned decision includes a reason for the log.
 
         Local.
         """
 
     def is_check_due(self, seen: Seen) -> bool:
-        """Return True if `check_every` steps have passed since the last check. Local."""
+        """Return True if the batch size was last reconsidered `check_every` steps ago or more.
+
+        Local.
+        """
         return seen.step - self.last_check_step >= self._config.check_every
 
     def decide(self, seen: Seen) -> Decision:
-        """Return the next step's batch size, choosing a new one if a check is due. Local."""
+        """Return the next step's batch size, choosing it anew every `check_every` steps. Local."""
         if not self.is_check_due(seen):
             return Decision(self.batch_size)
         decision = self.choose_batch_size(seen)
@@ -59,12 +66,12 @@ class PeriodicBatchPolicy(ABC):
         return Decision(batch, reason=f"{self.batch_size} -> {batch}: {reason}", facts=facts)
 
     def state(self) -> State:
-        """Return the batch size and the steps of the last check and change to checkpoint. Local."""
+        """Return the batch size, and when it was last checked and changed, to checkpoint. Local."""
         steps = {"looked": self.last_check_step, "changed": self.last_change_step}
         return State(counters={"batch": self.batch_size, **steps})
 
     def load_state(self, state: State) -> None:
-        """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
+        """Restore the batch size from a checkpoint, clamped to the configured bounds. Local."""
         config, counters = self._config, state.counters
         self.batch_size = config.within(int(counters.get("batch") or config.batch_global))
         self.last_check_step = int(counters.get("looked") or 0)

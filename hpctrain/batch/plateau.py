@@ -54,7 +54,9 @@ class PlateauTest:
     """Number of samples that must have been processed before the next test may start."""
 
     def detect_plateau(self, losses: LossHistory, since: int, samples: int) -> bool:
-        """Return True if the loss has plateaued at the current batch size and a test is allowed.
+        """Return True if the training loss has stopped falling at the current batch size.
+
+        It is False until enough samples have passed since the last trial of half the batch size.
 
         Args:
             losses: The recent (step, loss) pairs.
@@ -74,30 +76,39 @@ class PlateauTest:
         return bool(line.slope > -2.0 * error_sq**0.5)
 
     def start_test(self, batch: int, losses: LossHistory, samples: int) -> int:
-        """Record the current loss level as the test's baseline, and return half of `batch`."""
+        """Start a trial of half the batch size, and return that size.
+
+        The current mean training loss is recorded as the baseline that the trial must beat.
+        """
         values = [loss for _, loss in losses[-WINDOW:]]
         self.level, self.error_sq = fmean(values), variance(values) / len(values)
         self.tested, self.until = batch, _BACKOFF_FACTOR * samples
         return batch // 2
 
     def is_test_finished(self, losses: LossHistory, since: int) -> bool:
-        """Return True if the test that started `since` steps ago has enough steps and losses."""
+        """Return True if the trial of half the batch size has run long enough to be judged.
+
+        It started `since` steps ago, and needs a minimum number of steps and of recorded losses.
+        """
         n_losses = sum(step > losses[-1][0] - since for step, _ in losses)
         return since >= TEST_STEPS and n_losses >= TEST_LOSSES
 
     def finish_test(self, losses: LossHistory) -> bool:
-        """End the test, and return True if the loss fell significantly at half the batch size."""
+        """End the trial of half the batch size; return True if the loss fell significantly."""
         values = [loss for _, loss in losses[-TEST_LOSSES:]]
         self.tested = None
         error_sq = self.error_sq + variance(values) / len(values)
         return bool(fmean(values) < self.level - SIGMAS * error_sq**0.5)
 
     def state(self) -> State:
-        """Return the running test and the time of the next one for the checkpoint."""
+        """Return the state of the half-batch-size trial to save in a checkpoint.
+
+        It describes the running trial, if any, and when the next may start.
+        """
         return State(counters=dict(vars(self)))
 
     def load_state(self, state: State) -> None:
-        """Restore the running test and the time of the next one from a checkpoint."""
+        """Restore the half-batch-size trial, and when the next may start, from a checkpoint."""
         counters = state.counters
         self.tested = None if counters["tested"] is None else int(counters["tested"])
         self.level, self.error_sq = float(counters["level"] or 0), float(counters["error_sq"] or 0)

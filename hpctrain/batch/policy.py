@@ -64,7 +64,10 @@ class Seen:
 
     @property
     def resolved(self) -> bool:
-        """True if step times are known and the mean gradient is distinguishable from noise."""
+        """True if the measurements are good enough to choose a batch size from.
+
+        That requires known step times, and a mean gradient that is distinguishable from its noise.
+        """
         return self.times is not None and self.noise is not None and self.noise.resolved
 
 

@@ -30,7 +30,9 @@ PLAN_FORMAT_VERSION = 1
 
 
 def build_replay_policy(config: Replay) -> ReplayPolicy:
-    """Read the configured batch plan and create the policy that replays it. Local.
+    """Create a policy that repeats the batch sizes which an earlier run recorded. Local.
+
+    They are read from that run's batch_plan.jsonl, the batch plan.
 
     Raises:
         ConfigError: the plan cannot be read, or starts with another batch size.
@@ -45,7 +47,9 @@ def build_replay_policy(config: Replay) -> ReplayPolicy:
 
 
 def load_configured_plan(config: Replay) -> list[PlanEntry]:
-    """Read the batch plan that `batch.plan` names, as a file or as a run directory. Local.
+    """Read the batch sizes that an earlier run recorded in its batch_plan.jsonl. Local.
+
+    The config key `batch.plan` names that file, or the run directory that contains it.
 
     Raises:
         ConfigError: the file cannot be read or is not a valid plan.
@@ -55,7 +59,10 @@ def load_configured_plan(config: Replay) -> list[PlanEntry]:
 
 
 class PlanEntry(BaseModel):
-    """One line of batch_plan.jsonl; keys that replay does not need are ignored."""
+    """One recorded batch size decision: a line of a run's batch_plan.jsonl.
+
+    Keys that are not needed to repeat the decision are ignored.
+    """
 
     model_config = ConfigDict(frozen=True, strict=True, allow_inf_nan=False)
 
@@ -74,7 +81,9 @@ class PlanEntry(BaseModel):
 
 
 def read_plan(path: Path) -> list[PlanEntry]:
-    """Parse a batch plan file and check that its sample counts start at 0 and increase. Local.
+    """Parse batch_plan.jsonl, the file in which a run records its batch size decisions. Local.
+
+    It checks that the sample counts at which the decisions take effect start at 0 and increase.
 
     Raises:
         ConfigError: the file cannot be read or is not a valid plan; the message names the line.
@@ -103,7 +112,7 @@ def read_plan(path: Path) -> list[PlanEntry]:
 
 
 class ReplayPolicy:
-    """Batch size policy that repeats the decisions in a recorded batch plan.
+    """Repeats the batch sizes and learning rate factors that an earlier run recorded.
 
     Args:
         lines: The plan's entries, as `read_plan` returns them.
@@ -138,11 +147,14 @@ class ReplayPolicy:
         return Decision(line.batch_global, line.lr_gain, reason, {"action": "replay"})
 
     def state(self) -> State:
-        """Return the number of plan entries replayed so far, for the checkpoint. Local."""
+        """Return how many recorded batch size decisions have been repeated, to checkpoint.
+
+        Local.
+        """
         return State(counters={"told": self.n_replayed})
 
     def load_state(self, state: State) -> None:
-        """Restore the number of replayed plan entries from a checkpoint. Local."""
+        """Restore the position in the recorded batch size decisions from a checkpoint. Local."""
         self.n_replayed = int(state.counters.get("told") or 0)
 
 
@@ -154,7 +166,10 @@ def _read_format_version(text: str) -> object:
 
 
 def _parse_entry(text: str, where: str) -> PlanEntry:
-    """Parse one line of a batch plan; `where` is its file and line number, for the error."""
+    """Parse one JSON line of batch_plan.jsonl into a recorded batch size decision.
+
+    `where` is the file name and line number, for the error message.
+    """
     try:
         return PlanEntry.model_validate_json(text)
     except ValidationError as error:

@@ -49,7 +49,11 @@ class GrowthRollback:
     """True if the last change of the batch size was a rollback."""
 
     def record_change(self, before: int, after: int, low: float, samples: int) -> None:
-        """Record a regular batch size change (not a rollback); `low` is the lower end of B_S."""
+        """Record a batch size change, so that an increase can be undone if it harms training.
+
+        It is not called for rollbacks. `low` is the lower confidence bound of B_S, the gradient
+        noise scale plus 1.
+        """
         self.rolled_back = False
         if after == self.blocked_batch:  # retrying the blocked size: now block the next larger one
             self.blocked_batch, self.blocked_until = 2 * after, BACKOFF_FACTOR * samples
@@ -59,7 +63,11 @@ class GrowthRollback:
             self.growths = [growth for growth in self.growths if growth[0] < after]
 
     def noise_scale_dropped(self, high: float) -> bool:
-        """Return True if the upper end of B_S is far below its value at the last increase."""
+        """Return True if the gradient noise scale has collapsed since the batch size last grew.
+
+        That is a sign that the increase did harm. `high` is the upper confidence bound of B_S, the
+        noise scale plus 1.
+        """
         return bool(self.growths) and high < NOISE_DROP_RATIO * self.growths[-1][1]
 
     def loss_increased(self, losses: Sequence[tuple[int, float]], since: int) -> bool:
@@ -79,35 +87,47 @@ class GrowthRollback:
         return bool(fmean(recent) > fmean(earlier) + SIGMAS * error)
 
     def recently_rolled_back(self, since: int) -> bool:
-        """Return True if the last change, `since` steps ago, was a rollback and is still recent."""
+        """Return True if a batch size increase was undone within the last few steps.
+
+        `since` is the number of steps since the batch size last changed.
+        """
         return self.rolled_back and since < RECOVERY_STEPS
 
     def undo_last_growth(self, batch: int, samples: int) -> int:
-        """Undo the last increase, block its size `batch`, and return the previous batch size."""
+        """Undo the last batch size increase, and return the batch size from before it.
+
+        The harmful size, `batch`, is blocked for a while.
+        """
         before, _ = self.growths[-1]
         self.block_batch_size(batch, before, samples)
         self.rolled_back = True
         return before
 
     def block_batch_size(self, batch: int, fallback: int, samples: int) -> None:
-        """Block sizes from `batch` up for a back-off period; training continues at `fallback`."""
+        """Forbid batch sizes of `batch` and above for a while, because they harmed training.
+
+        Training continues at the batch size `fallback`.
+        """
         self.blocked_batch, self.blocked_until = batch, BACKOFF_FACTOR * samples
         self.growths = [growth for growth in self.growths if growth[0] < fallback]
 
     def is_batch_allowed(self, batch: int, samples: int) -> bool:
-        """Return True if this batch size is not blocked after `samples` samples."""
+        """Return True unless this batch size is still forbidden because it harmed training.
+
+        `samples` is the number of samples processed so far, in which the waiting time is counted.
+        """
         if self.blocked_batch is None or batch < self.blocked_batch:
             return True
         return batch == self.blocked_batch and samples >= self.blocked_until
 
     def state(self) -> State:
-        """Return the history of increases and the blocked batch size for the checkpoint."""
+        """Return the past batch size increases and the forbidden size, for the checkpoint."""
         blocked = {"barred": self.blocked_batch, "until": self.blocked_until}
         growths = json.dumps(self.growths)
         return State(counters={**blocked, "went_back": self.rolled_back, "growths": growths})
 
     def load_state(self, state: State) -> None:
-        """Restore the history of increases and the blocked batch size from a checkpoint."""
+        """Restore the past batch size increases and the forbidden size from a checkpoint."""
         counters = state.counters
         self.blocked_batch = None if counters["barred"] is None else int(counters["barred"])
         self.blocked_until = int(counters["until"] or 0)

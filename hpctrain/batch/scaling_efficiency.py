@@ -6,9 +6,9 @@
                                                    where B_half = a / b
     goodput(c B*) / goodput(B*) >= 4 c / (1 + c)²  missing B* by a factor of 2 costs at most 11 %
 
-B_S = 1 + s2/mu2 is the gradient diversity bound of `hpctrain.noise.noise_scale_estimate`. efficiency(B) is
-AdaScale's gain divided by its scale, and Pollux's statistical efficiency, both relative to batch
-size 1.
+B_S = 1 + s2/mu2 is the gradient diversity bound of `hpctrain.noise.noise_scale_estimate`.
+efficiency(B) is AdaScale's gain divided by its scale, and Pollux's statistical efficiency, both
+relative to batch size 1.
 
 Source: Qiao et al. 2021, "Pollux", OSDI (goodput); McCandlish et al. 2018, arXiv 1812.06162 (their
 simple noise scale is B_S - 1); Yin et al. 2018, arXiv 1706.05699 (B <= delta B_S + 1). The closed
@@ -33,7 +33,9 @@ Bounds = dict[str, float]
 
 
 def statistical_efficiency(batch: float, b_s: float) -> float:
-    """Return the progress per sample at a batch size, relative to size 1; in (0, 1].
+    """Return the training progress per sample at a batch size, relative to batch size 1.
+
+    The result is in (0, 1]. `b_s` is B_S, the gradient noise scale plus 1.
 
     Local, pure.
     """
@@ -47,17 +49,25 @@ def compute_goodput(batch: float, b_s: float, times: StepTimes) -> float:
 
 
 def optimal_batch_size(b_s: float, times: StepTimes) -> float:
-    """Return B*, the batch size that maximizes the goodput. Local, pure."""
+    """Return B*, the batch size with the most training progress per second (goodput).
+
+    Local, pure.
+    """
     return math.sqrt(times.b_half * max(b_s - 1.0, 0.0))
 
 
 def goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float:
-    """Return the relative goodput gain of batch size `target` over `batch`. Local, pure."""
+    """Return the relative gain in training progress per second from changing the batch size.
+
+    It compares the goodput at the batch size `target` with that at `batch`. Local, pure.
+    """
     return compute_goodput(target, b_s, times) / compute_goodput(batch, b_s, times) - 1.0
 
 
 def max_efficient_batch(b_s: float, floor: float) -> float:
-    """Return the largest batch size whose statistical efficiency is at least `floor`.
+    """Return the largest batch size that still makes enough training progress per sample.
+
+    That progress relative to batch size 1, the statistical efficiency, must be at least `floor`.
 
     Local, pure.
     """
@@ -65,7 +75,10 @@ def max_efficient_batch(b_s: float, floor: float) -> float:
 
 
 def rescale_noise_scale(b_s: float, factor: float) -> float:
-    """Return B_S with its noise scale B_S - 1 multiplied by `factor`. Local, pure."""
+    """Multiply a measured gradient noise scale by a calibration factor. Local, pure.
+
+    Both `b_s` and the result are values of B_S, which is the noise scale plus 1.
+    """
     return 1.0 + factor * max(b_s - 1.0, 0.0)
 
 
@@ -83,7 +96,9 @@ def candidate_batch_sizes(config: AdaptiveTable) -> list[int]:
 
 
 def find_violated_bound(best: float, above: Bounds, below: Bounds) -> str | None:
-    """Return the name of the tightest upper or lower bound that `best` violates, or None.
+    """Return the name of the tightest batch size limit that the size `best` violates, or None.
+
+    `above` and `below` hold the upper and the lower limits by name.
 
     Local, pure.
     """
@@ -95,7 +110,9 @@ def find_violated_bound(best: float, above: Bounds, below: Bounds) -> str | None
 
 
 def noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
-    """Return the noise estimate as fields for batch_plan.jsonl; None for unknown values.
+    """Return the gradient noise estimate as fields to log with a batch size decision.
+
+    They are written to batch_plan.jsonl; unknown values are None.
 
     Local, pure.
     """
@@ -117,14 +134,19 @@ def format_percent(share: float) -> str:
 
 
 def format_noise_interval(noise: NoiseEstimate) -> str:
-    """Format B_S with its confidence interval, or its lower bound if unresolved. Local, pure."""
+    """Format the gradient noise estimate B_S and its confidence interval for a log message.
+
+    If the estimate is too uncertain (not resolved), only its lower bound is shown. Local, pure.
+    """
     if not noise.resolved:
         return f"B_S is at least {noise.low:.0f}"
     return f"B_S {noise.b_s:.0f} [{noise.low:.0f}-{noise.high:.0f}]"
 
 
 def step_time_log_fields(b_s: float, times: StepTimes) -> DecisionFacts:
-    """Return the step time model and the optimal batch size as fields for batch_plan.jsonl.
+    """Return the fitted step time and the optimal batch size as fields to log with a decision.
+
+    They are written to batch_plan.jsonl.
 
     Local, pure.
     """
@@ -145,7 +167,9 @@ def select_batch_size(
     floor: float,
     min_gain: float,
 ) -> tuple[int, float, str]:
-    """Select the candidate batch size with the best goodput, if its gain is significant.
+    """Select the batch size with the most training progress per second (goodput).
+
+    The current size is kept unless the gain is significant.
 
     Local, pure.
 

@@ -94,7 +94,10 @@ class StepTimeEstimator:
 
     @property
     def step_times(self) -> StepTimes | None:
-        """The step time model fitted to the recorded steps; None while there are too few. Local."""
+        """The fitted linear model of step time versus batch size. Local.
+
+        It is None while too few steps have been timed.
+        """
         timed = {b: size for b, size in self._sizes.items() if len(size.timings) >= MIN_TIMED_STEPS}
         if not timed:
             return None
@@ -106,7 +109,10 @@ class StepTimeEstimator:
         return line if line.fixed_s > 0.0 and line.per_sample_s > 0.0 else None
 
     def state(self) -> State:
-        """Return the recorded steps as rows of (batch size, last step, step_s, compute_s)."""
+        """Return the measured step times to save in a checkpoint.
+
+        Each row is (batch size, index of its last step, step seconds, compute seconds).
+        """
         rows_N4 = torch.full((MAX_BATCH_SIZES * WINDOW, 4), math.nan, dtype=torch.float64)
         rows = [
             (b, size.last_step, *row) for b, size in self._sizes.items() for row in size.timings
@@ -126,7 +132,10 @@ class StepTimeEstimator:
                 size.timings.append((step_s, compute_s))
 
     def _fit_weight(self, size: _BatchTimings) -> float:
-        """Return a batch size's weight in the fit: its number of steps, decayed by their age."""
+        """Return the weight of one batch size's timings in the least-squares fit of step time.
+
+        It is the number of timed steps, decayed by how long ago that batch size was last used.
+        """
         faded: float = 0.5 ** ((self._n_steps - size.last_step) / HALF_LIFE_STEPS)
         return len(size.timings) * max(faded, MIN_WEIGHT_FACTOR)
 

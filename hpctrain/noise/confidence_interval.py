@@ -37,7 +37,10 @@ _DEGREES_OF_FREEDOM = list(range(1, len(_T_95) + 1))
 
 @dataclass(frozen=True)
 class RatioIntervals:
-    """A ratio of means with its confidence interval, per window of steps; fields are (windows,)."""
+    """Ratios of two weighted means with their confidence intervals, one per window of steps.
+
+    They are used to estimate the gradient noise scale. Each field has shape (windows,).
+    """
 
     numerator: FloatArray
     """Weighted mean N of the numerator."""
@@ -60,7 +63,9 @@ class RatioIntervals:
 def windowed_ratio_intervals(
     weight_n: FloatArray, top_n: FloatArray, bottom_n: FloatArray, starts: IndexArray
 ) -> RatioIntervals:
-    """Return the ratio of weighted means, with its interval, over each trailing window of steps.
+    """Compute the ratio of two weighted time series' means, with a confidence interval.
+
+    There is one result for each trailing window of training steps.
 
     Local, pure.
 
@@ -80,7 +85,10 @@ def windowed_ratio_intervals(
 
 
 def split_into_blocks(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
-    """Return the (windows, `N_BLOCKS` + 1) edges that cut each window into equal-weight blocks.
+    """Cut each window of training steps into blocks of about equal total weight.
+
+    The scatter of the blocks' means gives a confidence interval. Returns the (windows, `N_BLOCKS` +
+    1) indices of the block edges.
 
     A step is never divided, so some blocks are empty if a few steps carry most of the weight.
     Local, pure.
@@ -95,7 +103,10 @@ def split_into_blocks(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
 
 
 def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) -> RatioIntervals:
-    """Compute each window's ratio and Fieller confidence interval from block means. Local, pure.
+    """Compute a ratio of two means and its confidence interval by Fieller's method. Local, pure.
+
+    There is one result for each window of training steps, computed from the means of its blocks of
+    steps.
 
     Args:
         share: (windows, blocks) block weights that sum to 1; 0 for an empty block.
@@ -123,7 +134,9 @@ def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) ->
 
 
 def estimate_log_drift(share: FloatArray, log_ratio: FloatArray) -> FloatArray:
-    """Estimate how much the log ratio changed from the older to the newer half of each window.
+    """Estimate how much a ratio of means has drifted within each window of training steps.
+
+    The drift is the change of the ratio's logarithm from the older to the newer half of the window.
 
     The difference x of the two halves' means is shrunk by its noise to x (1 - v / x²), or 0 if v >
     x². v is the variance of the window's mean, from the scatter within the halves. Local, pure.

@@ -62,7 +62,10 @@ def within_rank_variance(
 
 
 def estimate_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew | None:
-    """Return the ratio of between-rank to within-rank noise over steps, with a lower bound.
+    """Estimate how much the ranks' data distributions differ, from their gradient noise.
+
+    The result is the ratio of between-rank to within-rank gradient variance over several steps,
+    with a lower confidence bound. It is 1 for IID data.
 
     The steps are normalized and averaged as for B_S. Local, pure.
 

@@ -47,7 +47,7 @@ class EpochDiversity:
         self.samples = 0
 
     def add(self, sum_sq: float, samples: int, mean_grad_P: Tensor) -> None:
-        """Add one step's gradient statistics to the epoch's sums.
+        """Add one step's gradient and squared norms to the epoch's gradient diversity estimate.
 
         Args:
             sum_sq: sum_i |g_i|² over the step's samples, at the step's parameters.
@@ -59,7 +59,9 @@ class EpochDiversity:
         self.samples += samples
 
     def b_s(self) -> float:
-        """Return the biased batch size bound n Delta_hat of the steps since the last reset.
+        """Return DiveBatch's estimate of the largest useful batch size, since the last reset.
+
+        This biased bound, n Delta_hat, is the number of samples times their gradient diversity.
 
         It is inf if the gradients sum to zero, and NaN if nothing was added.
         """
@@ -69,17 +71,17 @@ class EpochDiversity:
         return self.samples * self.sum_sq / norm_sq
 
     def reset(self) -> None:
-        """Clear the accumulated sums to start a new epoch."""
+        """Clear the accumulated gradients and squared gradient norms to start a new epoch."""
         self.vec_P.zero_()
         self.sum_sq, self.samples = 0.0, 0
 
     def state(self) -> State:
-        """Return the epoch's accumulated sums for the checkpoint."""
+        """Return the gradients and squared norms summed so far in this epoch, to checkpoint."""
         counters = {"sum_sq": self.sum_sq, "samples": self.samples}
         return State({"vec_P": Placed(self.vec_P)}, dict(counters))
 
     def load_state(self, state: State) -> None:
-        """Restore the epoch's accumulated sums from a checkpoint."""
+        """Restore the epoch's summed gradients and squared gradient norms from a checkpoint."""
         self.vec_P.copy_(state.tensors["vec_P"].tensor)
         self.sum_sq = float(state.counters["sum_sq"] or 0.0)
         self.samples = int(state.counters["samples"] or 0)

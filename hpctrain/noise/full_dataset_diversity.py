@@ -37,7 +37,9 @@ def measure_diversity(
     chunk: int | None = None,
     tell: Callable[[], None] = lambda: None,
 ) -> GradientDiversity:
-    """Measure the gradient diversity Delta_S and the bound B_S at the current parameters.
+    """Measure how much the per-sample gradients of a dataset differ, at the current parameters.
+
+    The result holds the gradient diversity Delta_S and the bound B_S on the useful batch size.
 
     Uses the full dataset, or a random subset with a bias correction. All ranks must have identical
     parameters. The result is identical on all ranks, and up to rounding independent of their
@@ -123,7 +125,9 @@ def measure_effective_rank(
 
 
 def choose_sample_indices(population: int, count: int | None, seed: int) -> np.ndarray:
-    """Return the ascending (m,) int64 indices of the samples to measure, the same on all ranks.
+    """Choose the dataset samples on which gradient diversity is measured, the same on all ranks.
+
+    Returns their ascending (m,) int64 indices: `count` random ones, or all if `count` is None.
 
     Local.
 

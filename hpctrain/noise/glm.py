@@ -40,13 +40,18 @@ def b_s(x_ND: np.ndarray, residual_N: np.ndarray) -> float:
 
 
 def feature_bound(x_ND: np.ndarray) -> float:
-    """Return a lower bound on B_S for (n, d) features that holds for any residuals. Local, pure."""
+    """Return a lower bound on a generalized linear model's gradient diversity B_S. Local, pure.
+
+    It depends only on the (n, d) feature matrix, and holds for any residuals.
+    """
     x = np.asarray(x_ND, np.float64)
     return len(x) * float((x**2).sum(1).min()) / float(np.linalg.norm(x, 2)) ** 2
 
 
 def worst_residuals(x_ND: np.ndarray) -> np.ndarray:
-    """Return the (n,) residuals that attain `feature_bound` if all rows have equal norms.
+    """Return the (n,) residuals that give a generalized linear model the least gradient diversity.
+
+    They attain `feature_bound` if all rows of the feature matrix have equal norms.
 
     Local, pure.
     """
@@ -56,13 +61,18 @@ def worst_residuals(x_ND: np.ndarray) -> np.ndarray:
 
 
 def random_feature_bound(samples: int, features: int) -> float:
-    """Return the lower bound on B_S for independent features of unit variance. Local, pure."""
+    """Return a lower bound on the gradient diversity B_S of a linear model on random features.
+
+    The features are independent and have unit variance. Local, pure.
+    """
     n, d = samples, features
     return n * d / (math.sqrt(n) + math.sqrt(d)) ** 2
 
 
 def conflicts(x_ND: np.ndarray) -> int:
-    """Return rho, the most other samples that any sample shares a non-zero feature with.
+    """Return the largest number of other samples with which any sample shares a non-zero feature.
+
+    This is rho, the maximum degree of the conflict graph of the (n, d) feature matrix.
 
     Holds an (n, n) matrix in memory. Local, pure.
     """
@@ -73,5 +83,9 @@ def conflicts(x_ND: np.ndarray) -> int:
 
 
 def conflict_bound(x_ND: np.ndarray) -> float:
-    """Return the lower bound n / (rho + 1) on B_S for sparse features. Local, pure."""
+    """Return a lower bound on the gradient diversity B_S of a linear model on sparse features.
+
+    It is n / (rho + 1), where each of the n samples shares features with at most rho others. Local,
+    pure.
+    """
     return len(x_ND) / (conflicts(x_ND) + 1.0)

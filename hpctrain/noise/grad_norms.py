@@ -24,7 +24,10 @@ from hpctrain.noise.gradient_sketches import GradientSketch
 
 @dataclass(frozen=True)
 class GradNormSums:
-    """One rank's weighted squared gradient norms for one step, to be summed over ranks."""
+    """One rank's squared gradient norms in one step, weighted by their sample counts.
+
+    They are summed over all ranks to estimate the gradient noise.
+    """
 
     groups: float = 0.0
     """Number of gradient groups that this rank contributes: 1 if it had samples, else 0."""
@@ -60,7 +63,7 @@ class GradNormMeter:
     def begin_step(
         self, batch_replica: int, *, pieces: bool = False, sketch: GradientSketch | None = None
     ) -> None:
-        """Install the hooks that measure the next step's gradient.
+        """Install the backward hooks that measure the next step's squared gradient norms.
 
         Args:
             batch_replica: Number of samples in the step, over the ranks of the replica.
@@ -75,13 +78,13 @@ class GradNormMeter:
             self._hooks = [p.register_hook(self._micro_batch_hook) for p in self._flat.parameters]
 
     def begin_micro_batch(self, samples: int) -> None:
-        """Set the number of samples in the next backward pass, which weights its squared norm."""
+        """Set the next micro-batch's sample count, which weights its squared gradient norm."""
         if self._hooks:
             self.n_micro_batches += 1
             self._micro_batch_weight = self._batch_replica**2 / samples
 
     def end_step(self) -> Tensor:
-        """Remove the hooks after the step's last backward pass, and return the measured norms.
+        """Remove the backward hooks at the end of a step, and return the squared gradient norms.
 
         Returns:
             (2,) float64 on the gradient's device, without a host sync: the squared norm of this
@@ -111,7 +114,11 @@ class GradNormMeter:
         return square
 
     def _measure_bucket(self, start: int, stop: int) -> None:
-        """Record the squared norm of a completed range of the flat gradient, and sketch it."""
+        """Record the squared norm of a gradient bucket that the backward pass has completed.
+
+        The bucket is also added to the gradient's random projection (sketch), if one is being
+        computed.
+        """
         began = time.perf_counter()
         part = self._flat.grads_P[start:stop]
         self._measured_ranges.append((start, stop))

@@ -39,7 +39,10 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class GradientMoments:
-    """Sums over the gradients of m out of n samples, for one layer or the whole model."""
+    """Statistics of per-sample gradients, from which their variance and diversity follow.
+
+    They are sums over m of a dataset's n samples, for one layer or for the whole model.
+    """
 
     samples: int
     """Number m of samples whose gradients were measured."""
@@ -65,7 +68,10 @@ class GradientMoments:
 
     @property
     def noise(self) -> float:
-        """Expected sampling noise in the measured |mean gradient|²; 0 if all samples were used."""
+        """Expected sampling error in the squared norm of the measured mean gradient.
+
+        It comes from measuring only a subset of the dataset, and is 0 if all samples were used.
+        """
         m, n = self.samples, self.population
         return 0.0 if m == n else self.s2 * n / (n - 1) * (1.0 / m - 1.0 / n)
 
@@ -76,12 +82,17 @@ class GradientMoments:
 
     @property
     def resolved(self) -> bool:
-        """True if at least half of |mean gradient|² is signal, or all samples were measured."""
+        """True if the measured mean gradient stands out from the sampling noise.
+
+        That holds if at least half of its squared norm is signal, or if all samples were measured.
+        """
         return self.samples == self.population or self.mu2 >= self.noise
 
     @property
     def b_s(self) -> float:
-        """The batch size bound B_S = n Delta_S, where Delta_S is the gradient diversity.
+        """The batch size up to which SGD scales well: dataset size times gradient diversity.
+
+        This is the bound B_S = n Delta_S.
 
         If not `resolved`, it is an underestimate that uses the uncorrected |gbar|². It is inf if
         the gradients cancel, and NaN if all are zero.
@@ -90,7 +101,10 @@ class GradientMoments:
 
     @property
     def delta_s(self) -> float:
-        """Gradient diversity Delta_S of the full dataset, B_S / n."""
+        """Gradient diversity of the full dataset: how much its per-sample gradients differ.
+
+        It is Delta_S = sum_i |g_i|² / |sum_i g_i|², which equals B_S / n.
+        """
         return self.b_s / self.population
 
 

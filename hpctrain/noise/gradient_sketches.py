@@ -2,7 +2,7 @@
 
     (S g)_c = sum over i = c mod m of sign_i g_i,     sign_i = +-1, drawn anew for every sketch
 
-S is linear and E |S g|² = |g|², so the estimators of `noise.estimate` stay unbiased if each group's
+S is linear and E |S g|² = |g|², so the gradient noise estimators stay unbiased if each group's
 sketch replaces its gradient. One all-reduce of m + 3 numbers gives them to all ranks. It is started
 at one sketch and awaited at the next, so no rank waits for another.
 
@@ -35,7 +35,10 @@ _CHUNKS_PER_KERNEL = 64
 
 
 class GradientSketch:
-    """A random sign projection of one vector, accumulated from slices in any partition. Local.
+    """Compresses a gradient to a short vector (a sketch) by a random sign projection. Local.
+
+    The projection preserves the squared norm in expectation, so it can replace the gradient in
+    noise estimates. The gradient may be added in slices of any partition.
 
     Args:
         seed: Seed of the random signs; identical on all ranks.
@@ -47,7 +50,7 @@ class GradientSketch:
         self.sums_M: Tensor | None = None
 
     def add_slice(self, start: int, part_N: Tensor) -> None:
-        """Add the vector's elements [start, start + N) to the sketch."""
+        """Add the gradient's elements [start, start + N) to its random projection."""
         if self.sums_M is None:
             self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
             self._signs = self._seeded_randint(self._seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
@@ -63,7 +66,10 @@ class GradientSketch:
             self._add_chunkwise(start, part_N)
 
     def _add_chunkwise(self, start: int, part_N: Tensor) -> None:
-        """Add a slice to the sketch one chunk at a time, zero-padding partial chunks."""
+        """Add a gradient slice to the random projection, one fixed-size chunk at a time.
+
+        Partial chunks are zero-padded.
+        """
         assert self.sums_M is not None
         stop = start + len(part_N)
         for chunk in range(start // _CHUNK, -(-stop // _CHUNK)):
@@ -77,7 +83,7 @@ class GradientSketch:
             self.sums_M += sign * signed.view(-1, SKETCH_SIZE).sum(0)
 
     def _add_full_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
-        """Add the full chunks [first, last) to the sketch in one batched operation."""
+        """Add the whole gradient chunks [first, last) to the random projection in one batch."""
         assert self.sums_M is not None
         signs = []
         for chunk in range(first, last):
@@ -88,7 +94,11 @@ class GradientSketch:
         self.sums_M += signed.view(len(signs), -1, SKETCH_SIZE).sum(1).double().sum(0)
 
     def _chunk_sign_and_offset(self, chunk: int) -> tuple[int, int]:
-        """Return a chunk's random overall sign and its offset into the pool of signs."""
+        """Return the random choices with which one chunk of the gradient is projected.
+
+        They are an overall sign, and the offset at which the chunk reads its elements' signs from a
+        shared pool of random signs.
+        """
         drawn = int(self._seeded_randint(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
         return 2 * (drawn // _CHUNK) - 1, drawn % _CHUNK
 
@@ -99,13 +109,15 @@ class GradientSketch:
         return torch.randint(0, below, (count,), generator=generator)
 
     def to_numpy(self) -> np.ndarray:
-        """Return the sketch as an (m,) float64 NumPy array. Local."""
+        """Return the gradient's random projection as an (m,) float64 NumPy array. Local."""
         assert self.sums_M is not None, "no part was added"
         return self.sums_M.cpu().numpy()
 
 
 class SketchReducer:
-    """All-reduces the gradient sketches of all ranks without blocking.
+    """All-reduces short random projections (sketches) of the ranks' gradients, without blocking.
+
+    They give the gradient noise when no rank has the exact mean gradient.
 
     Construction is collective.
 
@@ -119,7 +131,7 @@ class SketchReducer:
         self._handle: Handle | None = None
 
     def start_allreduce(self, sketch: GradientSketch, batch_replica: int, batch_local: int) -> None:
-        """Start the non-blocking all-reduce of this rank's gradient sketch. Collective.
+        """Start the non-blocking all-reduce of this rank's projected gradient. Collective.
 
         The previous one must have been completed with `wait_for_sums`.
 
@@ -137,7 +149,10 @@ class SketchReducer:
         self._handle = self._comm.iallreduce(self._message)
 
     def wait_for_sums(self) -> GroupSums | None:
-        """Wait for the in-flight sketch all-reduce and return its sums, or None. Collective."""
+        """Wait for the all-reduce of the projected gradients, and return their norm statistics.
+
+        Returns None if no all-reduce is in flight, or if no rank had samples. Collective.
+        """
         if self._handle is None:
             return None
         self._handle.wait()

@@ -17,7 +17,9 @@ def format_compact(number: float) -> str:
 
 
 def format_noise_estimate(estimate: NoiseEstimate) -> str:
-    """Format a noise estimate as `B_S 3.1k [2.2k-4.6k]`, or `B_S at least 4.2k` if unresolved.
+    """Format a gradient noise estimate and its confidence interval for the progress display.
+
+    The result reads `B_S 3.1k [2.2k-4.6k]`, or `B_S at least 4.2k` if only a lower bound is known.
 
     Local, pure.
     """
@@ -42,7 +44,9 @@ def sample_efficiency(b_s: float, batch_global: float) -> float:
 
 
 def format_sample_efficiency(estimate: NoiseEstimate, batch_global: float) -> str:
-    """Format the efficiency as `sample efficiency 86 %`, with "at least" if unresolved.
+    """Format the training progress per sample at this batch size for the progress display.
+
+    The result reads `sample efficiency 86 %`, with "at least" if only a lower bound is known.
 
     Local, pure.
     """

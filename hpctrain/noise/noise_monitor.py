@@ -39,7 +39,10 @@ MAX_INTERVAL = 64
 
 @dataclass
 class MeasurementThrottle:
-    """Adapts how often the noise is measured, to keep its cost below `COST_LIMIT`. Local."""
+    """Adapts how often the gradient noise is measured, to limit its share of the step time. Local.
+
+    The limit is `COST_LIMIT`.
+    """
 
     interval: int = 1
     """Number of steps between two measured steps."""
@@ -50,7 +53,10 @@ class MeasurementThrottle:
     _WINDOW_STEPS: ClassVar[int] = 50
 
     def update_interval(self, sums: SumStats, ranks: int) -> None:
-        """Adjust the measuring interval from the all-reduced times, identically on all ranks."""
+        """Adjust the number of steps between gradient noise measurements to their time cost.
+
+        It uses all-reduced timings, so the result is identical on all ranks.
+        """
         if self._window_start is None:
             self._window_start = sums
             return
@@ -77,7 +83,7 @@ _SKEW_HISTORY = 64
 
 @dataclass
 class MeasuredStep:
-    """One step's gradient measurements, which on a GPU may still be copying to the host."""
+    """One step's measured squared gradient norms, which may still be copying from GPU to host."""
 
     host_values: AsyncHostCopy
     """Host copy of the caller's extra values, followed by the measured squared norms."""
@@ -91,7 +97,7 @@ class MeasuredStep:
 
 
 class NoiseMonitor:
-    """Measures gradient statistics during training steps and maintains the noise estimate.
+    """Estimates the gradient noise scale during training, from gradient norms taken at each step.
 
     Construction is collective.
 
@@ -151,9 +157,9 @@ class NoiseMonitor:
         return estimate
 
     def begin_step(self, step: int, batch: Batch) -> MicroBatches | tuple[()]:
-        """Start measuring this step if one is due, and return the micro-batches to run.
+        """Start measuring this step's gradient noise if due, and return the micro-batches to run.
 
-        On a single rank this may split the batch in two. Collective when it completes a sketch.
+        A single rank may split its batch in two. Collective when it awaits a sketch's all-reduce.
         """
         every = self._throttle.interval
         nth, rest = divmod(step, every)
@@ -178,11 +184,13 @@ class NoiseMonitor:
         return micro_batches
 
     def begin_micro_batch(self, samples: int) -> None:
-        """Declare the number of samples in the next backward pass. Local."""
+        """Set the next micro-batch's sample count, which weights its gradient norm. Local."""
         self._meter.begin_micro_batch(samples)
 
     def end_backward(self, batch: Batch, extras: Tensor) -> None:
-        """Finish measuring after the last backward pass and start copying results to the host.
+        """Finish measuring the gradient norms after a step's last backward pass.
+
+        It starts copying them to the host without blocking.
 
         Collective when it starts the all-reduce of a sketch.
 
@@ -203,7 +211,7 @@ class NoiseMonitor:
             self._sketch = None
 
     def measure_mean_gradient(self, *, needed: bool = False) -> Tensor | None:
-        """Measure the squared norm of the mean gradient after the gradient exchange. Local.
+        """Measure the squared norm of the gradient after it was averaged over the ranks. Local.
 
         Args:
             needed: Compute it even if the noise measurement does not need it.
@@ -218,7 +226,10 @@ class NoiseMonitor:
         return square
 
     def read_results(self) -> tuple[list[float], GradNormSums]:
-        """Return the extra values passed to `end_backward` and this rank's gradient norm sums.
+        """Return this rank's squared gradient norms for the step, once they are on the host.
+
+        They are the second result. The first is the extra values that were passed to `end_backward`
+        to be copied along with them.
 
         On a GPU this is the one host sync, which includes waiting for the gradient exchange if
         `measure_mean_gradient` was called first. Local.
@@ -236,7 +247,7 @@ class NoiseMonitor:
 
     @property
     def mean_is_finite(self) -> bool:
-        """False if the exchanged gradient's norm was measured and is inf or NaN, else True."""
+        """False if the all-reduced gradient's norm was measured and is inf or NaN, else True."""
         return self.current_step.mean_sq is None or math.isfinite(self.current_step.mean_sq.read())
 
     def record_step_sums(self, sums: SumStats, samples: int) -> GroupSums | None:
@@ -271,14 +282,18 @@ class NoiseMonitor:
         return group_sums
 
     def update_throttle(self, sums: SumStats) -> None:
-        """Adjust how often the noise is measured, from the all-reduced measuring times. Local."""
+        """Measure the gradient noise less or more often, depending on its time cost. Local.
+
+        The cost comes from the all-reduced timings in `sums`.
+        """
         if self._throttled:
             self._throttle.update_interval(sums, self.comm.size)
 
     def finish_pending(self) -> None:
-        """Wait for the in-flight sketch all-reduce, if any. Collective.
+        """Wait for the all-reduce of the gradients' random projections, if one is in flight.
 
-        Its result enters the estimate only when the next sketch is due.
+        Its result enters the noise estimate only when the next projection (sketch) is due.
+        Collective.
         """
         sums = self._reducer.wait_for_sums() if self._reducer is not None else None
         if sums is not None and sums.groups >= 2:
@@ -310,7 +325,10 @@ class NoiseMonitor:
         ]
 
     def state(self) -> State:
-        """Return the measurement history for the checkpoint; call after `finish_pending`. Local."""
+        """Return the history of gradient noise measurements to save in a checkpoint.
+
+        Call it after `finish_pending`. Local.
+        """
         history = torch.tensor(list(self._skew_history), dtype=torch.float64).view(-1, 2)
         counters: dict[str, Counter] = {"every": self._throttle.interval}
         for name, sums in (("arrived", self._pending_sums), ("latest", self.latest)):
@@ -321,7 +339,7 @@ class NoiseMonitor:
         return State(state.tensors | average.tensors, state.counters | average.counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the measurement history and the measuring interval from a checkpoint. Local."""
+        """Restore the gradient noise measurements and their interval from a checkpoint. Local."""
         self._average.load_state(state.below("average"))
         self._skew_history.clear()
         self._skew_history.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())
@@ -331,7 +349,11 @@ class NoiseMonitor:
         self.latest = _load_group_sums(state.below("latest"))
 
     def _update_data_skew(self) -> None:
-        """Re-estimate the data skew from the recent between-rank and within-rank noise."""
+        """Re-estimate how much the ranks' data distributions differ (the data skew).
+
+        It compares the recent gradient noise between ranks with that between one rank's
+        micro-batches.
+        """
         between_n, within_n = np.array(self._skew_history).reshape(-1, 2).T
         self._skew = estimate_data_skew(between_n, within_n)
 

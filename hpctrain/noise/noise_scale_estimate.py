@@ -17,7 +17,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class GroupSums:
-    """One step's gradient statistics, summed over its groups (ranks or micro-batches).
+    """One step's squared gradient norms, from which the gradient noise is estimated.
+
+    They are summed over the step's groups of samples, which are its ranks or its micro-batches.
 
     Identical on all ranks after the all-reduce.
     """

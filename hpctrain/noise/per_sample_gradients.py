@@ -6,9 +6,9 @@ An ordinary backward pass gives only their sum. `vmap(grad(functional_call))` gi
 holds all B x P numbers at once, so `chunk` limits the number of samples processed together.
 
 This costs 4 to 60 times as much as the ordinary gradient, depending on the model and the batch
-size. Group means (noise_scale_estimate.py) give nearly the same information at almost no cost. Per-sample
-gradients serve full-dataset measurements, per-layer reports, and as the reference for testing
-estimators.
+size. Group means (noise_scale_estimate.py) give nearly the same information at almost no cost.
+Per-sample gradients serve full-dataset measurements, per-layer reports, and as the reference for
+testing estimators.
 
 The module keeps its train or eval mode. Random layers (dropout in training mode) sample
 independently for each sample, and that noise counts as part of its gradient. Batch normalization is

@@ -26,10 +26,11 @@ The steps of an epoch sample without replacement, and we do not correct for that
 do not depend on a fixed set of n samples, that set's B_S would be n B_S / (n - 1 + B_S). Trained
 parameters do depend on it, and for them the uncorrected value is closer.
 
-Source: for the moments, see `noise_scale_estimate.py`. The choice of the window follows Goldenshluger and
-Nemirovski, "On spatially adaptive estimation of nonparametric regression", Math. Methods Stat. 6,
-1997, who intersect the intervals of growing windows. Difference: the longer window's point estimate
-must lie within the shorter ones' intervals, which detects drift earlier than disjoint intervals.
+Source: for the moments, see `noise_scale_estimate.py`. The choice of the window follows
+Goldenshluger and Nemirovski, "On spatially adaptive estimation of nonparametric regression", Math.
+Methods Stat. 6, 1997, who intersect the intervals of growing windows. Difference: the longer
+window's point estimate must lie within the shorter ones' intervals, which detects drift earlier
+than disjoint intervals.
 
 We use windows rather than exponential averages: at equal variance their mean age is the same,
 blocks of equal weight have equal length, and steps outside the window have no influence.
@@ -59,7 +60,10 @@ _MEAN_SQUARE_STEPS = 16
 
 
 class NoiseAverage:
-    """Averages the gradient moments s2 and mu2 over an adaptively chosen window of steps.
+    """Estimates the gradient noise scale by averaging noisy single-step measurements.
+
+    The gradient variance s2 and the squared mean gradient mu2 are averaged over an adaptively
+    chosen window of recent steps.
 
     Attributes:
         skipped: Number of steps that were ignored because their statistics were not finite.
@@ -89,7 +93,9 @@ class NoiseAverage:
         self._n_rows += 1
 
     def estimate(self) -> NoiseEstimate | None:
-        """Estimate B_S at the current parameters, without changing any state. Local.
+        """Return the current estimate of B_S, the gradient noise scale plus 1. Local.
+
+        It has a confidence interval. No state is changed.
 
         Returns None with fewer than `MIN_MEASURED_STEPS` steps, and while all gradients are zero.
         """
@@ -109,12 +115,15 @@ class NoiseAverage:
         return estimate_from_best_window(ratio, n - starts, latest)
 
     def state(self) -> State:
-        """Return the stored (s2, mu2, weight) rows, oldest first, for the checkpoint. Local."""
+        """Return the recent steps' gradient noise measurements to save in a checkpoint. Local.
+
+        Each row is (gradient variance s2, squared mean gradient mu2, weight), oldest first.
+        """
         rows = torch.from_numpy(self._recent_rows().copy())
         return State({"steps": Placed(rows)}, {"skipped": self.skipped})
 
     def load_state(self, state: State) -> None:
-        """Restore the stored steps from a checkpoint. Local."""
+        """Restore the recent steps' gradient noise measurements from a checkpoint. Local."""
         rows = state.tensors["steps"].tensor.numpy()
         self._n_rows = len(rows)
         self._rows[: self._n_rows] = rows
@@ -125,7 +134,10 @@ class NoiseAverage:
 
 
 def trailing_mean_squares(square_n: FloatArray) -> tuple[FloatArray, float]:
-    """Return each step's normalizer m_t, the mean of s2 + mu2 over the 16 preceding steps.
+    """Return each step's mean squared per-sample gradient norm over the 16 steps before it.
+
+    This is m_t, the mean of s2 + mu2. Dividing by it keeps early, large gradients from outweighing
+    later ones in the noise estimate.
 
     The second result is the normalizer of the next step. Local, pure.
 
@@ -140,7 +152,9 @@ def trailing_mean_squares(square_n: FloatArray) -> tuple[FloatArray, float]:
 
 
 def window_starts(n: int) -> IndexArray:
-    """Return the first step of each averaging window, shortest first; the last covers all n.
+    """Return the first step of each trailing window over which gradient noise may be averaged.
+
+    The windows double in length, shortest first, and the last covers all n measured steps.
 
     Local, pure.
     """
@@ -151,7 +165,10 @@ def window_starts(n: int) -> IndexArray:
 def estimate_from_best_window(
     ratio: RatioIntervals, lengths: IndexArray, unit: float
 ) -> NoiseEstimate:
-    """Estimate B_S from the shortest window with a narrow interval, else the most precise one.
+    """Estimate the gradient noise scale from the best of several windows of recent steps.
+
+    The best is the shortest window with a narrow confidence interval, or else the most precise one.
+    The result is given as B_S, the noise scale plus 1.
 
     Local, pure.
 

@@ -39,7 +39,10 @@ __all__ = [
 
 
 def require_fit(regularisers: Sequence[RegulariserConfig], gives: str) -> None:
-    """Check that no regularizer appears twice and that each suits the gradient exchange.
+    """Check that no regularizer appears twice, and that each suits the gradient reduction method.
+
+    One that adds to the reduced gradient cannot be used if the reduction yields a finished
+    parameter update.
 
     Local, pure.
 

@@ -28,7 +28,10 @@ class RegulariserTable(KindConfig):
 
     @property
     def draws_on_device(self) -> bool:
-        """True if a replica's ranks must generate identical random numbers on their devices."""
+        """True if the regularizer draws random numbers on the model's device.
+
+        All ranks of a model replica must then draw identical numbers.
+        """
         return False
 
     @abstractmethod
@@ -55,7 +58,10 @@ class Sam(RegulariserTable):
 
     @property
     def draws_on_device(self) -> bool:
-        """True if the perturbation is random, since all ranks must then generate the same one."""
+        """True if SAM perturbs the parameters randomly, with numbers drawn on the device.
+
+        All ranks of a model replica must then draw the same perturbation.
+        """
         return self.form == "average"
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
@@ -80,7 +86,10 @@ class Spectral(RegulariserTable):
     """
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Create the spectral penalty for one model; `replica_seed` is not used. Local."""
+        """Create the regularizer that penalizes each layer's largest singular value. Local.
+
+        `replica_seed` is not used.
+        """
         from hpctrain.regularise.spectral_penalty import SpectralPenalty
 
         return SpectralPenalty(self, flat)
@@ -95,7 +104,10 @@ class Wasserstein(RegulariserTable):
     """Weight of the Wasserstein penalty in the loss."""
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Create the Wasserstein penalty, with the current parameters as its reference. Local."""
+        """Create the regularizer that keeps weights near their initial distribution. Local.
+
+        The model's current parameters are the reference of this Wasserstein penalty.
+        """
         from hpctrain.regularise.wasserstein_penalty import WassersteinPenalty
 
         return WassersteinPenalty(self, flat)

@@ -22,7 +22,7 @@ class Regulariser:
     """Base class of regularizers: no-op hooks that a subclass overrides as needed. Local."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
-        """Move the parameters before the step's gradient is computed.
+        """Hook to perturb the parameters before the step's gradient is computed, as SAM does.
 
         Args:
             step: This rank's step, counted from 0.
@@ -41,11 +41,14 @@ class Regulariser:
         """
 
     def tally(self) -> dict[str, float]:
-        """Return the last step's metrics for metrics.jsonl, identical on a replica's ranks."""
+        """Return the regularizer's metrics of the last step, to log in metrics.jsonl.
+
+        They are identical on all ranks of a model replica.
+        """
         return {}
 
     def state(self) -> State:
-        """Return the state to checkpoint; its tensors are not copies."""
+        """Return the regularizer's state to save in a checkpoint; its tensors are not copies."""
         return State()
 
     def load_state(self, state: State) -> None:
@@ -63,7 +66,7 @@ class RegulariserChain:
         self._by_kind = dict(regularisers)
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
-        """Let each regularizer move the parameters before the gradient is computed."""
+        """Let each regularizer perturb the parameters before the gradient is computed (SAM)."""
         for regulariser in self._by_kind.values():
             regulariser.perturb(step, gradient)
 

@@ -85,7 +85,11 @@ class SpectralPenalty(Regulariser):
         self._last_metrics = (strength * total, largest)
 
     def tally(self) -> dict[str, float]:
-        """Return the weighted penalty and the largest singular value over all matrices."""
+        """Return the last step's spectral penalty and largest singular value, for logging.
+
+        The penalty includes its weight in the loss, and the singular value is the maximum over all
+        weight matrices.
+        """
         if self._last_metrics is None:
             return {}
         penalty, largest = self._last_metrics
@@ -130,7 +134,10 @@ def power_iteration_step(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def penalty_and_derivative(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Return (size^k - 1)^2 and its derivative, elementwise, for size >= 0. Local, pure."""
+    """Return the penalty (size^k - 1)^2 that pulls a singular value to 1, and its derivative.
+
+    It is computed elementwise, for size >= 0. Local, pure.
+    """
     deviation = size.pow(k) - 1.0
     return deviation.square(), deviation * size.pow(k - 1) * (2 * k)
 

@@ -16,14 +16,14 @@ The methods, one file per `kind`:
 
 Shared by all methods:
 
-    config.py          the `[[sync]]` configuration sections
-    rule.py            the `Rule` interface and its base classes; start here to add a method
-    rule_chain.py      runs all configured rules at each training step
-    sync_schedule.py   decides when a synchronization round is due
-    replica_layout.py        assigns ranks to replicas, and replicas to groups
-    replica_group.py   collectives between the replicas of a group
-    parameter_payload.py         the flat vector of parameters, buffers and momentum that is communicated
-    replica_average_for_eval.py    swaps in the averaged weights for evaluation
+    config.py                     the `[[sync]]` configuration sections
+    rule.py                       the `Rule` interface and base classes; start here to add a method
+    rule_chain.py                 runs all configured rules at each training step
+    sync_schedule.py              decides when a synchronization round is due
+    replica_layout.py             assigns ranks to replicas, and replicas to groups
+    replica_group.py              collectives between the replicas of a group
+    parameter_payload.py          packs parameters, buffers and momentum into the vector to be sent
+    replica_average_for_eval.py   swaps in the averaged weights for evaluation
 """
 
 from __future__ import annotations

@@ -53,7 +53,10 @@ _MAX_PERIOD_FACTOR = 4
 
 
 class AverageRule(PeriodicRule):
-    """Local SGD: periodically averages the replicas, optionally with an outer optimizer."""
+    """Local SGD: model replicas train independently and average their parameters every few steps.
+
+    An outer optimizer (SlowMo, DiLoCo) can treat the averaged parameter change as a gradient.
+    """
 
     def __init__(self, config: Average, context: RuleContext) -> None:
         super().__init__(config, context, self._adapted_period)
@@ -78,7 +81,11 @@ class AverageRule(PeriodicRule):
         self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None
 
     def observe(self, at: StepInfo) -> None:
-        """Accumulate this step's learning rate for the mean over the round. Local."""
+        """Add this step's learning rate to a running sum. Local.
+
+        The outer optimizer and the adaptive period use the mean learning rate between two parameter
+        averages.
+        """
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
@@ -117,7 +124,11 @@ class AverageRule(PeriodicRule):
         self.held(at, metrics)
 
     def _weighted_average(self, vector_N: Tensor) -> Tensor:
-        """Return the (N,) weighted average of the replicas' payloads. Collective over the group."""
+        """Return the weighted average over all model replicas of an (N,) flat parameter vector.
+
+        Buffers and momentum that are packed behind the parameters are averaged too. Collective over
+        the group.
+        """
         # NumPy requests huge pages, so it copies 124 million elements 4 times faster than torch.
         mean_N = torch.from_numpy(vector_N.numpy().copy())
         weight, codec = self._replica_weight(), self._codec
@@ -141,7 +152,11 @@ class AverageRule(PeriodicRule):
         return mean_N
 
     def state(self) -> State:
-        """Return the round's start parameters, outer momentum and counters to checkpoint. Local."""
+        """Return the local SGD state to save in a checkpoint. Local.
+
+        It holds the parameters after the last averaging, the outer optimizer's momentum, and the
+        counters that decide when to average next.
+        """
         tensors = {}
         if self._start_P is not None:
             tensors["start"] = Placed(self._start_P)
@@ -156,7 +171,7 @@ class AverageRule(PeriodicRule):
         return State(tensors, counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the averaging state and the adapted period from a checkpoint. Local."""
+        """Restore the local SGD state, including the averaging period, from a checkpoint. Local."""
         for name, placed in self.state().tensors.items():
             if name in state.tensors or placed.resize != "reset":
                 placed.tensor.copy_(state.tensors[name].tensor)
@@ -168,11 +183,19 @@ class AverageRule(PeriodicRule):
             self._reference = float(diversity or 1.0), float(lr or 1.0)
 
     def _adapted_period(self, epoch: float) -> int:
-        """Return the configured synchronization period times the diversity factor, at least 1."""
+        """Return the current interval between two parameter averages, at least 1.
+
+        It is the configured period times a factor that adapts to the gradient diversity between
+        replicas.
+        """
         return max(1, round(self._config.period(epoch) * self._period_factor))
 
     def _update_period_factor(self, diversity: float, lr: float) -> None:
-        """Scale the next synchronization period by this round's diversity and learning rate."""
+        """Adapt how often the replicas average their parameters, if adapt = "diversity".
+
+        The interval gets shorter as the replicas' updates become more diverse, and longer as the
+        learning rate decays.
+        """
         if self._config.adapt == "diversity" and lr:
             first_diversity, largest_lr = self._reference or (diversity, lr)
             self._reference = first_diversity, max(largest_lr, lr)

@@ -89,56 +89,69 @@ class RuleTable(KindConfig):
 
     @property
     def counts_from_start(self) -> bool:
-        """True if the rule treats any parameter change since its last round as a local update.
+        """True if the method takes all parameter change since its last sync as a local update.
 
-        That includes changes made by other rules. Local.
+        Such a method compares the parameters with a copy from its last synchronization, so it also
+        counts changes that other synchronization methods made in between. Local.
         """
         return False
 
     @property
     def reads_gradient_norm(self) -> bool:
-        """True if the rule may call `RuleContext.gradient_norm`; assumed for custom rules.
+        """True if the synchronization method may need the gradient norm before clipping.
 
-        Local.
+        It reads the norm with `RuleContext.gradient_norm`. User-defined methods are assumed to need
+        it. Local.
         """
         return type(self).__module__ != __name__
 
     @property
     def probe_samples_wanted(self) -> int:
-        """Number of training samples to hold out as the batch for comparing replicas. Local."""
+        """Number of training samples to hold out for comparing the model replicas' losses.
+
+        Local.
+        """
         return 0
 
     def caution(self, partition: str) -> str:
-        """Return a warning if this rule is unsuitable for the data partition, else "". Local."""
+        """Return a warning if this synchronization method suits the data partitioning badly.
+
+        `partition` is the value of `data.partition`, such as "iid". Returns "" if there is nothing
+        to warn about. Local.
+        """
         return ""
 
     def require_dtype(self, dtype: str) -> None:
-        """Check that this rule can communicate a model of the given `train.dtype`. Local.
+        """Check that the synchronization method supports the model's `train.dtype`. Local.
 
         Raises:
             ValueError: the dtype is not supported; the message lists the allowed ones.
         """
 
     def require_replicas(self, count: int) -> None:
-        """Check that this rule supports the given number of replicas per group. Local.
+        """Check that the method can synchronize a group of `count` model replicas. Local.
 
         Raises:
             ConfigError: the number is not supported; the message says what is allowed.
         """
 
     def describe(self) -> str:
-        """Return a one-line description of this rule for the startup banner. Local."""
+        """Describe the synchronization method in one line, for the startup banner. Local."""
         when = "by schedule" if self.schedule else f"every {self.every} {self.unit}"
         return f"{self.kind} over {self.scope} {when}"
 
     def period(self, epoch: float) -> int:
-        """Return the period between two synchronization rounds at the given epoch. Local."""
+        """Return the interval between two parameter synchronizations at the given epoch. Local.
+
+        It is counted in `unit` (steps or seconds), and comes from `schedule` if that is set, else
+        from `every`.
+        """
         passed = [int(every) for start, every in self.schedule if start <= epoch]
         return passed[-1] if passed else self.every
 
     @abstractmethod
     def build(self, context: RuleContext) -> Rule:
-        """Create the synchronization rule that this section configures. Collective."""
+        """Create the parameter synchronization method that this section configures. Collective."""
 
 
 class Average(RuleTable):
@@ -172,12 +185,18 @@ class Average(RuleTable):
 
     @property
     def counts_from_start(self) -> bool:
-        """True with an outer optimizer, which treats a round's whole change as one update."""
+        """True if an outer optimizer (SlowMo, DiLoCo) is configured.
+
+        It treats the whole parameter change since the last averaging as one update.
+        """
         return self.outer is not None
 
     @property
     def reads_gradient_norm(self) -> bool:
-        """True if replicas are weighted by gradient norm, or for a custom subclass. Local."""
+        """True if the parameter average needs each replica's gradient norm as a weight. Local.
+
+        User-defined subclasses are assumed to need the norm too.
+        """
         return self.weights == "inverse_gradient_norm" or super().reads_gradient_norm
 
     def require_dtype(self, dtype: str) -> None:
@@ -189,7 +208,7 @@ class Average(RuleTable):
             )
 
     def build(self, context: RuleContext) -> Rule:
-        """Create the periodic averaging rule. Collective."""
+        """Create the local SGD rule that periodically averages the model replicas. Collective."""
         from hpctrain.sync.average import AverageRule
 
         return AverageRule(self, context)
@@ -243,11 +262,17 @@ class Leader(RuleTable):
 
     @property
     def probe_samples_wanted(self) -> int:
-        """Size of the probe batch to hold out; 0 if the election uses the training loss."""
+        """Number of training samples held out to compare the replicas' losses in Leader SGD.
+
+        It is 0 if the leader is chosen by its training loss.
+        """
         return self.probe_samples if self.score == "probe" else 0
 
     def caution(self, partition: str) -> str:
-        """Warn that training losses on non-IID partitions cannot be compared; else return ""."""
+        """Return a warning if the leader is chosen by training loss on non-IID data, else "".
+
+        The losses of replicas that train on different data distributions cannot be compared.
+        """
         if self.score == "probe" or partition == "iid":
             return ""
         return (
@@ -256,7 +281,11 @@ class Leader(RuleTable):
         )
 
     def pull_at(self, lr: float, lr_base: float) -> float:
-        """Return the strength of the pull towards the leader at the given learning rate. Local."""
+        """Return the fraction of the way that a replica moves to the leader's parameters. Local.
+
+        With `pull_follows_lr` it shrinks in proportion to the learning rate `lr`, once that is
+        below `lr_base`.
+        """
         return self.pull * lr / lr_base if self.pull_follows_lr and lr < lr_base else self.pull
 
     def build(self, context: RuleContext) -> Rule:
@@ -303,11 +332,14 @@ class Downpour(RuleTable):
 
     @property
     def counts_from_start(self) -> bool:
-        """Always True: DOWNPOUR pushes every parameter change since the last push as its update."""
+        """Always True: DOWNPOUR's update is the whole parameter change since its last push.
+
+        That includes changes which other synchronization methods made in between.
+        """
         return True
 
     def build(self, context: RuleContext) -> Rule:
-        """Create the DOWNPOUR rule. Collective."""
+        """Create the rule that runs DOWNPOUR, asynchronous parameter-server SGD. Collective."""
         from hpctrain.sync.downpour import DownpourRule
 
         return DownpourRule(self, context)
@@ -379,7 +411,7 @@ class FedAware(RuleTable):
     """Scale of the step with form = "direction": the mean norm of the replicas' updates, or 1."""
 
     def build(self, context: RuleContext) -> Rule:
-        """Create the FedAWARE rule. Collective."""
+        """Create the rule that combines the model replicas' updates by FedAWARE. Collective."""
         from hpctrain.sync.fedaware import FedAwareRule
 
         return FedAwareRule(self, context)
@@ -397,7 +429,10 @@ class Qsparse(RuleTable):
 
     @property
     def counts_from_start(self) -> bool:
-        """Always True: Qsparse sends every parameter change since the last round as its update."""
+        """Always True: Qsparse's update is the whole parameter change since the last sync.
+
+        That includes changes which other synchronization methods made in between.
+        """
         return True
 
     def require_dtype(self, dtype: str) -> None:

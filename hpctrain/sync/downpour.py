@@ -31,20 +31,26 @@ if TYPE_CHECKING:
 
 
 class DownpourRule(ParameterServerRule):
-    """DOWNPOUR SGD: asynchronously pushes updates to the centre variable and resumes from it."""
+    """DOWNPOUR SGD: each replica asynchronously pushes its updates to a parameter server.
+
+    It then fetches the server's parameters (the centre variable) and continues training from them.
+    """
 
     def __init__(self, config: Downpour, context: RuleContext) -> None:
         super().__init__(config.period, 1.0 / context.members.size, context)
         self._base_P = context.payload.pack()[: context.payload.n_params].clone()
 
     def apply_centre(self, vector_N: Tensor) -> None:
-        """Replace the parameters by the fetched centre plus the change since the last push."""
+        """Adopt the parameters fetched from the parameter server, keeping local progress.
+
+        The change that this replica made since its last push is added on top of the fetched values.
+        """
         delta_P = vector_N[: len(self._base_P)] - self._base_P
         self._reset_baseline(vector_N.copy_(self.centre.fetched_N))
         vector_N[: len(delta_P)] += delta_P
 
     def push_before_fetch(self) -> None:
-        """Add the parameter change since the last push to the centre variable.
+        """Send this replica's parameter change since its last push to the parameter server.
 
         Collective over the replica.
         """
@@ -55,7 +61,9 @@ class DownpourRule(ParameterServerRule):
         self._reset_baseline(vector_N)
 
     def finish_pending(self) -> None:
-        """Push all remaining updates, then set every replica to the same centre variable.
+        """Push all remaining updates to the parameter server, then load its parameters.
+
+        Afterwards all replicas have identical parameters.
 
         Collective over the group.
         """
@@ -68,7 +76,9 @@ class DownpourRule(ParameterServerRule):
         self._payload.unpack()
 
     def load_state(self, state: State) -> None:
-        """Restore the centre variable, and measure updates from the restored parameters.
+        """Restore the parameter server from a checkpoint.
+
+        The next update is measured from the model's restored parameters.
 
         Collective over the group.
         """

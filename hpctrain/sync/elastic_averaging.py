@@ -43,9 +43,10 @@ class ElasticRule(PeriodicRule):
         self.centre_N = context.payload.pack().clone()
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Pull this replica and the centre variable towards each other. Collective over the group.
+        """Run one EASGD step: move this replica and the centre variable towards each other.
 
-        Logs the distance to the centre, sqrt(mean of |x_i - c|^2).
+        The centre variable is the consensus copy of the parameters that all replicas share. Logs
+        the distance to it, sqrt(mean of |x_i - c|^2). Collective over the group.
         """
         if self.members.size == 1:
             self.held(at, {})
@@ -58,11 +59,11 @@ class ElasticRule(PeriodicRule):
         self.held(at, {"centre_distance": distance})
 
     def state(self) -> State:
-        """Return the centre variable and the synchronization schedule for the checkpoint. Local."""
+        """Return EASGD's centre variable and the time of the last sync, to checkpoint. Local."""
         return State({"centre": Placed(self.centre_N)}, self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Restore the centre variable and the synchronization schedule from a checkpoint. Local."""
+        """Restore EASGD's centre variable and the last sync time from a checkpoint. Local."""
         self.centre_N.copy_(state.tensors["centre"].tensor)
         self._trigger.load_counters(state.counters)
 
@@ -91,7 +92,10 @@ class AsyncElasticRule(ParameterServerRule):
         self._alpha = alpha
 
     def apply_centre(self, vector_N: Tensor) -> None:
-        """Pull the parameters towards the fetched centre, and send it the opposite update."""
+        """Move the local parameters towards those fetched from the parameter server (EASGD).
+
+        The server is sent the opposite update, which moves its parameters towards this replica's.
+        """
         n_params, centre_N = self._payload.n_params, self.centre.fetched_N
         update_N = vector_N.clone()
         update_N[:n_params].sub_(centre_N[:n_params]).mul_(self._alpha)

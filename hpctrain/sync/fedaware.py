@@ -96,9 +96,10 @@ class FedAwareRule(PeriodicRule):
         self._delta_ema_P = torch.zeros_like(params_P)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Step all replicas along their common update direction d. Collective over the group.
+        """Combine the replicas' parameter updates by FedAWARE and apply the result on all.
 
-        Logs |d|, which is 0 if the replicas' updates cancel and 1 if they agree.
+        The step follows d, the minimum-norm convex combination of their normalized updates. Logs
+        |d|, which is 0 if the updates cancel and 1 if they agree. Collective over the group.
         """
         members, n_params = self.members, len(self._start_P)
         if members.size == 1:
@@ -134,7 +135,11 @@ class FedAwareRule(PeriodicRule):
         self.held(at, metrics | {"largest_weight": float(weights_M.max())})
 
     def state(self) -> State:
-        """Return the round's start parameters and the moving average of the updates. Local."""
+        """Return the FedAWARE state to save in a checkpoint. Local.
+
+        It holds the parameters after the last synchronization, and the moving average of this
+        replica's updates.
+        """
         tensors = {"start": Placed(self._start_P), "moved": Placed(self._delta_ema_P)}
         return State(tensors, self._trigger.counters())
 

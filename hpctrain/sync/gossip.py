@@ -40,9 +40,9 @@ class GossipRule(PeriodicRule):
         self._n_rounds = 0
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Exchange parameters with the neighbours and mix them in place.
+        """Run one gossip step: average this replica's parameters with its graph neighbours'.
 
-        Collective over the group.
+        The weighted average replaces `vector_N` in place. Collective over the group.
         """
         members = self.members
         metrics = self._metrics
@@ -63,11 +63,11 @@ class GossipRule(PeriodicRule):
         self.held(at, metrics)
 
     def state(self) -> State:
-        """Return the synchronization schedule and the round count for the checkpoint. Local."""
+        """Return the number of gossip steps and the time of the last, to checkpoint. Local."""
         return State(counters=self._trigger.counters() | {"held": self._n_rounds})
 
     def load_state(self, state: State) -> None:
-        """Restore the synchronization schedule and the round count from a checkpoint. Local."""
+        """Restore the number of gossip steps and the time of the last from a checkpoint. Local."""
         self._trigger.load_counters(state.counters)
         self._n_rounds = int(state.counters.get("held") or 0)
 
@@ -77,7 +77,9 @@ class GossipRule(PeriodicRule):
         return build_mixing_matrix(self._config.graph, self.members.size, self._n_rounds)
 
     def _consensus_distance(self, vector_N: Tensor) -> float:
-        """Return the consensus distance, sqrt(mean of |x_i - mean|^2).
+        """Return the RMS distance of the replicas' parameters from their mean.
+
+        This is the consensus distance, sqrt(mean of |x_i - mean|^2).
 
         Collective over the group.
         """

@@ -85,7 +85,10 @@ def _circulant_matrix(size: int, hops: list[int]) -> np.ndarray:
 
 
 def _metropolis_weights(linked: np.ndarray) -> np.ndarray:
-    """Return the Metropolis mixing matrix of a boolean adjacency matrix."""
+    """Return gossip averaging weights for a graph, given its boolean adjacency matrix.
+
+    The Metropolis rule makes the resulting mixing matrix doubly stochastic.
+    """
     degrees = linked.sum(1)
     matrix = np.where(linked, 1.0 / (1.0 + np.maximum.outer(degrees, degrees)), 0.0)
     np.fill_diagonal(matrix, 1.0 - matrix.sum(1))

@@ -47,7 +47,11 @@ _SCORE_BYTES, _REQUEST_BYTES = 16, 8
 
 
 def build_leader_rule(config: Leader, context: RuleContext) -> LeaderRule | AsyncLeaderRule:
-    """Create the synchronous or asynchronous Leader SGD rule with its score. Collective."""
+    """Create the synchronous or asynchronous Leader SGD rule from its config. Collective.
+
+    The rule elects its leader by the training loss or by the loss on a held-out batch, as
+    `config.score` selects.
+    """
     inside = context.members.inside
     score: ElectionScore = TrainLossScore(inside, config.window)
     if config.score == "probe":
@@ -74,7 +78,11 @@ class LeaderRule(PeriodicRule):
         self._leaders: deque[int] = deque(maxlen=_WINDOW)
 
     def observe(self, at: StepInfo) -> None:
-        """Record this step's loss and, if `drip` is set, pull towards the last leader. Local."""
+        """Record this step's training loss for the next leader election. Local.
+
+        If `drip` is set, also move the parameters slightly towards those of the last elected
+        leader.
+        """
         self._score.record_loss(at.loss_sum, at.samples)
         if self._pull_every_step:
             share = self._config.drip / self._config.period(at.epoch)
@@ -82,7 +90,9 @@ class LeaderRule(PeriodicRule):
             self._context.payload.unpack(end_of_round=False)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Elect a leader, broadcast its parameters, and pull this replica towards them.
+        """Elect the lowest-loss replica as leader, and move the others towards its parameters.
+
+        The leader broadcasts its parameters to the group.
 
         Collective over the group.
         """
@@ -110,7 +120,7 @@ class LeaderRule(PeriodicRule):
         self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
     def remark(self) -> str:
-        """Return a warning if one replica wins most elections, else "". Local."""
+        """Return a warning if the same replica wins most leader elections, else "". Local."""
         if len(self._leaders) < _WINDOW:
             return ""
         leader, wins = Counter(self._leaders).most_common(1)[0]
@@ -122,7 +132,7 @@ class LeaderRule(PeriodicRule):
         )
 
     def state(self) -> State:
-        """Return the score history and recent leaders for the checkpoint. Local.
+        """Return the recent losses and the recently elected leaders, to checkpoint. Local.
 
         With `drip`, the last leader's parameters are included.
         """
@@ -137,7 +147,7 @@ class LeaderRule(PeriodicRule):
         return State(tensors, counters | self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Restore the score history and the recent leaders from a checkpoint. Local.
+        """Restore the recent losses and the recently elected leaders from a checkpoint. Local.
 
         If the replicas changed, the election history starts empty and the per-step pull resumes
         after the next election.
@@ -157,7 +167,7 @@ class LeaderRule(PeriodicRule):
             self._pull_every_step = bool(self._leaders) and self._leaders[-1] != self.members.rank
 
     def _elect_leader(self, scores_M: np.ndarray, now: float) -> int:
-        """Return the replica with the smallest score, breaking ties by a hash. Local.
+        """Return the index of the replica with the lowest loss; a hash breaks ties. Local.
 
         All replicas pass the same scores and `now`, so all get the same result.
         """
@@ -167,7 +177,7 @@ class LeaderRule(PeriodicRule):
 
 @dataclass
 class _PeerScore:
-    """The latest election score received from one replica, and when it arrived."""
+    """The latest loss that a replica reported for the leader election, and when it arrived."""
 
     score: float = math.inf
     received_step: int = 0
@@ -213,7 +223,10 @@ class AsyncLeaderRule(AsyncRule):
         """
 
     def observe(self, at: StepInfo) -> None:
-        """Record the loss, handle incoming messages, and elect a leader when one is due.
+        """Run asynchronous Leader SGD after one training step, without waiting for peers.
+
+        It records the loss, handles messages from other replicas, and elects a leader when an
+        election is due.
 
         Collective over the replica.
         """
@@ -226,7 +239,7 @@ class AsyncLeaderRule(AsyncRule):
             self._elect_leader(at)
 
     def finish_pending(self) -> None:
-        """Discard all in-flight messages and abandon a pending request.
+        """Discard all in-flight messages, and give up waiting for the leader's parameters.
 
         Collective over the group.
         """
@@ -236,22 +249,28 @@ class AsyncLeaderRule(AsyncRule):
             self._pending_leader = None
 
     def tally(self) -> dict[str, float]:
-        """Return this replica's number of pulls and the staleness of the last one. Local."""
+        """Return Leader SGD's metrics for logging. Local.
+
+        They are how often this replica has moved towards a leader's parameters, and by how many
+        steps the last ones were out of date.
+        """
         return {"pulls": self.pulls, "staleness": self.staleness}
 
     def state(self) -> State:
-        """Return this replica's score history for the checkpoint; peer scores are not saved.
+        """Return this replica's recent losses, used in leader elections, for the checkpoint.
+
+        The losses received from other replicas are not saved.
 
         Call it after `finish_pending`. Local.
         """
         return self._score.state()
 
     def load_state(self, state: State) -> None:
-        """Restore this replica's score history from a checkpoint. Local."""
+        """Restore the recent losses that leader elections use from a checkpoint. Local."""
         self._score.load_state(state)
 
     def _elect_leader(self, at: StepInfo) -> None:
-        """Send this replica's score to all peers, and request the best peer's parameters."""
+        """Send this replica's loss to all peers, and request the lowest-loss peer's parameters."""
         vector_N = self._payload.pack()
         score = self._score.compute_score() if bool(torch.isfinite(vector_N).all()) else math.inf
         for other in range(self.members.size):
@@ -270,7 +289,11 @@ class AsyncLeaderRule(AsyncRule):
             self._mailbox.post(leader, np.zeros(_REQUEST_BYTES, np.uint8))
 
     def _handle_messages(self, messages: list[tuple[int, np.ndarray]], at: StepInfo) -> None:
-        """Store peer scores, answer parameter requests, and apply the leader's reply."""
+        """Process the messages that other replicas sent in asynchronous Leader SGD.
+
+        A reported loss is stored, a request for this replica's parameters is answered, and the
+        leader's parameters are used to pull this replica towards them.
+        """
         for source, payload in messages:
             if payload.nbytes == _SCORE_BYTES:
                 score, _ = payload.view(np.float64).tolist()

@@ -34,17 +34,17 @@ class ElectionScore(Protocol):
         ...
 
     def compute_score(self) -> float:
-        """Return the replica's election score, or inf if it is not finite.
+        """Return the loss by which this replica competes to be leader, or inf if not finite.
 
         The result is identical on the replica's ranks. Collective over the replica.
         """
         ...
 
     def state(self) -> State:
-        """Return the recorded losses, if any, for the checkpoint. Local."""
+        """Return the training losses recorded for leader election, if any, to checkpoint. Local."""
 
     def load_state(self, state: State) -> None:
-        """Restore the recorded losses from a checkpoint. Local."""
+        """Restore the training losses recorded for leader election from a checkpoint. Local."""
 
 
 class TrainLossScore:
@@ -104,18 +104,21 @@ class ProbeLossScore:
         self._forward = forward
 
     def record_loss(self, loss_sum: float, samples: int) -> None:
-        """Ignore the training loss, which the probe score does not use. Local."""
+        """Do nothing: this score uses the loss on a held-out batch, not the training loss.
+
+        Local.
+        """
 
     def compute_score(self) -> float:
-        """Evaluate the probe batch and return its mean loss. Collective over the replica."""
+        """Return the model's mean loss on the held-out batch. Collective over the replica."""
         return _allreduce_mean_loss(self._replica_comm, np.array(self._forward(), np.float64))
 
     def state(self) -> State:
-        """Return an empty state: the probe score keeps nothing between steps. Local."""
+        """Return an empty checkpoint state: the held-out loss is recomputed every time. Local."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Do nothing: the probe score has no state to restore. Local."""
+        """Do nothing: the held-out loss is recomputed every time, so nothing is restored. Local."""
 
 
 def _allreduce_mean_loss(inside: Communicator, sums: np.ndarray) -> float:

@@ -30,16 +30,19 @@ class ShardedPayloadSource(Protocol):
     """Interface to a copy of this rank's shard of a sharded (FSDP) model's parameters."""
 
     def copy_from_model(self) -> None:
-        """Copy the model's current parameter shards into the local copy. Local."""
+        """Refresh the copy of this rank's FSDP parameter shards from the model. Local."""
         ...
 
     def copy_to_model(self) -> None:
-        """Copy the local copy back into the model's parameter shards. Local."""
+        """Write the copy of this rank's FSDP parameter shards back into the model. Local."""
         ...
 
 
 class SyncPayload:
-    """Packs parameters, buffers and momentum, in that order, into one flat host vector.
+    """Packs a model's parameters, buffers and momentum into one flat host vector to communicate.
+
+    This vector, with its parts in that order, is the payload that a synchronization rule averages
+    between replicas.
 
     For a CPU model with only parameters to send, the vector is the parameters' own memory.
     Otherwise it is a host copy that `pack` fills and `unpack` writes back.
@@ -80,9 +83,10 @@ class SyncPayload:
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
 
     def average_buffers(self) -> None:
-        """Average the included buffers over the replica's ranks. Collective over the replica.
+        """Average module buffers, such as batch-norm statistics, over the replica's ranks.
 
-        Each rank has seen different samples, so their running statistics differ.
+        Each rank has seen different samples, so their running statistics differ. Only the buffers
+        that are synchronized between replicas are included. Collective over the replica.
         """
         if self._replica.size > 1 and self._shapes:
             buffers = self._synced_buffers()
@@ -94,9 +98,10 @@ class SyncPayload:
                 buffer.copy_(part.view_as(buffer))
 
     def pack(self) -> Tensor:
-        """Return the payload as an (N,) host vector, identical on all ranks of the replica.
+        """Return the parameters, buffers and momentum to synchronize as one flat host vector.
 
-        N is `size`. Overwrites the result of an earlier call. Collective over the replica.
+        It has shape (N,), where N is `size`, and is identical on all ranks of the replica.
+        Overwrites the result of an earlier call. Collective over the replica.
         """
         if self._sharded:
             self._sharded.copy_from_model()
@@ -131,11 +136,16 @@ class SyncPayload:
             self._reset_optimizer()
 
     def _extra_tensors(self) -> list[Tensor]:
-        """Return the buffers and momentum that follow the parameters in the payload. Local."""
+        """Return the module buffers and optimizer momentum sent along with the parameters.
+
+        Local.
+        """
         return [*self._synced_buffers(), *self._momentum]
 
     def _synced_buffers(self) -> list[Tensor]:
-        """Return the module's current tensors for the buffers included in the payload. Local.
+        """Return the module buffers that are synchronized along with the parameters. Local.
+
+        They are looked up by name on every call.
 
         Raises:
             ConfigError: a buffer was removed or has changed its shape.

@@ -27,7 +27,10 @@ _MSG_REQUEST, _MSG_SHARD, _MSG_UPDATE = 0, 1, 2
 
 
 class ShardedParameterServer:
-    """One replica's shard of the centre variable, and its last fetched copy of all shards.
+    """An asynchronous parameter server whose parameters are sharded over the model replicas.
+
+    Each replica holds one shard of the server's parameters (the centre variable), and its last
+    fetched copy of all shards.
 
     Construction is collective over the group.
 
@@ -58,18 +61,25 @@ class ShardedParameterServer:
 
     @property
     def fetch_pending(self) -> bool:
-        """True while a fetch of the centre variable still waits for some shards."""
+        """True while a request for the server's parameters still waits for some of the shards."""
         return bool(self._pending_owners)
 
     def start_fetch(self) -> None:
-        """Request every shard from its owner without blocking; one fetch at a time. Local."""
+        """Start fetching the server's parameters, without blocking. Local.
+
+        A request goes to each replica that holds a shard. Only one fetch may be in progress at a
+        time.
+        """
         assert not self._pending_owners
         self._pending_owners = set(range(self._members.size)) - {self._members.rank}
         for owner in self._pending_owners:
             self._post_message(owner, _MSG_REQUEST, None)
 
     def push_update(self, update_N: Tensor) -> None:
-        """Send an update to all shard owners, who apply it when they next poll. Local.
+        """Send a parameter update to the server, without blocking. Local.
+
+        Each replica receives the slice for the shard that it holds, and applies it when it next
+        polls for messages.
 
         Args:
             update_N: (N,) increments for the parameters, then this replica's buffers and momentum.
@@ -81,24 +91,28 @@ class ShardedParameterServer:
                 self._post_message(owner, _MSG_UPDATE, update_N[shard])
 
     def poll_messages(self) -> bool:
-        """Serve requests and apply the updates that have arrived, without blocking.
+        """Answer other replicas' parameter requests and apply their updates, without blocking.
 
         Collective over the replica.
 
         Returns:
-            True if this call completed a fetch; the centre is then in `fetched_N`.
+            True if this call completed a fetch; the server's parameters are then in `fetched_N`.
         """
         return self._handle_messages(self._mailbox.poll())
 
     def drain_messages(self) -> None:
-        """Process all in-flight messages and abandon a pending fetch. Collective over the group."""
+        """Wait for and process all in-flight parameter server messages.
+
+        A fetch of the server's parameters that is still incomplete is abandoned. Collective over
+        the group.
+        """
         # Twice: handling a request posts a reply, which must be received too.
         self._handle_messages(self._mailbox.drain())
         self._handle_messages(self._mailbox.drain())
         self._pending_owners = set()
 
     def gather_shards(self) -> Tensor:
-        """Return the full (N,) centre variable, identical on all replicas.
+        """Assemble the server's full (N,) parameter vector from its shards, on every replica.
 
         Call it after `drain_messages`. Collective over the group.
         """
@@ -108,12 +122,18 @@ class ShardedParameterServer:
         return centre_N
 
     def load_centre(self, centre_N: Tensor) -> None:
-        """Set the local shard and the fetched copy from a full (N,) centre variable. Local."""
+        """Set the server's parameters from a full (N,) vector, as on a resume. Local.
+
+        Both this replica's shard and its fetched copy of all shards are overwritten.
+        """
         self.shard_K.copy_(centre_N[self._local_slice])
         self.fetched_N.copy_(centre_N)
 
     def _handle_messages(self, messages: list[tuple[int, np.ndarray]]) -> bool:
-        """Handle requests, updates and shard replies; return True if a fetch completed."""
+        """Process received parameter server messages: shard requests, replies and updates.
+
+        Returns True if they completed this replica's fetch of all shards.
+        """
         complete = False
         for source, payload in messages:
             kind, content = int(payload[0]), payload[8:].view(self.shard_K.numpy().dtype)
@@ -130,7 +150,11 @@ class ShardedParameterServer:
         return complete
 
     def _apply_update(self, update_K: Tensor) -> None:
-        """Add an update to the local shard's parameters; interpolate its buffers and momentum."""
+        """Apply one replica's update to the parameter server shard that this replica holds.
+
+        The update is added to the parameters; buffers and momentum are interpolated towards the
+        received values.
+        """
         n_params = self._n_shard_params
         self.shard_K[:n_params] += update_K[:n_params]
         self.shard_K[n_params:].lerp_(update_K[n_params:], self._lerp_weight)
@@ -146,7 +170,9 @@ class ShardedParameterServer:
 
 
 class ParameterServerRule(AsyncRule, ABC):
-    """Base class of asynchronous rules that fetch the centre variable while training continues.
+    """Base class of asynchronous SGD methods that use a parameter server (DOWNPOUR, EASGD).
+
+    Each replica keeps training while it fetches the server's parameters, the centre variable.
 
     Args:
         period: Maps the epoch to this replica's number of steps between two fetches.
@@ -165,16 +191,22 @@ class ParameterServerRule(AsyncRule, ABC):
 
     @abstractmethod
     def apply_centre(self, vector_N: Tensor) -> None:
-        """Update the (N,) payload in place from the newly fetched centre variable. Local."""
+        """Merge the parameters just fetched from the server into the local ones. Local.
+
+        `vector_N` is this replica's (N,) flat parameter vector, which is updated in place.
+        """
 
     def push_before_fetch(self) -> None:
-        """Send this replica's update before a fetch starts; by default there is none.
+        """Send this replica's update to the parameter server before fetching its parameters.
 
-        Collective over the replica.
+        By default nothing is sent. Collective over the replica.
         """
 
     def observe(self, at: StepInfo) -> None:
-        """Serve other replicas, apply a completed fetch, and start the next fetch when due.
+        """Communicate with the parameter server after one training step, without blocking.
+
+        It answers other replicas' requests, applies the server's parameters once they have arrived,
+        and requests them again when the period has passed.
 
         Collective over the replica.
         """
@@ -190,7 +222,9 @@ class ParameterServerRule(AsyncRule, ABC):
             self.centre.start_fetch()
 
     def finish_pending(self) -> None:
-        """Process all in-flight messages; a pending fetch is abandoned and repeated later.
+        """Wait for and process all in-flight parameter server messages.
+
+        An incomplete fetch of the server's parameters is abandoned and repeated later.
 
         Collective over the group.
         """
@@ -198,18 +232,24 @@ class ParameterServerRule(AsyncRule, ABC):
             self.centre.drain_messages()
 
     def tally(self) -> dict[str, float]:
-        """Return the numbers of completed fetches and of updates to the local shard. Local."""
+        """Return the parameter server's metrics for logging. Local.
+
+        They count this replica's completed fetches of the parameters, and the updates applied to
+        the shard that it holds.
+        """
         return {"exchanges": self._n_exchanges, "centre_version": self.centre.version}
 
     def state(self) -> State:
-        """Return this replica's shard of the centre variable; call after `finish_pending`.
+        """Return this replica's shard of the parameter server, to save in a checkpoint.
 
-        Local.
+        Call it after `finish_pending`. Local.
         """
         return State({"centre": Placed(self.centre.shard_K, "per_rank", "reset")})
 
     def load_state(self, state: State) -> None:
-        """Restore the centre variable; if the replicas changed, start it at their average.
+        """Restore the parameter server's parameters from a checkpoint.
+
+        If the replicas changed, the server starts at the average of their parameters.
 
         Collective over the group.
         """

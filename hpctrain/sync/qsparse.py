@@ -54,9 +54,11 @@ class QsparseRule(PeriodicRule):
         """True if every rank of the replica holds the full error-feedback residual."""
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Exchange the top-k parameter changes and set every replica to the updated centre.
+        """Synchronize the replicas by all-gathering the top-k of their parameter changes.
 
-        Logs the residual's norm, sqrt(mean of |m_i|^2). Collective over the group.
+        The mean of these sparse changes is applied to the shared parameters (the centre), which
+        every replica then adopts. Logs the norm of the error-feedback residual, sqrt(mean of
+        |m_i|^2). Collective over the group.
         """
         members, n_params = self.members, len(self._centre_P)
         if members.size == 1:
@@ -83,12 +85,15 @@ class QsparseRule(PeriodicRule):
             self._residual_gathered = True
 
     def state(self) -> State:
-        """Return the centre and this replica's residual; call after `finish_pending`. Local."""
+        """Return the last synchronized parameters and the error-feedback residual to checkpoint.
+
+        Call it after `finish_pending`. Local.
+        """
         tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._residual_P)}
         return State(tensors, self._trigger.counters() | {"meetings": self._n_rounds})
 
     def load_state(self, state: State) -> None:
-        """Restore the centre and the error-feedback residual from a checkpoint. Local.
+        """Restore the last synchronized parameters and the error-feedback residual. Local.
 
         If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
         """
@@ -98,7 +103,9 @@ class QsparseRule(PeriodicRule):
         self._n_rounds = int(state.counters["meetings"] or 0)
 
     def _exchange_topk(self, vector_N: Tensor) -> float:
-        """All-gather the top-k changes and apply them to this rank's part of the centre.
+        """All-gather the replicas' top-k parameter changes and apply their mean.
+
+        Only this rank's slice of the shared parameters (the centre) is updated.
 
         Collective over the corresponding ranks of all replicas.
 

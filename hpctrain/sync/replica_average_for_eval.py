@@ -68,7 +68,9 @@ class EvalWeights:
                 buffer.copy_(buffers[name])
 
     def replica_statistics(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
-        """Return each metric's min, mean and max over replicas, and the leader's value.
+        """Return each evaluation metric's min, mean and max over the model replicas.
+
+        If Leader SGD has elected a `leader` replica, its value is included too.
 
         Collective.
         """

@@ -73,7 +73,10 @@ class HierarchicalAllreduce:
 
 
 class ReplicaMailbox:
-    """A replica's mailbox: its first rank sends and receives, and broadcasts what arrives.
+    """Non-blocking point-to-point messages between model replicas that consist of several ranks.
+
+    A replica's first rank sends and receives, and broadcasts what arrives to the replica's other
+    ranks.
 
     Args:
         box: The underlying mailbox on the replica's first rank; None on its other ranks.
@@ -92,7 +95,9 @@ class ReplicaMailbox:
             self._mailbox.post(dest, payload)
 
     def poll(self) -> Messages:
-        """Return the (source, payload) messages received so far, without waiting for others.
+        """Return the (source, payload) messages that other replicas have sent so far.
+
+        It does not wait for messages that are still in flight.
 
         Collective over the replica.
         """
@@ -170,10 +175,11 @@ class ReplicaGroup:
             self._node_allreduce = HierarchicalAllreduce(self.across, longest * 8)
 
     def adopt(self, state: State) -> State:
-        """Adapt a rule's checkpointed state to the current replica layout.
+        """Adapt checkpointed synchronization state to a changed assignment of ranks to replicas.
 
-        If the layout changed, vectors are averaged over the current replicas and per-rank tensors
-        are dropped. Checkpoints of the first release have no `layout`. Collective over the group.
+        If the assignment (`layout`) changed, vectors are averaged over the current replicas and
+        per-rank tensors are dropped. Checkpoints of the first release have no `layout`. Collective
+        over the group.
         """
         if state.counters.get("layout", self.layout) == self.layout:
             return state
@@ -255,7 +261,9 @@ class ReplicaGroup:
         return arrived
 
     def exchange_pieces(self, vector_N: np.ndarray) -> np.ndarray:
-        """Transpose the replicas' vectors by an all-to-all. Collective over the group.
+        """Redistribute the replicas' vectors by an all-to-all. Collective over the group.
+
+        Afterwards each rank holds the same slice (its piece) of every replica's vector.
 
         This rank's part of the vector is zero-padded and cut into `size` equal pieces.
 
@@ -273,7 +281,7 @@ class ReplicaGroup:
         return rows.reshape(self.size, piece)
 
     def join_pieces(self, piece_K: np.ndarray, vector_N: np.ndarray) -> None:
-        """All-gather every rank's piece into the full `vector_N`. Collective over the group.
+        """Reassemble `vector_N` by all-gathering each rank's slice. Collective over the group.
 
         The pieces are laid out as `exchange_pieces` cuts them.
         """
@@ -300,7 +308,7 @@ class ReplicaGroup:
         return rows_MK
 
     def sum_pieces(self, numbers: np.ndarray) -> None:
-        """All-reduce partial sums that each rank computed on its piece of a vector, in place.
+        """All-reduce, in place, partial sums that each rank computed on its slice of a vector.
 
         Collective over the group.
         """
@@ -328,7 +336,10 @@ class ReplicaGroup:
             self._node_allreduce.close()
 
     def spread(self, vector_N: np.ndarray) -> None:
-        """All-gather the ranks' parts of a vector in place. Collective over the replica."""
+        """Complete a vector of which each of the replica's ranks holds one slice, in place.
+
+        This is an all-gather within the replica. Collective over the replica.
+        """
         if self.inside.size > 1:
             for place, part in enumerate(self._parts):
                 self.inside.broadcast(vector_N[part], place)

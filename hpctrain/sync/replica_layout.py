@@ -38,7 +38,10 @@ class ReplicaLayout:
         return cls(tuple(of_rank), comm.split_by(of_rank), comm.rank)
 
     def with_compression_groups(self, comm: Communicator, exchange: State) -> ReplicaLayout:
-        """Return a copy that also has each replica's number of compression groups. Collective.
+        """Return a copy that also records each replica's number of compression groups.
+
+        A compression group is a set of ranks that compresses one gradient and keeps one
+        error-feedback residual. The counts are needed to checkpoint those residuals. Collective.
 
         Args:
             comm: The communicator of all ranks.
@@ -65,7 +68,9 @@ class ReplicaLayout:
         return tuple(r for r, i in enumerate(self.replica_of_rank) if i == self.replica_index)
 
     def as_per_replica(self, state: State) -> State:
-        """Mark a state's replicated tensors as per-replica, so each replica checkpoints its own.
+        """Mark checkpoint tensors as differing between model replicas, so each saves its own.
+
+        This applies to the tensors that are otherwise replicated on all ranks.
 
         After a resume with different replicas, each starts at the mean of the old ones.
         Error-feedback residuals keep their sum over all compression groups, averaged over replicas.
@@ -93,7 +98,7 @@ class ReplicaLayout:
 
 
 def check_groups_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
-    """Check that no synchronization group splits a replica. Local.
+    """Check that all ranks of each model replica belong to the same synchronization group. Local.
 
     Raises:
         ConfigError: two ranks of one replica are in different groups; the message names them.
@@ -110,7 +115,7 @@ def check_groups_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: 
 
 
 def check_replicas_connected(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> None:
-    """Check that the sync rules connect every replica to every other, at least indirectly. Local.
+    """Check that every model replica synchronizes with every other, at least indirectly. Local.
 
     Args:
         of_rank: The replica index of each rank.
@@ -141,7 +146,10 @@ ScopeResolver = Callable[[str], tuple[int, ...]]
 def resolve_rule_groups(
     names: Iterable[str], scopes: ScopeResolver, topology: Topology, of_rank: Sequence[int]
 ) -> list[tuple[int, ...]]:
-    """Return each rank's group index under each rule, given the rules' scopes. Local.
+    """Work out which ranks synchronize their parameters with each other under each method. Local.
+
+    `names` gives the scope of each `[[sync]]` section, such as "node" or "world". The result has,
+    for each section, the group index of every rank.
 
     Raises:
         ConfigError: a scope splits a replica, or some replicas would never synchronize.
@@ -156,7 +164,11 @@ def resolve_rule_groups(
 
 
 def cross_node_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
-    """Return each rank's group for scope "cross": its replica's index within its node. Local."""
+    """Group the model replicas that have the same position on different nodes. Local.
+
+    Returns each rank's group index for scope = "cross", which is its replica's index within its
+    node.
+    """
     places: list[int] = []
     for rank, replica in enumerate(of_rank):
         node = topology.node_of[rank]

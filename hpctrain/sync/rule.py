@@ -27,7 +27,10 @@ the parameters at which the gradient was computed; "after_update" is after the o
 
 @dataclass(frozen=True)
 class StepInfo:
-    """The current training step on this rank (progress, learning rate, loss), passed to rules."""
+    """This rank's progress, learning rate and loss at the current training step.
+
+    It is passed to the parameter synchronization methods at every step.
+    """
 
     elapsed: ElapsedProgress
     lr: float
@@ -50,7 +53,11 @@ class StepInfo:
 
 @dataclass(frozen=True)
 class RuleContext:
-    """The replica group, payload and callbacks that a synchronization rule is built with."""
+    """Everything that a parameter synchronization method, such as local SGD, is constructed with.
+
+    It holds the group of model replicas to synchronize, the packer that flattens the parameters for
+    communication, and callbacks for the gradient norm and the loss on a held-out batch.
+    """
 
     members: ReplicaGroup
     payload: SyncPayload
@@ -68,7 +75,7 @@ Ground = RuleContext
 
 
 def check_param_dtype(config: RuleTable, params_P: Tensor) -> None:
-    """Check that the rule can communicate parameters of this dtype. Local.
+    """Check that the configured synchronization method supports the parameters' dtype. Local.
 
     A custom training loop has no [train] section, so the dtype is only known from the model.
 
@@ -109,18 +116,18 @@ class Rule(Protocol):
     """True if the rule recovers a replica whose parameters have become inf or NaN."""
 
     def observe(self, at: StepInfo) -> None:
-        """Process one training step of this rank; may modify the parameters.
+        """Hook that a synchronization method runs at each training step; may change parameters.
 
         Called at every step, also between synchronization rounds. Collective over the replica.
         """
         ...
 
     def due(self, at: StepInfo) -> bool:
-        """Return True if the replicas must synchronize at this step. Local."""
+        """Return True if the model replicas must synchronize parameters at this step. Local."""
         ...
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Run one synchronization round, updating the payload in place. Collective over the group.
+        """Synchronize the model replicas' parameters once, in place. Collective over the group.
 
         Args:
             at: The current training step.
@@ -139,25 +146,30 @@ class Rule(Protocol):
         ...
 
     def tally(self) -> dict[str, float]:
-        """Return this rule's metrics for metrics.jsonl. Local.
+        """Return the synchronization method's metrics, to be logged in metrics.jsonl. Local.
 
         The metrics of a synchronization round are identical on all replicas of the group.
         """
         ...
 
     def remark(self) -> str:
-        """Return a warning message for the user, or "" if there is none. Local."""
+        """Return the synchronization method's warning for the user, or "" if it has none. Local."""
         ...
 
     def state(self) -> State:
-        """Return the rule's state for the checkpoint; call it after `finish_pending`."""
+        """Return the synchronization method's state to save in a checkpoint.
+
+        Call it after `finish_pending`.
+        """
 
     def load_state(self, state: State) -> None:
-        """Restore the rule's state from a checkpoint."""
+        """Restore the synchronization method's state from a checkpoint."""
 
 
 class PeriodicRule:
-    """Base class of rules whose replicas synchronize in periodic, blocking rounds.
+    """Base class of methods that synchronize the model replicas' parameters every few steps.
+
+    Each synchronization (a round) blocks until all replicas have taken part, as in local SGD.
 
     Args:
         config: The rule's configuration section, which gives the period and its unit.
@@ -176,23 +188,29 @@ class PeriodicRule:
         self._metrics: dict[str, float] = {}
 
     def observe(self, at: StepInfo) -> None:
-        """Do nothing between synchronization rounds; override to act at every step. Local."""
+        """Hook called at every training step; does nothing unless a subclass overrides it.
+
+        Local.
+        """
 
     def due(self, at: StepInfo) -> bool:
-        """Return True if a full period has passed since the last synchronization round. Local."""
+        """Return True if a full period has passed since the replicas last synchronized. Local."""
         return self._trigger.is_due(at.elapsed)
 
     def held(self, at: StepInfo, tally: dict[str, float]) -> None:
-        """Mark a synchronization round as done and store its metrics; call it in `meet`. Local."""
+        """Record that the replicas have just synchronized, and store the metrics to log. Local.
+
+        This restarts the period until the next synchronization. Subclasses call it in `meet`.
+        """
         self._trigger.mark_synced(at.elapsed)
         self._metrics = tally
 
     def tally(self) -> dict[str, float]:
-        """Return the metrics of the last synchronization round. Local."""
+        """Return the metrics of the last parameter synchronization, for logging. Local."""
         return self._metrics
 
     def recall(self, tally: dict[str, float]) -> None:
-        """Restore the last synchronization round's metrics from a checkpoint. Local."""
+        """Restore the logged metrics of the last parameter sync from a checkpoint. Local."""
         self._metrics = tally
 
     def remark(self) -> str:
@@ -200,29 +218,32 @@ class PeriodicRule:
         return ""
 
     def finish_pending(self) -> None:
-        """Do nothing: blocking rounds leave no communication in flight."""
+        """Do nothing: blocking synchronization leaves no communication in flight to wait for."""
 
     def state(self) -> State:
-        """Return the time of the last synchronization round, for the checkpoint. Local."""
+        """Return when the replicas last synchronized parameters, for the checkpoint. Local."""
         return State({}, self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Restore the time of the last synchronization round from a checkpoint. Local."""
+        """Restore from a checkpoint when the replicas last synchronized parameters. Local."""
         self._trigger.load_counters(state.counters)
 
 
 class AsyncRule:
-    """Base class of asynchronous rules, which post messages and poll for them at every step."""
+    """Base class of parameter synchronization methods in which no replica waits for another.
+
+    They send non-blocking messages and poll for incoming ones at every training step.
+    """
 
     phase: Phase = "after_update"
     mends = False
 
     def due(self, at: StepInfo) -> bool:
-        """Return False: an asynchronous rule has no synchronization rounds. Local."""
+        """Return False: an asynchronous method never needs a blocking synchronization. Local."""
         return False
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Raise `AssertionError`: an asynchronous rule never runs a blocking round."""
+        """Raise `AssertionError`: an asynchronous method has no blocking synchronization."""
         raise AssertionError("an asynchronous rule has no synchronization rounds")
 
     def remark(self) -> str:

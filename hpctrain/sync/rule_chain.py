@@ -14,7 +14,7 @@ from hpctrain.sync.rule import PeriodicRule, Phase, Rule, StepInfo
 
 @dataclass(frozen=True)
 class NamedRule:
-    """A synchronization rule together with its name and the payload that it communicates."""
+    """A parameter synchronization method, with its name and the packer of the tensors it sends."""
 
     name: str
     """Prefix of the rule's metrics and checkpoint keys: its index in the list and its kind."""
@@ -23,24 +23,34 @@ class NamedRule:
 
 
 class RuleChain:
-    """Applies a run's synchronization rules in configuration order; the list may be empty."""
+    """Runs all configured parameter synchronization methods at each training step.
+
+    The methods (rules), such as local SGD or gossip, run in configuration order. The list may be
+    empty.
+    """
 
     def __init__(self, rules: Sequence[NamedRule]) -> None:
         self._rules = list(rules)
 
     @property
     def names(self) -> list[str]:
-        """Name (index and kind) of each synchronization rule. Local."""
+        """Names of the configured synchronization methods, each its index and its kind. Local."""
         return [named.name for named in self._rules]
 
     @property
     def groups(self) -> list[tuple[int, ...]]:
-        """Each rank's group index under each synchronization rule. Local."""
+        """For each synchronization method, the index of the group that each rank is in. Local.
+
+        Only the replicas within one group synchronize their parameters with each other.
+        """
         return [named.rule.members.group_of for named in self._rules]
 
     @property
     def leader(self) -> int | None:
-        """Index of the global leader replica, or None unless the last rule elects one. Local."""
+        """Index of the replica that Leader SGD last elected as the best of all, or None. Local.
+
+        It is None unless the last configured method elects a leader among all ranks.
+        """
         if not self._rules or not self._rules[-1].rule.members.everyone:
             return None
         metrics = self._rules[-1].rule.tally()
@@ -48,24 +58,30 @@ class RuleChain:
 
     @property
     def recovers_non_finite(self) -> bool:
-        """True if some rule recovers a replica whose parameters are inf or NaN. Local."""
+        """True if a synchronization method can repair a replica with inf or NaN weights. Local."""
         return any(named.rule.mends for named in self._rules)
 
     def before_update(self, at: StepInfo) -> None:
-        """Run the rules that act between the backward pass and the optimizer step. Collective."""
+        """Run the parameter synchronization due between backward and the optimizer step.
+
+        Collective.
+        """
         self._run_phase("before_update", at)
 
     def after_update(self, at: StepInfo) -> None:
-        """Run the rules that act after the optimizer step. Collective."""
+        """Run the parameter synchronization that is due after the optimizer step. Collective."""
         self._run_phase("after_update", at)
 
     def finish_pending(self) -> None:
-        """Complete the in-flight communication of all rules. Collective."""
+        """Complete the in-flight communication of all synchronization methods. Collective."""
         for named in self._rules:
             named.rule.finish_pending()
 
     def collect_metrics(self) -> dict[str, float]:
-        """Return all rules' metrics for metrics.jsonl, prefixed with the rule names. Local."""
+        """Return the metrics of all synchronization methods, to log in metrics.jsonl. Local.
+
+        Each key is prefixed with the name of its method.
+        """
         return {
             f"{named.name}.{name}": value
             for named in self._rules
@@ -73,11 +89,14 @@ class RuleChain:
         }
 
     def collect_warnings(self) -> list[str]:
-        """Return all rules' warning messages, prefixed with the rule names. Local."""
+        """Return the warnings of all synchronization methods, prefixed with their names. Local."""
         return [f"{r.name}: {text}" for r in self._rules if (text := r.rule.remark())]
 
     def state(self) -> State:
-        """Return the checkpoint state of all rules; call after `finish_pending`. Local."""
+        """Return the state of all parameter synchronization methods to save in a checkpoint.
+
+        Call it after `finish_pending`. Local.
+        """
         parts = {}
         for named in self._rules:
             parts[named.name] = part = named.rule.state()
@@ -86,7 +105,9 @@ class RuleChain:
         return State.nested(parts)
 
     def load_state(self, state: State) -> None:
-        """Restore all rules from a checkpoint, adapting to a changed replica layout. Collective.
+        """Restore all parameter synchronization methods from a checkpoint. Collective.
+
+        Their state is adapted if the assignment of ranks to replicas has changed.
 
         Raises:
             ConfigError: the checkpoint was written with different rules.
@@ -107,7 +128,11 @@ class RuleChain:
                 ) from error
 
     def _run_phase(self, phase: Phase, at: StepInfo) -> None:
-        """Let each rule of this phase observe the step, and synchronize if a round is due."""
+        """Run the synchronization methods that act before, or after, the optimizer step.
+
+        Each method whose `phase` matches is told about the step, and synchronizes the replicas'
+        parameters if that is due.
+        """
         for named in self._rules:
             rule = named.rule
             if rule.phase == phase:

@@ -24,7 +24,10 @@ Unit = Literal["steps", "total_steps", "seconds"]
 
 @dataclass(frozen=True)
 class ElapsedProgress:
-    """Training progress in each unit that a synchronization period can be measured in."""
+    """How far training has progressed, in steps, epochs and seconds.
+
+    It is used to decide when the model replicas next synchronize their parameters.
+    """
 
     step: int
     """Number of steps taken by this rank, including the current one."""
@@ -40,7 +43,9 @@ class ElapsedProgress:
 
 
 class SyncTrigger:
-    """Tracks the last synchronization round and decides when the next is due on all replicas.
+    """Decides when the model replicas must next synchronize, from the time of their last sync.
+
+    All replicas reach the same decision.
 
     Args:
         unit: Unit of the period.
@@ -52,7 +57,7 @@ class SyncTrigger:
         self._last_sync = 0.0
 
     def is_due(self, now: ElapsedProgress) -> bool:
-        """Return True if a full period has passed since the last synchronization round. Local."""
+        """Return True if a full period has passed since the replicas last synchronized. Local."""
         return now.in_unit(self._unit) - self._last_sync >= self._period(now.epoch)
 
     def mark_synced(self, now: ElapsedProgress) -> None:
@@ -60,11 +65,11 @@ class SyncTrigger:
         self._last_sync = now.in_unit(self._unit)
 
     def counters(self) -> dict[str, Counter]:
-        """Return the time of the last round and its unit, for the checkpoint. Local."""
+        """Return when the replicas last synchronized, and in which unit, to checkpoint. Local."""
         return {"last_meeting": self._last_sync, "unit": self._unit}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the time of the last synchronization round from a checkpoint. Local.
+        """Restore from a checkpoint when the replicas last synchronized parameters. Local.
 
         Seconds count from the start of each launch. If the unit changed or the rule is new, the
         replicas synchronize at once.
