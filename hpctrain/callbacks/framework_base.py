@@ -21,7 +21,9 @@ from hpctrain.transport.communicator import Communicator
 
 
 def import_framework(package: str, *names: str) -> Any:
-    """Import a framework by one of its module names, preferring one already loaded. Local.
+    """Import Lightning or transformers under the first module name that is installed. Local.
+
+    A module that the script has already imported is preferred.
 
     Args:
         package: The name of the package on PyPI.
@@ -37,7 +39,7 @@ def import_framework(package: str, *names: str) -> Any:
 
 
 def unpack_state_dict(part: State) -> dict[str, Any]:
-    """Return the `state_dict()` stored in a checkpoint component. Local."""
+    """Rebuild an object's `state_dict()` from the JSON text and tensors in a checkpoint. Local."""
     count = sum(name.isdigit() for name in part.tensors)
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
     state: dict[str, Any] = deserialize(str(part.counters[CONTENT]), tensors)
@@ -45,10 +47,11 @@ def unpack_state_dict(part: State) -> dict[str, Any]:
 
 
 class FrameworkTracker:
-    """Adds checkpointing to a framework's loop, which resumes at its own epoch and step.
+    """Adds hpctrain's checkpointing to the loop of Lightning or the Hugging Face Trainer.
 
-    Takes the arguments of `hpctrain.track`, and `is_accumulating`, which returns True during a
-    gradient accumulation. Collective to create.
+    The framework itself skips to the epoch and step at which training resumes. Takes the arguments
+    of `hpctrain.track`, and `is_accumulating`, which returns True during a gradient accumulation.
+    Collective to create.
 
     Raises:
         UsageError: See `hpctrain.track`.
@@ -85,11 +88,18 @@ class FrameworkTracker:
             self._handle.model.ddp = find_ddp_wrapper(wrapper)
 
     def allow_pruned_parameters(self) -> None:
-        """Declare that a resume recreates the parameters that pruning renames. Local."""
+        """Do not warn about parameters that pruning renames to `NAME_orig` during training. Local.
+
+        The callback recreates them when it resumes from a checkpoint.
+        """
         self._manager._setup.pruning_suffix = "_orig"
 
     def finish_restore(self) -> None:
-        """Restore the checkpoint a second time now, not before the first batch. Collective."""
+        """Load the resumed checkpoint again now, instead of just before the first batch.
+
+        A checkpoint is always loaded twice: the second load undoes what the framework's start-up
+        hooks have changed since the first. Collective.
+        """
         self._manager.on_batch_boundary()
 
     def mark_run_complete(self) -> None:

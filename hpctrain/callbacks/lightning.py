@@ -59,7 +59,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._is_resumed = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Lock the run directory, and arrange for the load hooks to be called. Collective."""
+        """Lock the output directory when `fit` starts, and prepare to resume from it. Collective.
+
+        If it holds a checkpoint, Lightning's `on_load_checkpoint` hooks will be called with it.
+        """
         if stage != "fit" or trainer.fast_dev_run:
             return
         _check_trainer_supported(trainer)
@@ -88,7 +91,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         _run_after_next_call(connector, "restore_training_state", keep_training)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Start tracking, which restores the model, the optimizers and the loaders. Collective."""
+        """Start checkpointing; when resuming, restore the model, optimizers and data loaders.
+
+        Collective.
+        """
         if self._lock is None or self._state is None:
             return
         lock, self._lock, state = self._lock, None, self._state
@@ -149,7 +155,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._log_new_metrics(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        """End the epoch of all loaders, since some of several may be left mid-epoch. Local."""
+        """Mark the epoch as ended in all data loaders, including those not read to the end.
+
+        Local.
+        """
         for loader in self._tracker.loaders if self._tracker else ():
             loader.abandon_pass()
 
@@ -165,13 +174,13 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._tracker = self._state = None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        """Release the run directory if training has not started. Local."""
+        """Release the lock on the output directory if `fit` ends before training starts. Local."""
         if self._lock:
             self._lock.exit_stack.close()
             self._lock = None
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Release the run directory if training failed before it started. Local."""
+        """Release the lock on the output directory if `fit` fails before training starts. Local."""
         self.on_fit_end(trainer, pl_module)
 
     def _warn_of_replaced_optimizers(self, trainer: Any) -> None:
@@ -198,7 +207,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
 
 def _start_data_fetcher(trainer: Any, state: TrainerState, tracker: FrameworkTracker) -> None:
-    """Open the tracked loaders, once all `on_train_start` hooks have run. Collective."""
+    """Create Lightning's iterator over the training data, at the checkpoint's position if any.
+
+    It is called once all `on_train_start` hooks have run. Collective.
+    """
     state.watch_attributes(tracker.warn)
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
@@ -224,7 +236,10 @@ def _patch_builtin_callback(callback: Any, trainer: Any, *, repeats_epoch_start:
 
 
 def _run_after_next_call(owner: Any, method: str, action: Callable[[], object]) -> None:
-    """Run an action after the next call of a method, where no callback hook exists. Local."""
+    """Patch `owner.method` so that `action` runs once, right after its next call. Local.
+
+    This reaches points in Lightning's control flow for which there is no callback hook.
+    """
     original, patched = getattr(owner, method), method in vars(owner)
 
     def call_once(*args: Any, **kwargs: Any) -> None:

@@ -26,7 +26,11 @@ _TENSOR_REFERENCE_KEY = "hpctrain.tensor"
 
 
 def run_save_hooks(trainer: Any) -> dict[str, Any]:
-    """Call Lightning's save hooks, and return the entries that `track` does not save. Local."""
+    """Call Lightning's `on_save_checkpoint` hooks, and return the checkpoint dictionary. Local.
+
+    The model's tensors, the optimizers and the schedulers are left out: hpctrain saves them
+    separately.
+    """
     module = trainer.lightning_module
     counters = {"epoch": trainer.current_epoch, "global_step": trainer.global_step}
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
@@ -108,7 +112,10 @@ def model_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 
 def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
-    """Return a copy of nested containers with a name in place of each model tensor. Local."""
+    """Copy nested containers, replacing each parameter or buffer of the model by its name. Local.
+
+    This keeps a checkpoint from storing those tensors twice.
+    """
     names = {_tensor_memory_key(tensor): name for name, tensor in model_tensors(module).items()}
     names.pop(None, None)
 
@@ -121,7 +128,10 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
 
 
 def resolve_tensor_names(value: Any, tensors: Callable[[str], Tensor]) -> Any:
-    """Return a copy of nested containers with each tensor name replaced by its tensor. Local."""
+    """Copy nested containers, replacing each parameter or buffer name by the model's tensor. Local.
+
+    This is the inverse of `replace_tensors_with_names`.
+    """
     if isinstance(value, dict) and value.keys() == {_TENSOR_REFERENCE_KEY}:
         return tensors(value[_TENSOR_REFERENCE_KEY])
     return _map_container(value, lambda entry: resolve_tensor_names(entry, tensors))
@@ -155,7 +165,10 @@ def list_pruned_tensors(module: nn.Module) -> list[tuple[str, str]]:
 
 
 def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
-    """Add the listed pruning masks to the module, so that its saved state fits. Local."""
+    """Add the `torch.nn.utils.prune` masks that a saved state expects and the module lacks.
+
+    Local.
+    """
     present = set(list_pruned_tensors(module))
     for path, name in saved:
         if (path, name) not in present:
@@ -163,7 +176,10 @@ def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
 
 
 def lottery_ticket_weights(trainer: Any) -> list[nn.Parameter]:
-    """Return the weights to which ModelPruning rewinds, and which it does not save. Local."""
+    """Return the original weights to which Lightning's `ModelPruning` resets a pruned model.
+
+    That callback keeps them for the lottery ticket method, but does not checkpoint them. Local.
+    """
     return [
         parameter
         for callback in trainer.callbacks

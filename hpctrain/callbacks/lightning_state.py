@@ -51,7 +51,10 @@ class TrainerState:
         return bool(epochs["processed"] < epochs["started"])
 
     def call_load_hooks(self, parts: Mapping[str, State]) -> None:
-        """Call Lightning's `on_load_checkpoint` hooks with a checkpoint's content (stage 1)."""
+        """Call Lightning's `on_load_checkpoint` hooks with the content of a checkpoint.
+
+        This is the first of the three stages of a resume that the module docstring lists.
+        """
         trainer, saved = self._trainer, unpack_state_dict(parts[COMPONENT_NAME])
         for callback in self._default_dir_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
@@ -124,9 +127,10 @@ class TrainerState:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the loop counters at the first call, and all other state at the second.
+        """Restore the Lightning trainer's state from a checkpoint.
 
-        These are stages 2 and 3 of the module docstring.
+        It is called twice in a resume (stages 2 and 3 of the module docstring). The first call
+        restores the epoch and batch counters, and the second all other state.
         """
         trainer = self._trainer
         if self._attributes is None:
@@ -151,7 +155,10 @@ class TrainerState:
             epochs.reset_on_restart()
 
     def _reload_before_batch(self, state: dict[str, Any], attributes: AttributeTracker) -> None:
-        """Reload the saved state, to undo side effects of the repeated `on_train_epoch_start`."""
+        """Load the checkpoint's state again, just before the first batch after a resume.
+
+        Lightning has repeated `on_train_epoch_start` by then, and this undoes its side effects.
+        """
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
         checkpoint.run_load_hooks(trainer, state, tensors, checkpoint.optimizer_states(trainer))

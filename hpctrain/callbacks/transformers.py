@@ -100,7 +100,10 @@ def _check_trainer_supported(trainer: Any) -> None:
 
 
 class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers need not be installed
-    """Trainer callback that tracks the training loop and saves the Trainer's own state."""
+    """Hugging Face `TrainerCallback` that checkpoints and resumes training through hpctrain.
+
+    It also saves the Trainer's own state.
+    """
 
     def __init__(self, trainer: Any, comm: Communicator | None, options: dict[str, Any]) -> None:
         self._trainer, self._comm, self._options = trainer, comm, options
@@ -113,7 +116,10 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self._attributes: AttributeTracker | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Start tracking and restore the checkpoint, now that the optimizer exists. Collective."""
+        """Start checkpointing, and restore the checkpoint if resuming. Collective.
+
+        This waits until training begins because the optimizer does not exist before.
+        """
         self.resume_dir.cleanup()
         if state.global_step != self.resume_step:
             raise UsageError(

@@ -37,7 +37,10 @@ _STATE_SUFFIX = ".state"
 
 @dataclass
 class _WatchedObject:
-    """An object whose attributes are watched for changes, with the limits on saving them."""
+    """A module or callback whose Python attributes are checkpointed if training changes them.
+
+    It also holds the limits on what is saved: attributes to ignore, and a maximum size.
+    """
 
     value: Any
     ignored: Collection[str]
@@ -47,7 +50,10 @@ class _WatchedObject:
     """Attributes that hold an object with a known state, such as a generator or a scheduler."""
 
     def read_attributes(self) -> dict[str, Any]:
-        """Return the object's watched attributes and non-persistent buffers by name."""
+        """Return the wrapped object's Python attributes and non-persistent buffers, by name.
+
+        Ignored attributes are left out.
+        """
         # Under DDP, Lightning assigns the module's own `forward` to it at every step.
         values = {
             name: value
@@ -94,7 +100,10 @@ class AttributeTracker:
     def watch_object(
         self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()
     ) -> None:
-        """Watch an object's attributes for changes, and those of its helper objects.
+        """Snapshot an object's attributes, so that checkpoints include those that change later.
+
+        Attributes that are objects from the same package, other than modules and data sets, are
+        watched too.
 
         Args:
             name: Identifies the object in checkpoints and warnings.
@@ -115,11 +124,14 @@ class AttributeTracker:
                 )
 
     def watch_scalar_attributes(self, name: str, value: Any) -> None:
-        """Watch only the public numbers, flags and strings of an object."""
+        """Snapshot an object's public numbers, flags and strings, to checkpoint their changes."""
         self._register(name, _WatchedObject(value, (), 0, None))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the changed attributes by object, and the states of torchmetrics' metrics."""
+        """Return the attributes that training has changed, by object, for a checkpoint.
+
+        The accumulated states of the model's torchmetrics metrics are included.
+        """
         state, weights = {}, self._model_data_pointers()
         for name, watched in self._watched.items():
             initial = self._initial[name]
@@ -145,7 +157,7 @@ class AttributeTracker:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the saved attributes of those watched objects that the script still has."""
+        """Restore a checkpoint's attribute values on the modules and callbacks that exist now."""
         metrics = dict(self._torchmetrics_modules())
         objects = {name: watched.value for name, watched in self._watched.items()} | metrics
         device = next(self._model.parameters()).device
@@ -158,7 +170,7 @@ class AttributeTracker:
             metric._computed = None
 
     def _register(self, name: str, watched: _WatchedObject) -> None:
-        """Start watching an object, with a fingerprint of each attribute's current value."""
+        """Record a checksum of each of an object's attributes, to detect later changes to them."""
         weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
         self._watched[name] = watched
         self._initial[name] = {
@@ -171,7 +183,10 @@ class AttributeTracker:
         return ((f"model.{path}", m) for path, m in modules if _is_torchmetrics_metric(m))
 
     def _model_data_pointers(self) -> set[int]:
-        """Return the addresses of the tensors that are saved with the model."""
+        """Return the `data_ptr()` of the model's parameters and persistent buffers.
+
+        They are saved with the model, so attributes that alias them are not saved again.
+        """
         tensors = (*self._model.parameters(), *self._model.buffers())
         transient = {
             id(torch_compat.buffer_dict(module).get(name))
@@ -184,7 +199,10 @@ class AttributeTracker:
     def _fingerprint_value(
         self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
     ) -> Any:
-        """Return a fingerprint that changes when the value is replaced or modified in place."""
+        """Return a checksum-like key of an attribute's value, to detect changes during training.
+
+        The key changes when the value is replaced or modified in place.
+        """
         if type(value) in _SCALARS or isinstance(value, np.generic):
             return repr(value)
         if isinstance(value, _CONTAINERS):
@@ -230,7 +248,10 @@ def _serialized_size(value: Any, weights: set[int], depth: int = 0) -> float:
 
 
 def _restore_attribute(obj: Any, attribute: str, value: Any) -> None:
-    """Set an attribute. Containers are refilled, since they may be shared or of a subclass."""
+    """Set an object's attribute to its value from a checkpoint.
+
+    Containers are refilled in place, since they may be shared or of a subclass.
+    """
     name = attribute.removesuffix(_STATE_SUFFIX)
     current: Any = getattr(obj, name, None)
     if name != attribute:

@@ -65,7 +65,7 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
 
 
 def _gather_row_counts(comm: Communicator, local: Any) -> list[int]:
-    """Return the number of rows of every rank. Collective.
+    """All-gather the size of dimension 0 of each rank's tensor, in rank order. Collective.
 
     Raises:
         UsageError: On all ranks, if a value has no rows, or the row shapes or dtypes differ.

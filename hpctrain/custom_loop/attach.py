@@ -184,7 +184,9 @@ def share(
 def _resolve_exchange_config(
     model: nn.Module, optimizer: torch.optim.Optimizer, requested: ExchangeConfig | None
 ) -> ExchangeConfig:
-    """Return the requested gradient exchange configuration, or the default one. Local.
+    """Return the configuration of the algorithm that averages gradients over the ranks. Local.
+
+    It is the one that the user requested, or by default a dense all-reduce.
 
     Raises:
         UsageError: The exchange cannot give this optimizer the gradients that it needs.
@@ -220,7 +222,10 @@ def _resolve_exchange_config(
 def _check_attachable(
     model: nn.Module, coordinator: BackwardCoordinator | None, comm: Communicator, loss: str
 ) -> None:
-    """Reject a model that is attached twice, after `track`, or with another loss reduction. Local.
+    """Check that `hpctrain.attach` can set up gradient averaging for this model. Local.
+
+    It cannot if the model is attached already, if checkpointing (`track`) has been started, or if
+    its loss reduction ("mean" or "sum") differs from that of the models attached earlier.
 
     Raises:
         UsageError: The message says what to change.

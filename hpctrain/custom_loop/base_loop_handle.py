@@ -33,7 +33,9 @@ log = logging.getLogger(__name__)
 
 
 class LoopHandle:
-    """Base class of the objects that `attach`, `reconcile` and `track` return to a training loop.
+    """Base class of the objects through which a user's own training loop calls hpctrain.
+
+    `hpctrain.attach`, `hpctrain.reconcile` and `hpctrain.track` each return one.
 
     A handle belongs to one model. It offers collectives (`mean`, `sum`, `broadcast`), checkpointing
     and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base class, which
@@ -67,15 +69,15 @@ class LoopHandle:
             atexit.register(self._join_at_exit)
 
     def _rendezvous(self, point: SyncPoint) -> None:
-        """Announce that this rank has reached `point`, which all ranks must reach. Collective.
+        """Announce that this rank has reached a place in the loop that all ranks must reach.
 
-        The base class only reports the point to the watchdog.
+        The base class only reports the point to the watchdog. Collective.
         """
         manager = self._context.resume_manager
         self.watchdog.mark_progress(manager.step if manager else 0, point.description)
 
     def _wait_for_all_ranks(self) -> None:
-        """Rendezvous after this rank's last step, before the final checkpoint. Collective."""
+        """Wait for the other ranks to finish training, before the final checkpoint. Collective."""
         self._rendezvous(SyncPoint.JOIN)
 
     def _detach_model(self, *, collective: bool) -> None:
@@ -202,7 +204,9 @@ class LoopHandle:
             guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
-        """Log metrics of the current step for `hpctrain status`, `watch` and `report`. Local.
+        """Log metrics of the current training step, such as the loss, to the metrics file.
+
+        The commands `hpctrain status`, `watch` and `report` show them. Local.
 
         Any rank may call it any number of times, also during validation: it neither communicates
         nor waits. A metric that is logged at every step is averaged over the steps of one row of
@@ -291,9 +295,9 @@ class LoopHandle:
         self._close(code, collective=False)
 
     def _join_at_exit(self) -> None:
-        """Join at interpreter exit if the script did not; abort all ranks if it failed.
+        """End the training at interpreter exit, if the script has not called `join` itself.
 
-        Collective.
+        If the script is exiting with an error, abort all ranks instead. Collective.
         """
         if code := exit_code_tracking.pending_exit_code():
             self._abort_other_ranks(code)
@@ -311,9 +315,9 @@ class LoopHandle:
             self._context.abort_guard.abort_with_exception(error)
 
     def _finish_training(self) -> None:
-        """Close the handle after a successful training. Collective.
+        """End a successful training: wait for all ranks, then remove the model's hooks.
 
-        The script's last open handle writes the final checkpoint.
+        The script's last open handle writes the final checkpoint. Collective.
         """
         context = self._context
         try:
@@ -328,7 +332,7 @@ class LoopHandle:
         self._close(EXIT_COMPLETE, collective=True)
 
     def _close(self, code: int, *, collective: bool) -> None:
-        """Detach the model and unregister the handle.
+        """Remove this handle's hooks from the model, and drop it from the list of open handles.
 
         The last handle, or a nonzero exit `code`, also shuts down checkpointing and the watchdog.
         """
@@ -347,7 +351,11 @@ class LoopHandle:
 
 
 class ScriptContext:
-    """State shared by all handles on one communicator: resume manager, watchdog and abort guard."""
+    """Holds the services that all models of a training script share on one communicator.
+
+    These are the checkpoint manager, the watchdog that detects hangs, and the guard that aborts all
+    ranks when one fails.
+    """
 
     def __init__(self) -> None:
         self.handles: list[LoopHandle] = []
@@ -357,7 +365,10 @@ class ScriptContext:
         self._watchdog: ScriptWatchdog | None = None
 
     def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
-        """Return the watchdog that all handles share; the first call starts it. Collective."""
+        """Return the watchdog that detects hung ranks, starting it on the first call.
+
+        Collective.
+        """
         if self._watchdog is None:
             if guard := self.abort_guard:
                 from hpctrain.transport import mpi
@@ -370,12 +381,12 @@ class ScriptContext:
         return self._watchdog
 
     def heartbeat(self, step: int, phase: str) -> None:
-        """Report the loop's current step and phase to the watchdog. Local."""
+        """Tell the hang-detecting watchdog which step and phase the training loop is in. Local."""
         if self._watchdog:
             self._watchdog.mark_progress(step, phase)
 
     def shutdown(self, code: int) -> None:
-        """Shut down the resume manager, if any, and the watchdog.
+        """Stop checkpointing, if it was enabled, and the watchdog that detects hung ranks.
 
         Collective if the exit code is 0.
         """
@@ -387,7 +398,10 @@ class ScriptContext:
             self._watchdog = None
 
     def on_abort(self, code: int) -> None:
-        """Notify the resume manager that this rank is about to abort the job with `code`. Local."""
+        """Record in the output directory that this rank is aborting the job with `code`. Local.
+
+        Does nothing unless checkpointing is enabled.
+        """
         if self.resume_manager:
             self.resume_manager.record_abort(code)
 
@@ -396,12 +410,18 @@ _CONTEXTS: WeakKeyDictionary[Communicator, ScriptContext] = WeakKeyDictionary()
 
 
 def get_script_context(comm: Communicator) -> ScriptContext:
-    """Return the `ScriptContext` of a communicator, creating it on first use. Local."""
+    """Return the object that holds a communicator's checkpoint manager and hang watchdog. Local.
+
+    It is created on first use.
+    """
     return _CONTEXTS.setdefault(comm, ScriptContext())
 
 
 def resolve_communicator(comm: Communicator | None) -> Communicator:
-    """Return `comm`, or by default the MPI world with an abort guard installed. Collective."""
+    """Return `comm`, or the communicator of all MPI ranks if it is None. Collective.
+
+    In the latter case a guard is installed that aborts all ranks when one of them fails.
+    """
     if comm is not None:
         return comm
     comm = world_communicator()
@@ -415,10 +435,11 @@ def resolve_communicator(comm: Communicator | None) -> Communicator:
 
 
 def prepare_training(comm: Communicator | None) -> Communicator:
-    """Return the communicator for a new training, after finishing deferred joins. Collective.
+    """Finish the script's previous training if necessary, and return the communicator to use.
 
-    A `join` is deferred if it is called while an exception is being handled. The script is now
-    starting another training, so it has caught that exception.
+    A `join()` that is called while an exception is being handled does not write the final
+    checkpoint yet. The script is now starting another training, so it has caught that exception,
+    and the checkpoint is written here. Collective.
     """
     comm = resolve_communicator(comm)
     for handle in [handle for handle in get_script_context(comm).handles if handle._is_joined]:

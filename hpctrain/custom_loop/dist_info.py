@@ -35,9 +35,9 @@ def world_communicator() -> Communicator:
 
 
 def format_launch_command(ranks: int | str) -> str:
-    """Return the command that starts this script on `ranks` ranks with torchrun's variables.
+    """Return the mpirun command that launches this script on `ranks` ranks, for error messages.
 
-    Local.
+    The command also sets the environment variables that torchrun would set. Local.
     """
     return f"`mpirun -n {ranks} hpctrain run --ddp {shlex.join(sys.argv)}`"
 

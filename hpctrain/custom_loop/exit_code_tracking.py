@@ -46,7 +46,7 @@ def install_exit_hooks() -> None:
 
 
 def record_system_exit() -> None:
-    """Record the code of a `SystemExit` that is propagating out of a tracked loop. Local.
+    """Record the exit code of a `SystemExit` that is propagating out of the training loop. Local.
 
     The loop's generator must call this when Python closes it during unwinding. The exception cannot
     be found any more once the atexit handlers run.
@@ -74,7 +74,10 @@ def _exit_and_record(code: object = None) -> NoReturn:
 
 
 def _attach_marker(error: SystemExit) -> SystemExit:
-    """Attach an `_ExitCodeMarker` to a main-thread `SystemExit`, and return the exception."""
+    """Make a `SystemExit` of the main thread record its exit code for atexit handlers.
+
+    Returns the same exception.
+    """
     on_main_thread = threading.current_thread() is threading.main_thread()
     if _exit_code and on_main_thread and "_hpctrain_marker" not in vars(error):
         vars(error)["_hpctrain_marker"] = _ExitCodeMarker(error)

@@ -46,7 +46,10 @@ class PendingGradients:
 
     @property
     def has_pending(self) -> bool:
-        """True if a gradient is waiting for an optimizer step. May synchronize with the GPU."""
+        """True if a gradient has been computed that no `optimizer.step()` has applied yet.
+
+        Reading it may synchronize with the GPU.
+        """
         has_stepped, self._has_stepped = self._has_stepped, False
         self._detect_discarded_grads()
         if has_stepped and self._are_discarded:
@@ -79,7 +82,10 @@ class PendingGradients:
                 gradient._hpctrain_used = torch_compat.tensor_version(gradient)  # type: ignore[attr-defined] # ours
 
     def _detect_discarded_grads(self) -> None:
-        """Notice if the loop has dropped the marked gradient without an optimizer step."""
+        """Detect whether the training loop clears gradients without an optimizer step.
+
+        This is the case if the gradient that was tagged at the last check is gone.
+        """
         if self._marked is not None and not hasattr(self._marked.grad, "_hpctrain_seen"):
             self._are_discarded = True
 
@@ -111,9 +117,10 @@ def _fsdp2_roots(module: nn.Module) -> list[nn.Module]:
 
 
 class TrackedModel:
-    """A model and its optimizer for checkpointing, where the script synchronizes the gradients.
+    """A model and its optimizer, registered for checkpointing.
 
-    `GradientReducer` offers the same interface for a model that was passed to `attach`.
+    The script synchronizes the gradients itself, for example with DDP. `GradientReducer` offers the
+    same interface for a model that was passed to `attach`.
 
     Args:
         user_model: The script's model, without DDP and `torch.compile` wrappers.
@@ -141,9 +148,9 @@ class TrackedModel:
         self._detectors = [PendingGradients(o, user_model) for o in unwrap_optimizers(optimizer)]
 
     def step_metrics(self) -> dict[str, Any]:
-        """Return this model's fields of the step's row in metrics.jsonl. Local.
+        """Return this model's communication statistics for a row of metrics.jsonl. Local.
 
-        The script does its own communication, so the byte counts are unknown.
+        The script does its own communication, so the counts of bytes sent are unknown (None).
         """
         return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
 
@@ -159,13 +166,13 @@ class TrackedModel:
         return any([detector.has_pending for detector in self._detectors])
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the model's checkpoint components, without the optimizer state. Collective."""
+        """Return the model's state for a checkpoint, without the optimizer state. Collective."""
         from hpctrain.models.module_state import get_module_state  # `attach` alone does not need it
 
         return {f"model.{name}": get_module_state(self.user_model)}
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model from the components that `checkpoint_states` returned. Collective.
+        """Restore the model's parameters and buffers from a loaded checkpoint. Collective.
 
         Raises:
             ConfigError: The checkpoint belongs to another model.

@@ -29,7 +29,7 @@ class MultiOptimizer(Optimizer):
         return [group for member in self.optimizers for group in member.param_groups]
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step all optimizers in order, on the gradients of the closure, which the first calls."""
+        """Step all optimizers in order; only the first is given the closure, if there is one."""
         first, *others = self.optimizers
         loss = first.step(closure) if closure else first.step()
         for member in others:

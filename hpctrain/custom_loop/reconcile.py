@@ -111,10 +111,12 @@ _MAX_FOREIGN_STEPS = 100
 
 
 class ReplicaSyncHandle(LoopHandle, TrackedModel):
-    """Handle returned by `reconcile`; runs the synchronization rules in `optimizer.step()`.
+    """Periodically synchronizes independently trained model replicas, as in local SGD.
 
-    A replica is one rank, or one node if the model is sharded within nodes. The handle is also the
-    `TrackedModel` of this rank's replica, so checkpoints include the rules' state.
+    `hpctrain.reconcile` returns it. The synchronization methods ("rules") run in hooks of
+    `optimizer.step()`. A replica is one rank, or one node if the model is sharded within nodes. The
+    handle is also the `TrackedModel` of this rank's replica, so checkpoints include the rules'
+    state.
     """
 
     def __init__(
@@ -181,13 +183,13 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._ddp_guard = install_ddp_guard(model, self._optimizers[-1])
 
     def step_metrics(self) -> dict[str, Any]:
-        """Return the synchronization rules' statistics for the step's metrics row. Local."""
+        """Return statistics of the periodic parameter synchronization, for logging. Local."""
         return {"sync": self._rules.collect_metrics()}
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the checkpoint components of the model and the rules. Collective.
+        """Return the state of the model and of its periodic synchronization, for a checkpoint.
 
-        Synchronization rounds that are still in flight are completed first.
+        Parameter synchronizations that are still in flight are completed first. Collective.
         """
         self._rules.finish_pending()
         rules = self._rules.state()
@@ -199,7 +201,10 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         return parts | {f"sync.{name}": rules}
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model, the rules and the step count from a checkpoint. Collective."""
+        """Restore the model, its synchronization state and the step count from a checkpoint.
+
+        Collective.
+        """
         self._flat.take_layout(parts[f"model.{name}"].counters)
         super().load_checkpoint_states(name, parts)
         rules = parts[f"sync.{name}"]
@@ -209,9 +214,10 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._rules.load_state(rules)
 
     def backward(self, loss: Tensor | None, samples: int) -> None:
-        """Run the backward pass and, if a rule needs it, report the loss with `observe`.
+        """Call `loss.backward()` on this replica, without averaging gradients over replicas.
 
-        The signature matches `GradSyncHandle.backward`, so one loop works with both handles. The
+        The loss is also reported with `observe` if the synchronization method needs it. The
+        signature matches `GradSyncHandle.backward`, so one loop works with both handles. The
         gradient stays local to the replica.
 
         Args:
@@ -224,10 +230,11 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
             self.observe(0.0 if loss is None else loss, samples)
 
     def observe(self, loss: Tensor | float, samples: int = 1) -> None:
-        """Report this step's training loss, by which the `Leader` rule elects its leader.
+        """Report this step's training loss, so that replicas can be ranked by their loss.
 
-        Call it before `optimizer.step()`. Collective over the ranks of a node if the model is
-        sharded within nodes, otherwise local.
+        The `Leader` synchronization method uses it to elect the leading replica. Call it before
+        `optimizer.step()`. Collective over the ranks of a node if the model is sharded within
+        nodes, otherwise local.
 
         Args:
             loss: The mean loss over this rank's samples.
@@ -275,7 +282,11 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._payload.unpack(end_of_round=False)
 
     def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Validate the step and run the rules' pre-update phase, before the first optimizer."""
+        """Before the optimizer step, check for misuse and notify the replica synchronization.
+
+        This runs the `before_update` phase of the synchronization methods. With several optimizers
+        it precedes the first one's step.
+        """
         if optimizer_step_checks.called_from_grad_scaler():
             raise UsageError(
                 "a GradScaler skips different steps on each rank, so the others would hang in a "
@@ -308,7 +319,11 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
             self._rules.before_update(self._step_info)
 
     def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Run the rules' post-update phase, and any round that is due, after the last optimizer."""
+        """After the optimizer step, synchronize the replicas' parameters if that is due.
+
+        This runs the `after_update` phase of the synchronization methods. With several optimizers
+        it follows the last one's step.
+        """
         self._check_step_order(len(self._optimizers) > 1 and not self._mid_update)
         self._mid_update = False
         with torch.no_grad():
@@ -344,9 +359,10 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         return ((args[0],), {"closure": drop_gradients}) if closure else drop_gradients()
 
     def _detect_replaced_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        """Count steps of other optimizers, and raise if one has replaced the registered one.
+        """Raise if the loop keeps stepping another optimizer than the one given to `reconcile`.
 
-        Only the registered optimizer triggers synchronization rounds.
+        Only that one triggers the synchronization of the replicas, so consecutive steps of other
+        optimizers over the same parameters are counted.
         """
         if optimizer in self._optimizers:
             return
@@ -375,7 +391,9 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
 
 
 def _check_rule_supported(rule: SyncConfig) -> None:
-    """Reject rule options that need information which a custom training loop does not give. Local.
+    """Check that a replica synchronization method can run in a user's own training loop. Local.
+
+    Some options, such as a schedule in epochs, need information that only the built-in trainer has.
 
     Raises:
         UsageError: The message names the option.

@@ -33,9 +33,11 @@ from hpctrain.transport.communicator import Communicator
 
 
 def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
-    """Reseed ranks whose RNG state duplicates a lower rank's, and start the shared RNG. Collective.
+    """Give each rank its own random seed, so that dropout masks and noise differ. Collective.
 
-    Ranks that the script has seeded differently keep their seeds.
+    Only ranks whose RNG state equals a lower rank's are reseeded. The call also turns on the shared
+    RNG, a separate generator that keeps permutations identical on all ranks. Ranks that the script
+    has seeded differently keep their seeds.
 
     Returns:
         A function that turns the shared RNG off. With True it is collective, and all ranks continue
@@ -94,9 +96,10 @@ def broadcast_new_parameters(comm: Communicator, parameters: list[nn.Parameter])
 
 
 class SharedOptimizerRng:
-    """Hooks that run `optimizer.step()` with the shared RNG, and its closure with the local RNG.
+    """Hooks that make `optimizer.step()` draw the same random numbers on all ranks.
 
-    A stochastic optimizer then makes the same update on all ranks.
+    The step uses an RNG state that all ranks share, and its closure uses the rank's own. A
+    stochastic optimizer then makes the same update on all ranks.
 
     Args:
         optimizer: An optimizer of parameters that are replicated on all ranks.
@@ -113,13 +116,16 @@ class SharedOptimizerRng:
         ]
 
     def remove(self) -> None:
-        """Remove the hooks and restore this rank's RNG state."""
+        """Remove the hooks from the optimizer, and switch back to this rank's own RNG state."""
         for hook in self._hooks:
             hook.remove()
         self._local_rng.close()
 
     def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Switch to the shared RNG, and wrap the closure so that it uses the local RNG."""
+        """Before an optimizer step, switch to the RNG state that is identical on all ranks.
+
+        The step's closure is wrapped so that it still uses this rank's own RNG state.
+        """
         outer: FrameType | None = sys._getframe(1)
         while outer is not None and outer is not self._step_frame:
             outer = outer.f_back
@@ -146,7 +152,7 @@ class SharedOptimizerRng:
             self._step_frame = None
 
     def _use_shared_rng(self) -> None:
-        """Save torch's global RNG state and replace it with the shared one."""
+        """Save torch's global RNG state, and replace it with one that is equal on all ranks."""
         if (shared := ACTIVE_RNG.shared) is None:
             return
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
@@ -156,23 +162,29 @@ class SharedOptimizerRng:
         torch.default_generator.set_state(shared.torch.get_state())
 
     def _use_local_rng(self) -> None:
-        """Store the advanced shared CPU RNG state, and restore this rank's RNG state."""
+        """Switch from the RNG state that is equal on all ranks back to this rank's own.
+
+        The shared CPU state is stored first, so that its next use continues the sequence.
+        """
         if ACTIVE_RNG.shared is not None:
             ACTIVE_RNG.shared.torch.set_state(torch.default_generator.get_state())
         self._local_rng.close()
 
 
 class LoopRngState(RngState):
-    """Checkpointed RNG state of a tracked loop: this rank's generators and the shared RNG."""
+    """Saves and restores the random number generators of a training loop in checkpoints.
+
+    These are this rank's own generators, and the shared RNG that is identical on all ranks.
+    """
 
     def __init__(self, seed: int, comm: Communicator) -> None:
         super().__init__(seed, comm.rank)
         self._single_rank = comm.size == 1
 
     def state(self) -> State:
-        """Return the local and the shared RNG state; the latter resumes at any world size.
+        """Return the state of this rank's RNGs and of the RNG that is equal on all ranks.
 
-        Local.
+        The latter can be restored at any world size. Local.
         """
         state = super().state()
         if shared := GLOBAL_RNGS if self._single_rank else ACTIVE_RNG.shared:

@@ -110,7 +110,9 @@ def get_or_create_handle(
     comm: Communicator | None,
     is_accumulating: Callable[[], bool],
 ) -> LoopHandle:
-    """Return the model's handle, creating one that leaves gradients to the script. Collective.
+    """Return the `LoopHandle` through which a model is checkpointed, creating it if needed.
+
+    A new handle does not synchronize gradients: the script does, as with DDP. Collective.
 
     Args:
         model: The model, possibly wrapped by DDP or `torch.compile`.

@@ -47,9 +47,9 @@ class ScriptWatchdog(Watchdog):
         super().__init__(comm, (), _WARN_S, None, warn_user, abort, heartbeat_s=_HEARTBEAT_S)
 
     def update_timeouts(self, warn_s: float | None = None, abort_s: float | None = None) -> None:
-        """Set the warning and abort timeouts; None keeps the current value. Local.
+        """Set how long ranks may stall before a warning and before the job is aborted. Local.
 
-        All ranks must pass the same values.
+        None keeps the current value. All ranks must pass the same values.
 
         Args:
             warn_s: Seconds without progress after which a warning names the late ranks.
@@ -74,7 +74,7 @@ class ScriptWatchdog(Watchdog):
         self.update_timeouts()
 
     def _handle_stall(self, stall: Stall | None) -> None:
-        """Warn about a stall, or abort all ranks if it exceeds a timeout."""
+        """Warn that some ranks make no progress, or abort the job once a timeout has expired."""
         positions = [position for position, _ in self._statuses if position is not None]
         if self.has_replicas and len(positions) == self._comm.size:  # on rank 0 only
             self.check_step_counts(positions)
@@ -90,7 +90,7 @@ class ScriptWatchdog(Watchdog):
             self._report_once(stall)
 
     def _describe_expired_timeout(self, stall: Stall) -> str | None:
-        """Describe the timeout that the stall has exceeded, or return None if there is none."""
+        """Return a description of the timeout that stalled ranks have exceeded, or None."""
         if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
         timeout_s = self._group_timeout_s

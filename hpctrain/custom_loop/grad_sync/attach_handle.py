@@ -118,7 +118,7 @@ class GradSyncHandle(LoopHandle):
         self._coordinator.rendezvous(SyncPoint.BACKWARD)
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:
-        """Run the optimizer step and clear the gradients. Collective.
+        """Run `optimizer.step()` on the averaged gradients, then clear them. Collective.
 
         A rank without samples may call it without a preceding backward pass: it contributes zero
         gradients to the others' passes. If every rank has a loss in every step, a plain
@@ -203,7 +203,10 @@ class GradSyncHandle(LoopHandle):
             self._coordinator.close(collective=collective)
 
     def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Reject an optimizer step that would make the ranks diverge, or wrap its closure."""
+        """Before an optimizer step, raise if the gradients are not averaged or not finite.
+
+        If the step has a closure, wrap that instead, so that it returns the same loss on all ranks.
+        """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
             return (args[0],), {"closure": lambda: self._run_closure(optimizer, closure)}

@@ -32,13 +32,16 @@ from hpctrain.transport.communicator import Communicator
 
 
 class SyncPoint(enum.IntEnum):
-    """The point in the training loop at which a rank enters a rendezvous with the others."""
+    """A place in the training loop where the ranks wait for each other, such as `backward()`.
+
+    Each rank sends its place in an all-reduce, which reveals ranks that are out of step.
+    """
 
     description: str
     """Human-readable name of the point, for error messages and the watchdog."""
 
     def __new__(cls, description: str) -> SyncPoint:
-        """Create a member whose integer value is its position in the class body."""
+        """Create an enum member from its description, numbering the members from 0."""
         point = int.__new__(cls, len(cls.__members__))
         point._value_, point.description = int(point), description
         return point
@@ -62,10 +65,11 @@ _CHECKED_PASSES = 3
 
 
 class BackwardCoordinator:
-    """Runs the gradient reduction of all attached models at the end of each backward pass.
+    """Averages the gradients of all data-parallel models at the end of each backward pass.
 
-    There is one coordinator per communicator, and creating it is collective. It also detects ranks
-    that are at different points of the loop, which would otherwise deadlock.
+    These are the models that were passed to `hpctrain.attach`. There is one coordinator per
+    communicator, and creating it is collective. It also detects ranks that are at different points
+    of the loop, which would otherwise deadlock.
 
     Args:
         comm: The ranks that hold the same parameters.
@@ -117,13 +121,17 @@ class BackwardCoordinator:
 
     @staticmethod
     def find(world: Communicator) -> BackwardCoordinator | None:
-        """Return a communicator's coordinator, or None if no model is attached on it. Local."""
+        """Return the object that coordinates gradient averaging on a communicator. Local.
+
+        Returns None if no model has been passed to `hpctrain.attach` with that communicator.
+        """
         return next((active for comm, active in _ACTIVE_COORDINATORS if comm is world), None)
 
     def on_gradient(self, gradient: torch.Tensor) -> float:
-        """Handle a parameter's new gradient, and return the factor to scale it by.
+        """Return this rank's weight in the gradient average, for a gradient autograd just made.
 
-        The first gradient of a backward pass queues the reduction at the end of that pass.
+        It is called from an autograd hook, which multiplies the gradient by the result. The first
+        gradient of a backward pass queues the reduction at the end of that pass.
         """
         if not self.in_backward and not self.accumulating:
             self.in_backward = True
@@ -144,20 +152,27 @@ class BackwardCoordinator:
 
     @property
     def grad_scale(self) -> float:
-        """Factor applied to this rank's gradients as autograd produces them.
+        """The weight of this rank's gradients in the average over ranks.
 
-        It is 1 after `sync.backward(loss, samples)`, which has already weighted the loss.
+        Autograd hooks multiply every gradient by it, so that a rank with a smaller batch counts
+        less. It is 1 after `sync.backward(loss, samples)`, which has already weighted the loss.
         """
         if self.sums_grads:
             return self._num_shards if self.loss_weight else 0.0
         return self.loss_weight if self._samples is None else 1.0
 
     def local_counts(self) -> Counts:
-        """Return this rank's contribution to the gradient mean's (ranks, samples) counts. Local."""
+        """Return what this rank adds to the divisor of the gradient average. Local.
+
+        The pair is (ranks, samples): 1, or 0 if gradients are summed, and its number of samples if
+        losses are weighted by samples, else 0.
+        """
         return int(not self.sums_grads), self._samples or 0
 
     def add_samples(self, samples: int) -> None:
-        """Declare that the next backward pass yields gradient sums over `samples` samples. Local.
+        """Add to this rank's count of samples, by which the summed gradients are divided. Local.
+
+        The next backward pass must yield gradients that are sums over these `samples` samples.
 
         Raises:
             UsageError: The model was attached with `loss="sum"`.
@@ -180,7 +195,9 @@ class BackwardCoordinator:
 
     @torch.no_grad()
     def rendezvous(self, point: SyncPoint) -> list[int]:
-        """Synchronize the ranks at `point`; reduce gradients if any rank ran backward. Collective.
+        """Wait for all ranks, and average the gradients if any has just run `backward()`.
+
+        `point` is the place in the training loop from which this rank calls. Collective.
 
         Returns:
             The number of ranks that came from each `SyncPoint`, indexed by its value.
@@ -224,14 +241,19 @@ class BackwardCoordinator:
         return arrivals
 
     def finish_step(self) -> None:
-        """Contribute zero gradients to other ranks' backward passes until all step. Collective."""
+        """Wait until all ranks are ready for the optimizer step. Collective.
+
+        Meanwhile this rank contributes zero gradients to the backward passes that others still run.
+        """
         if any(reducer.is_accumulating for reducer in self.reducers):
             self.rendezvous(SyncPoint.BACKWARD)  # reduce gradients left by accumulate()
         while self.rendezvous(SyncPoint.STEP)[SyncPoint.BACKWARD]:
             pass
 
     def join(self) -> int:
-        """Contribute zero gradients until all ranks have left their loops. Collective.
+        """Wait until all ranks have left their training loops, like DDP's `join`. Collective.
+
+        Meanwhile this rank contributes zero gradients to the others' backward passes.
 
         Returns:
             The number of rendezvous in which other ranks were still training.
@@ -242,7 +264,10 @@ class BackwardCoordinator:
         return missed
 
     def close(self, *, collective: bool) -> None:
-        """Unregister this coordinator; with `collective`, all ranks take rank 0's RNG state."""
+        """Stop coordinating backward passes, and end the per-rank random seeding.
+
+        With `collective`, all ranks make the call and continue from rank 0's RNG state.
+        """
         _ACTIVE_COORDINATORS[:] = [pair for pair in _ACTIVE_COORDINATORS if pair[1] is not self]
         self._restore_rng(collective)
 
@@ -272,8 +297,9 @@ class BackwardCoordinator:
             )
 
     def _before_double_backward(self, accumulated: bool) -> None:
-        """Rendezvous before differentiating averaged gradients; reject accumulated ones.
+        """Wait for all ranks before a second derivative of the averaged gradients is taken.
 
+        Raises `UsageError` if the gradients are the sum of several averaged backward passes.
         Collective.
         """
         if accumulated:

@@ -43,9 +43,9 @@ class ShardingLayout:
 
 
 def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayout:
-    """Split `comm` according to the model's FSDP2 mesh. Collective.
+    """Split `comm` into the ranks that share one FSDP2 model copy, and those with equal shards.
 
-    In an unsharded model every rank is a replica by itself.
+    In an unsharded model every rank is a replica by itself. Collective.
 
     Raises:
         UsageError: The model is partly sharded, or its mesh is not 1-D and of equal size
@@ -80,9 +80,10 @@ def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayo
 
 
 class LocalShards:
-    """A plain module that mirrors this rank's shards of an FSDP2 model. All methods are local.
+    """A plain `nn.Module` with copies of this rank's parameter shards of an FSDP2 model.
 
-    For an unsharded model the mirror is the model itself, and the methods do nothing.
+    This "mirror" lets code that expects ordinary tensors work on DTensor parameters. All methods
+    are local. For an unsharded model the mirror is the model itself, and the methods do nothing.
 
     Attributes:
         module: The mirror. Its parameters are copies of the shards; its buffers are the model's.
@@ -104,13 +105,13 @@ class LocalShards:
 
     @torch.no_grad()
     def copy_from_model(self) -> None:
-        """Copy the model's parameter shards into the mirror module."""
+        """Copy this rank's shards of the FSDP2 parameters into their plain-tensor copies."""
         for mirror, sharded in self.sharded_params.items():
             mirror.copy_(sharded.to_local())
 
     @torch.no_grad()
     def copy_to_model(self) -> None:
-        """Copy the mirror's parameters into the model's shards, and reshard the model."""
+        """Reshard the FSDP2 model, and write the plain-tensor copies back into its shards."""
         if self.sharded_params:
             dtensor.reshard(self._model)
         for mirror, sharded in self.sharded_params.items():
@@ -118,13 +119,13 @@ class LocalShards:
 
     @torch.no_grad()
     def grads_from_model(self) -> None:
-        """Point the mirror's `.grad` tensors at the local shards of the model's gradients."""
+        """Point each plain parameter copy's `.grad` at the local shard of the FSDP2 gradient."""
         for mirror, sharded in self.sharded_params.items():
             mirror.requires_grad_(sharded.requires_grad)  # the loop may freeze and unfreeze
             mirror.grad = None if sharded.grad is None else sharded.grad.to_local()
 
     def grads_to_model(self) -> None:
-        """Set the model's gradients to the mirror's, wrapped as DTensors."""
+        """Assign the plain-tensor copies' gradients to the FSDP2 parameters, as DTensors."""
         for mirror, sharded in self.sharded_params.items():
             grad = mirror.grad
             sharded.grad = None if grad is None else dtensor.dtensor_like(sharded, grad)
@@ -185,11 +186,18 @@ class FsdpGradientReducer(GradientReducer):
             tensor.copy_(broadcast_object(self.comm, tensor, "the optimizer's state", root))
 
     def _residual_state(self) -> State:
-        """Return the error-feedback residual, keyed by this rank's shard index. Local."""
+        """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
+
+        This error-feedback residual is keyed by the index of this rank's FSDP shard.
+        """
         return dtensor.prefix_with_shard(super()._residual_state(), self.shard_comm.rank)
 
     def _load_residual_state(self, state: State) -> None:
-        """Restore this shard's residual; it is dropped if the sharding has changed. Local."""
+        """Restore this FSDP shard's error-feedback residual from a checkpoint. Local.
+
+        The residual is the gradient compression error that is still to be sent. It is dropped if
+        the sharding has changed.
+        """
         self._shards.copy_from_model()
         super()._load_residual_state(dtensor.select_shard_state(state, self.shard_comm.rank))
 
@@ -230,7 +238,10 @@ class FsdpGradientReducer(GradientReducer):
         return wrapped
 
     def _on_output_gradient(self, gradient: Tensor) -> None:
-        """Start the reducer's backward pass; may run before or after FSDP's own output hook."""
+        """Prepare for gradient averaging when the backward pass reaches the model's outputs.
+
+        This tensor hook may run before or after FSDP's own hook on the same output.
+        """
         if not self._coordinator.in_backward and not self._coordinator.accumulating:
             queue_post_backward(self._shards.grads_from_model)
         with torch.no_grad():

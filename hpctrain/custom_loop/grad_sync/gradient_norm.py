@@ -40,7 +40,7 @@ class GradientNormTracker:
         return float(self._squared_norm)
 
     def reset(self) -> None:
-        """Discard the measured norm after an optimizer step."""
+        """Discard the stored gradient norm after an optimizer step, so that it is measured anew."""
         self._squared_norm = None
 
     def close(self) -> None:

@@ -39,13 +39,19 @@ Counts = tuple[int, int]
 
 
 class GradientObserver(Protocol):
-    """The part of `BackwardCoordinator` that a reducer calls during a backward pass."""
+    """Interface that tells a gradient reducer how to weight this rank's gradients in the average.
+
+    The reducer calls it from its autograd hooks. `BackwardCoordinator` implements it.
+    """
 
     def on_gradient(self, gradient: Tensor) -> float:
-        """Handle a parameter's new gradient, and return the factor to scale it by."""
+        """Take note of a gradient that autograd has just computed, and return its weight.
+
+        The caller multiplies the gradient by that weight before it is averaged over the ranks.
+        """
 
     def local_counts(self) -> Counts:
-        """Return this rank's contribution to the gradient mean's (ranks, samples) counts."""
+        """Return what this rank adds to the rank and sample counts of the gradient average."""
 
 
 class GradientReducer:
@@ -170,15 +176,18 @@ class GradientReducer:
 
     @property
     def algorithm(self) -> str:
-        """Description of the collective and the backend that reduce the gradients."""
+        """A readable name of the collective and the backend that average the gradients."""
         return self.exchange.algorithm
 
     def step_metrics(self) -> dict[str, Any]:
-        """Return the gradient exchange's statistics for the step's metrics row. Local."""
+        """Return statistics of the gradient communication, for the metrics file. Local."""
         return dict(self.exchange.tally())
 
     def trainable_tensors(self) -> list[Tensor]:
-        """Return all trainable values, which must be equal on all ranks after an update. Local."""
+        """Return tensors that hold all trainable parameters, to compare them across ranks. Local.
+
+        They must be equal on all ranks after an optimizer step.
+        """
         return [self.flat.params_P, *(p for p in self._unbucketed if p.requires_grad)]
 
     def broadcast_from(self, root: int) -> None:
@@ -191,9 +200,10 @@ class GradientReducer:
         self.user_model.zero_grad()
 
     def grad_flags(self) -> list[bool]:
-        """Return `is_accumulating`, then for each parameter whether it has a new gradient.
+        """Return flags that tell the other ranks which parameters got a gradient on this rank.
 
-        Local.
+        The first flag says whether the model has unreduced gradients at all. One for each parameter
+        follows. Local.
         """
         active = self.is_accumulating
         return [active, *(active and p.grad is not None for p in self.parameters)]
@@ -251,7 +261,11 @@ class GradientReducer:
         self.enable_sync()
 
     def mark_grads_applied(self, optimizer: Any = None) -> None:
-        """Commit the residual, since `optimizer` or the loop itself uses the gradients. Local."""
+        """Record that the averaged gradients are being used to update the parameters. Local.
+
+        With gradient compression, the error-feedback residual of their backward passes can then no
+        longer be rolled back. `optimizer` is None if the loop updates the parameters itself.
+        """
         if self.clipping and optimizer is not None:
             self.clipping.before_update(self.flat, optimizer)
         self.exchange.forget()
@@ -270,12 +284,15 @@ class GradientReducer:
         return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
 
     def _gradient_values(self) -> list[Tensor]:
-        """Return the flat gradient vector and the values of all unbucketed gradients."""
+        """Return dense tensors that together hold all gradient values of the model.
+
+        They are the flat gradient vector and the gradients of the parameters outside it.
+        """
         others = [stored_values(p.grad) for p in self._unbucketed if p.grad is not None]
         return [self.flat.grads_P, *others]
 
     def has_reduced_grads(self) -> bool:
-        """Return True if any parameter still has the gradient of the last reduction. Local."""
+        """Return True if any `.grad` still holds the result of the last all-reduce. Local."""
         return any(p.grad is not None and self._is_reduced_grad(p) for p in self.parameters)
 
     def has_manual_grads(self) -> bool:
@@ -286,7 +303,10 @@ class GradientReducer:
         return any(p.grad is not None and not self._is_reduced_grad(p) for p in self.parameters)
 
     def enable_sync(self) -> None:
-        """Let the next backward pass communicate, overlapped with it if the exchange can. Local."""
+        """Turn gradient averaging on for the next backward pass, as on leaving `no_sync`. Local.
+
+        The communication overlaps with the pass if the averaging algorithm supports that.
+        """
         self._no_sync = False
         if self.exchange.starts_early:
             self.exchange.arm()
@@ -320,7 +340,7 @@ class GradientReducer:
         self._rebuild_exchange(parameters)
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the checkpoint components of the model and of its gradient exchange. Local."""
+        """Return the model's state and the gradient compression state, for a checkpoint. Local."""
         from hpctrain.models.module_state import get_module_state
 
         model = get_module_state(self.user_model)
@@ -328,7 +348,9 @@ class GradientReducer:
         return {f"model.{name}": model, f"exchange.{name}": self._residual_state()}
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model and the exchange's residual from checkpoint components. Local.
+        """Restore the model and the gradient compression's error feedback from a checkpoint.
+
+        Local.
 
         Raises:
             ConfigError: The checkpoint belongs to another model or exchange.
@@ -341,7 +363,10 @@ class GradientReducer:
         self.enable_sync()
 
     def close(self, *, collective: bool) -> None:
-        """Remove the gradient hooks; with `collective`, all ranks also close the exchange."""
+        """Remove the gradient hooks from the model.
+
+        With `collective`, all ranks make the call and also close the gradient communication.
+        """
         for hook in self._hooks:
             hook.remove()
         self._hooks, self._grad_nodes = [], {}
@@ -349,20 +374,26 @@ class GradientReducer:
             self.exchange.close()
 
     def _residual_state(self) -> State:
-        """Return the error-feedback residual, without passes that no update has applied. Local."""
+        """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
+
+        This error-feedback residual excludes backward passes that no optimizer step has applied.
+        """
         state = self.clipping.state() if self.clipping else self.exchange.owed()
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
     def _load_residual_state(self, state: State) -> None:
-        """Restore the error-feedback residual and its loss scale from a checkpoint. Local."""
+        """Restore the gradient compression's error-feedback residual from a checkpoint. Local.
+
+        The GradScaler loss scale in which it is expressed is restored with it.
+        """
         self.exchange.forget()
         (self.clipping or self.exchange).load_state(state)
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)
 
     def _build_exchange(self, params: list[nn.Parameter]) -> None:
-        """Flatten the real, dense parameters among `params` and build their exchange.
+        """Flatten parameters into one vector, and build the object that averages its gradient.
 
-        Collective.
+        Complex parameters and those with sparse gradients are left out of the vector. Collective.
         """
         config = self._config
         self._sparse_params = {
@@ -395,8 +426,9 @@ class GradientReducer:
         self.enable_sync()
 
     def _rebuild_exchange(self, new: list[nn.Parameter]) -> None:
-        """Rebuild the exchange with additional parameters, keeping residual and grads.
+        """Rebuild the flat parameter vector and its gradient averaging with more parameters.
 
+        The current gradients and the error-feedback residual of gradient compression are kept.
         Collective.
         """
         self.exchange.forget()
@@ -415,7 +447,10 @@ class GradientReducer:
         self._grad_version = self._read_grad_version()
 
     def _accumulate_grad_pre_hook(self, gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...] | None:
-        """Scale a gradient before autograd accumulates it; the first one also starts the pass."""
+        """Multiply a gradient by this rank's weight before autograd adds it to `.grad`.
+
+        The first call in a backward pass also sets the existing gradients aside.
+        """
         if not self.is_accumulating:
             self.is_accumulating = True
             self._stash_gradients()
@@ -425,9 +460,10 @@ class GradientReducer:
         return None if factor == 1.0 else tuple(gradient * factor for gradient in gradients)
 
     def _stash_gradients(self) -> None:
-        """Stash and clear the existing gradients at the start of a backward pass. Local.
+        """Set existing gradients aside when a backward pass starts, so only new ones are sent.
 
-        Also rescales the residual to the current loss scale and snapshots it for a rollback.
+        With gradient compression, it also rescales the error-feedback residual to the current loss
+        scale, and snapshots it in case the loop discards this pass's gradients. Local.
         """
         with torch.no_grad():
             grads = {p: p.grad for p in self.parameters if p.grad is not None}
@@ -455,25 +491,33 @@ class GradientReducer:
             self.exchange.remember()
 
     def _start_count_allreduce(self, local_counts: Counts) -> None:
-        """Start the non-blocking all-reduce of this pass's rank and sample counts. Collective."""
+        """Start a non-blocking all-reduce of the numbers of ranks and samples with gradients.
+
+        The totals give the divisor that turns the gradient sum into a mean. Collective.
+        """
         self._counts[:] = local_counts
         self._count_request = self._count_comm.iallreduce(self._counts)
 
     def _await_divisor(self) -> Generator[Handle, None, int]:
-        """Yield the count all-reduce to wait for, then return this pass's gradient divisor."""
+        """Wait for the number by which the summed gradients are divided to get their mean.
+
+        This generator yields the handle of the all-reduce of rank and sample counts for the caller
+        to wait on, and then returns the divisor.
+        """
         assert self._count_request is not None
         yield self._count_request
         return self._compute_divisor(*map(int, self._counts))
 
     def _compute_divisor(self, ranks: int, samples: int) -> int:
-        """Return the divisor of the gradient sum: all samples since the update, or `ranks`.
+        """Return the number by which the gradients summed over ranks are divided for a mean.
 
-        Local.
+        If losses are weighted by samples, it counts all samples since the last optimizer step.
+        Otherwise it is `ranks`. Local.
         """
         return max(1, self._samples + samples if samples else ranks)
 
     def _restore_stashed_grads(self, factor: float) -> None:
-        """Add the stashed gradients, times `factor`, to the new ones.
+        """Add the gradients from before this backward pass, times `factor`, to the new ones.
 
         A gradient that was zeroed before the pass and got no new value stays zero, not None.
         """
@@ -486,13 +530,18 @@ class GradientReducer:
         self.adds_to_grads, self._stash = False, {}
 
     def _set_grad(self, parameter: nn.Parameter, gradient: Tensor) -> None:
-        """Assign a parameter's gradient, inside the flat vector if it is bucketed. Local."""
+        """Set a parameter's `.grad`, as a view of the flat gradient vector if it is in it.
+
+        Local.
+        """
         parameter.grad = gradient
         if parameter in self._bucketed:
             self.flat.adopt_gradient(parameter)
 
     def _allreduce_unbucketed(self, reached: set[nn.Parameter], divisor: int) -> list[nn.Parameter]:
-        """Average, one by one, the gradients that are not in the exchange's buckets. Collective.
+        """All-reduce, one by one, the gradients that are not part of the flat gradient vector.
+
+        They belong to complex, sparse or newly unfrozen parameters. Collective.
 
         Returns:
             The parameters that have been unfrozen and should move into the exchange.

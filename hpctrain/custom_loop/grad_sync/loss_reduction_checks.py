@@ -25,9 +25,11 @@ _MAX_NODES = 100
 
 
 def loss_reduction_warning(thread: int, ranks: int) -> str | None:
-    """Return a warning if the loss looks summed over the batch or contrastive, else None. Local.
+    """Return a warning if the loss would change when the batch is split across ranks. Local.
 
-    This is a heuristic. `thread` identifies the thread that has called `backward()` on the loss.
+    That is the case if it looks like a sum over the batch, or like a contrastive loss. Otherwise
+    the result is None. This is a heuristic. `thread` identifies the thread that has called
+    `backward()` on the loss.
     """
     losses = [loss.grad_fn for loss in _find_backward_roots(thread)]
     if any(map(_is_sum_node, _walk_graph(losses, _SUM_PRESERVING_OPS))):
@@ -71,7 +73,10 @@ def _is_sum_node(node: Any) -> bool:
 
 
 def _is_contrastive_node(node: Any) -> bool:
-    """Return True if the node is a log-softmax over a square product of two activations."""
+    """Return True if an autograd node looks like part of a contrastive loss.
+
+    The pattern is a log-softmax over a square matrix product of two activations.
+    """
     if node.name() != "LogSoftmaxBackward0" or len(set(torch_compat.node_output_shape(node))) != 1:
         return False
     product = _skip_ops(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
@@ -83,7 +88,10 @@ def _is_contrastive_node(node: Any) -> bool:
 
 
 def _skip_ops(node: Any, names: frozenset[str]) -> Any:
-    """Follow first inputs back through the named operations, and return the first other node."""
+    """Walk back from an autograd node past the named operations, and return the node reached.
+
+    At each node it follows the first input.
+    """
     while node is not None and node.name() in names:
         node = node.next_functions[0][0]
     return node

@@ -65,7 +65,9 @@ class NonFiniteGuard:
         """The asynchronous copy of that flag to the host."""
 
     def before_step(self, optimizer: Any) -> None:
-        """Check the gradients before an optimizer step, or pass the check to a fused optimizer.
+        """Check the gradients for inf and NaN before an optimizer step.
+
+        A fused optimizer on a GPU is given a `found_inf` flag instead, and skips the step itself.
 
         Raises:
             NonFinite: A gradient of this step or of the previous one is inf or NaN.

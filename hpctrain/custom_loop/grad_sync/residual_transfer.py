@@ -21,7 +21,10 @@ Residuals = dict[nn.Parameter, Tensor]
 
 
 def residuals_by_parameter(exchange: Exchange, flat: FlatModel, comm: Communicator) -> Residuals:
-    """Return each parameter's error-feedback residual, summed over all ranks. Collective."""
+    """Return each parameter's unsent gradient compression error, summed over all ranks.
+
+    This error-feedback residual must survive a rebuild of the gradient buckets. Collective.
+    """
     total_P = torch.zeros(flat.n_params, device="cpu")
     for placed in exchange.state().tensors.values():
         if placed.pieces:
@@ -31,7 +34,11 @@ def residuals_by_parameter(exchange: Exchange, flat: FlatModel, comm: Communicat
 
 
 def load_residuals(exchange: Exchange, flat: FlatModel, residuals: Residuals) -> None:
-    """Load per-parameter residuals into an exchange, split equally among its senders. Local."""
+    """Load each parameter's error-feedback residual into a new gradient compression object. Local.
+
+    The residual is the compression error that is still to be sent. It is split equally among the
+    ranks that send gradients.
+    """
     total_P, state = torch.zeros(flat.n_params, device="cpu"), exchange.state()
     for parameter, view in zip(flat.parameters, flat.views(total_P), strict=True):
         if parameter in residuals:
@@ -48,9 +55,10 @@ def load_residuals(exchange: Exchange, flat: FlatModel, residuals: Residuals) ->
 
 
 def _span_indices(spans: Sequence[StridedRange]) -> Tensor:
-    """Return the flat indices that the spans cover, as (N,) int64. Local.
+    """Return all indices into the flat parameter vector that some strided ranges cover. Local.
 
-    The result is empty on a rank that only reads the result of its node's exchange.
+    The result is (N,) int64. It is empty on a rank that sends no gradients itself and only reads
+    its node's result.
     """
     empty = torch.empty(0, dtype=torch.int64, device="cpu")
     return torch.cat([empty, *(span.indices() for span in spans)])

@@ -29,9 +29,10 @@ _PerParameter = Sequence[Tensor | None]
 
 
 def accumulate_graph_grad(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
-    """Add a gradient, with its graph, to its parameter's entry in `local_grads`. Local.
+    """Add a gradient from `backward(create_graph=True)` to its parameter's sum in `local_grads`.
 
-    Must be called from a hook of the parameter's `AccumulateGrad` node.
+    The sum keeps its autograd graph, so that it can be differentiated again. Must be called from a
+    hook of the parameter's `AccumulateGrad` node. Local.
     """
     node = torch_compat.current_autograd_node()
     before = local_grads.get(node.variable)
@@ -45,7 +46,9 @@ def make_grads_differentiable(
     comm: Communicator,
     rendezvous: Callable[[], object],
 ) -> None:
-    """Give the averaged `.grad` tensors a graph whose backward pass is an all-reduce. Local.
+    """Make the rank-averaged `.grad` tensors differentiable, for second derivatives. Local.
+
+    They get an autograd graph whose backward pass all-reduces the ranks' Hessian-vector products.
 
     Args:
         local_grads: This rank's gradients with their graphs, summed over the averaged passes.
@@ -77,7 +80,10 @@ def make_grads_differentiable(
 def _hessian_vector_products(
     gradients: _PerParameter, parameters: Sequence[nn.Parameter], directions: _PerParameter
 ) -> list[Tensor]:
-    """Differentiate sum(gradient . direction) by each parameter; zeros if it is unused. Local."""
+    """Return this rank's Hessian-vector product, as one tensor for each parameter. Local.
+
+    It is the derivative of sum(gradient . direction); an unused parameter gets zeros.
+    """
     pairs = [
         (gradient, v)
         for gradient, v in zip(gradients, directions, strict=True)
@@ -91,7 +97,11 @@ def _hessian_vector_products(
 
 
 class _DifferentiableGrads(torch.autograd.Function):
-    """Autograd function that returns the parameters' `.grad`, uncopied, as functions of them."""
+    """Autograd function that makes the parameters' `.grad` tensors differentiable.
+
+    The forward pass returns them without a copy, and the backward pass computes Hessian-vector
+    products with the function that it was given.
+    """
 
     @staticmethod
     def forward(ctx: Any, derive: Callable[..., Any], *parameters: Tensor) -> tuple[Tensor, ...]:

@@ -42,5 +42,8 @@ def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: in
 
 
 def _reduction_dtype(parameter: nn.Parameter) -> torch.dtype:
-    """Return the dtype to reduce in, at least float32: NumPy lacks bfloat16 and MPI both halves."""
+    """Return the dtype in which a parameter's gradient is all-reduced: at least float32.
+
+    NumPy has no bfloat16, and MPI can sum neither float16 nor bfloat16.
+    """
     return torch.promote_types(parameter.dtype, torch.float32)

@@ -73,7 +73,10 @@ class TrackedLoader(ABC):
         self._loop_source = LoaderLoopChecker(self._warn)
 
     def _init_resume_checks(self, loader: Any, ranks: int) -> None:
-        """Set up the fingerprint and `set_epoch` tracking; subclasses call it in `__init__`."""
+        """Set up the checks that the loader's sizes, order and epoch are unchanged on resume.
+
+        Subclasses call it in `__init__`.
+        """
         self._fingerprint = LoaderFingerprint(loader, self._wrapped_length(), ranks, self._warn)
         self._epochs = SamplerEpochTracker(loader, self._warn)
 
@@ -82,16 +85,19 @@ class TrackedLoader(ABC):
         return self.length
 
     def _warn_with_name(self, category: str, text: str) -> None:
-        """Emit a resume warning that starts with the loader's name."""
+        """Warn that this data loader will not resume exactly, prefixing the text with its name."""
         self.warn(category, f"{self._name} {text}")
 
     @abstractmethod
     def __len__(self) -> int:
-        """Return the number of batches in one pass."""
+        """Return the number of batches in one epoch."""
 
     @abstractmethod
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
-        """Yield (batch, global sample count) for one pass, skipping `start` wrapped batches."""
+        """Yield one epoch's batches, each with its number of samples summed over all ranks.
+
+        The first `start` batches of the wrapped `DataLoader` are skipped.
+        """
 
     @property
     def batch(self) -> int:
@@ -121,7 +127,7 @@ class TrackedLoader(ABC):
 
     @property
     def is_exhausted(self) -> bool:
-        """True if the current pass is known to have yielded its last batch. Local."""
+        """True if the loader is known to have yielded the last batch of this epoch. Local."""
         return self.length is not None and self.batch >= self.length
 
     @property
@@ -130,12 +136,20 @@ class TrackedLoader(ABC):
         return self._active_reader is not None
 
     def on_loop_iteration(self) -> None:
-        """Record that a loop over `epochs` or `steps` starts its next iteration. Local."""
+        """Detect whether the script reads this loader through an endless iterator. Local.
+
+        It is called when a loop over `sync.epochs` or `sync.steps` starts its next iteration. An
+        iterator that is still open then outlives the loop's iterations.
+        """
         if not self._is_resuming:
             self._endless = self.is_iterating
 
     def _on_iter_called(self, loader: object) -> None:
-        """Inspect the script's call of `iter(loader)`; must be called directly by `__iter__`."""
+        """Check how the script calls `iter(loader)`, for patterns that affect a resume.
+
+        It warns about `itertools.cycle`, and detects a restart after `StopIteration`. It must be
+        called directly by `__iter__`.
+        """
         if self.on_batch_boundary is None or not torch.is_grad_enabled():
             return
         self._loop_source.warn_on_cycle(sys._getframe(2), loader)
@@ -144,7 +158,7 @@ class TrackedLoader(ABC):
             self._endless, self.passes_to_skip = True, 0
 
     def _iter_training_batches(self) -> Iterator[Any]:
-        """Yield the batches of the next pass that have not been trained on yet."""
+        """Yield the next epoch's batches, except those trained on before the resumed checkpoint."""
         if self.is_finished:
             return
         if self.passes_to_skip:
@@ -167,20 +181,26 @@ class TrackedLoader(ABC):
                 self._active_reader = None
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
-        """Start tracking, with `callback` called before each batch; None stops tracking. Local."""
+        """Set the function to call before each batch, where checkpoints are taken. Local.
+
+        This starts the tracking of the loader; None stops it.
+        """
         self.on_batch_boundary = callback
 
     def _peek_batch(self) -> Iterator[Any]:
-        """Yield the first batch of a pass without advancing the loader's position."""
+        """Yield only the first batch of an epoch, without advancing the checkpointed position."""
         return (batch for batch, _ in islice(self._iter_batches(0), 1))
 
     def abandon_pass(self) -> None:
-        """End the current pass early, even though its iterator may still exist. Local."""
+        """Count the current epoch as finished, even though its iterator may still exist. Local."""
         self._active_reader = None
         self.end_abandoned_pass()
 
     def end_abandoned_pass(self) -> None:
-        """Count a pass that the loop broke out of as finished, so the next starts afresh. Local."""
+        """Count an epoch as finished if the training loop has left it with `break`. Local.
+
+        The next iteration over the loader then starts from the beginning.
+        """
         if self._consumed and not self.is_iterating and not self._is_resuming:
             if self.batch == 1:
                 if self._peek_ranges[-1:] == [self.num_passes]:
@@ -191,7 +211,10 @@ class TrackedLoader(ABC):
             self._end_pass()
 
     def _iter_and_count(self) -> Iterator[Any]:
-        """Yield the rest of the current pass, with the callback before each batch, and count it."""
+        """Yield the remaining batches of this epoch, counting the batches and their samples.
+
+        The batch callback, which may take a checkpoint, runs before each of them.
+        """
         batches, is_first = self._iter_batches(self._consumed), True
         while True:
             if self.on_batch_boundary is not None:
@@ -210,7 +233,7 @@ class TrackedLoader(ABC):
         self._end_pass()
 
     def _end_pass(self) -> None:
-        """Count the current pass as completed and reset the position within it."""
+        """Count the current epoch as completed, and reset the batch position to 0."""
         self.num_passes, self._consumed = self.num_passes + 1, 0
         self.passes_in_iteration += self.counts_in_iteration
         self._endless |= not self.counts_in_iteration
@@ -218,7 +241,7 @@ class TrackedLoader(ABC):
         self._fingerprint.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the loader's position (pass and batch) for a checkpoint. Local."""
+        """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
         untrained = (self.batch_in_use + self.num_prefetched) * self._batches_per_step
         return {
             "passes": self.num_passes,
@@ -233,7 +256,7 @@ class TrackedLoader(ABC):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
+        """Restore the data loader's position, so that it continues at the saved batch. Local."""
         self.num_passes, self.passes_in_iteration = state["passes"], state["done"]
         self._peek_ranges = state["looks"]
         self.batches, self.samples = state["batches"], state["samples"]
@@ -242,6 +265,9 @@ class TrackedLoader(ABC):
         self._epochs.load(state.get("epochs", {}))
 
     def _compare_with_checkpoint(self, state: dict[str, Any]) -> None:
-        """Warn if the loader has changed, and convert the position to a new batch size."""
+        """Warn if the batch size or data set length differs from the checkpoint's.
+
+        If the batch size has changed, the saved position in the epoch is converted to the new one.
+        """
         if "fingerprint" in state:  # older checkpoints have none
             self._consumed = self._fingerprint.compare_sizes(state["fingerprint"], self._consumed)

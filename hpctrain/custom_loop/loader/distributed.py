@@ -130,7 +130,7 @@ class DistributedLoader(TrackedLoader):
         return self._iter_pass(training=torch.is_grad_enabled())
 
     def _iter_pass(self, *, training: bool) -> Iterator[Any]:
-        """Yield the batches of a training pass, a validation pass or an `update_bn` pass."""
+        """Yield this rank's batches for one epoch of training, validation or SWA's `update_bn`."""
         if self._comm.size > 1 and (model := find_update_bn_model()) is not None:
             yield from self._iter_for_update_bn(model)
             return
@@ -139,7 +139,7 @@ class DistributedLoader(TrackedLoader):
         yield from self._iter_training_batches() if training else evaluated
 
     def _iter_for_update_bn(self, model: nn.Module) -> Iterator[Any]:
-        """Yield the batches of an `update_bn` pass, with batch normalization synchronized.
+        """Yield batches to torch's `swa_utils.update_bn`, with BatchNorm synchronized over ranks.
 
         All ranks get the running statistics of a single process. The loader's position is
         unchanged.
@@ -157,14 +157,17 @@ class DistributedLoader(TrackedLoader):
             self._publish_loss_weight(before)
 
     def _publish_loss_weight(self, weight: float) -> None:
-        """Store this rank's loss weight for the next batch, and pass it to `set_weight`."""
+        """Set the weight of this rank's loss in the gradient average, for the next batch.
+
+        The weight is stored, and passed to the `set_weight` callback.
+        """
         self._loss_weight = weight
         self._set_weight(weight)
 
     def _iter_batches(self, start: int, *, training: bool = True) -> Iterator[tuple[Any, int]]:
-        """Yield (local batch, global sample count), skipping `start` wrapped batches.
+        """Yield this rank's part of each batch, with the number of samples in the whole batch.
 
-        Collective.
+        The first `start` batches of the wrapped `DataLoader` are skipped. Collective.
         """
         infos: deque[_BatchInfo] = deque()
         requests: Iterable[Any] = self._iter_local_indices(start, training, infos)
@@ -205,13 +208,16 @@ class DistributedLoader(TrackedLoader):
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position and the sampler's RNG state, valid for any world size. Local."""
+        """Return the loader's epoch, batch and sampler RNG state for a checkpoint. Local.
+
+        The result can be restored at any world size.
+        """
         rng, saved = self._find_sampler_generator(), self._pass_start
         rng_state = rng.get_state() if rng is not None and saved is None else saved
         return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
+        """Restore the data loader's position, so that it continues at the saved batch. Local."""
         # Older checkpoints count global batches of their world size.
         older = {"done": state["passes"], "taken": state.get("batch", 0) * self._batches_per_step}
         # They store only the number of peeks before the first loop.
@@ -262,7 +268,11 @@ class DistributedLoader(TrackedLoader):
             yield from block
 
     def _draw_batches(self) -> Iterator[list[Any]]:
-        """Yield the sampler's index batches on rank 0, from the RNG state of the pass's start."""
+        """Yield the sample indices of each batch from the loader's batch sampler, on rank 0.
+
+        The sampler's generator is first set to its state at the start of the epoch, so that a
+        resumed epoch has the same order.
+        """
         if (generator := self._find_sampler_generator()) is not None:
             if self._pass_start is None:
                 self._pass_start = generator.get_state()

@@ -19,7 +19,7 @@ _LABELS = {"batch size": "batch size", "samples": "data set length", "batches": 
 
 
 class LoaderFingerprint:
-    """Warns if a loader differs from the one that a checkpoint was saved with. Local.
+    """Warns if a data loader's sizes or sample order have changed since the checkpoint. Local.
 
     The sizes are recorded when `track` is called, so a script may change them during training.
 
@@ -47,14 +47,20 @@ class LoaderFingerprint:
         """Hash of the first batch of this pass, for an `IterableDataset`."""
 
     def state(self) -> dict[str, Any]:
-        """Return the loader's sizes and order samples, for a checkpoint."""
+        """Return what identifies the loader's sizes and sample order, for a checkpoint.
+
+        The order is identified by the latest batch's first sample indices, or by a hash of the
+        first batch.
+        """
         last = None
         if self.last_batch is not None and (indices := _leading_indices(self.last_batch[1])):
             last = [self.last_batch[0], indices]
         return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first_batch_hash}
 
     def compare_sizes(self, saved: dict[str, Any], consumed: int) -> int:
-        """Warn about changed sizes, and return the number of batches to skip in the resumed pass.
+        """Return the number of batches to skip in the epoch that resumes from a checkpoint.
+
+        Warns if the batch size, the data set length or the number of batches has changed since.
 
         Args:
             saved: The fingerprint in the checkpoint.
@@ -87,12 +93,18 @@ class LoaderFingerprint:
         return consumed
 
     def verify_order(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Wrap a sampler's batches so that a resumed pass checks the last consumed batch."""
+        """Wrap a sampler's iterator so that it warns if the sample order differs after a resume.
+
+        The last batch consumed before the checkpoint is compared with its saved sample indices.
+        """
         last = self.last_batch
         return batches if last is None else self._check_order(batches, *last)
 
     def _check_order(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
-        """Yield the batches, and warn if batch number `at` lacks the saved first indices."""
+        """Yield a sampler's batches, and warn if the sample order has changed after a resume.
+
+        Batch number `at` must start with the sample indices `saved` from the checkpoint.
+        """
         for number, batch in enumerate(batches, 1):
             if number == at:
                 indices = _leading_indices(batch if isinstance(batch, (list, tuple)) else [batch])
@@ -112,7 +124,7 @@ class LoaderFingerprint:
         self._first_batch_hash = digest
 
     def end_pass(self) -> None:
-        """Reset the recorded sample order at the end of a pass."""
+        """Forget the recorded sample indices and batch hash at the end of an epoch."""
         self.last_batch = self._first_batch_hash = None
 
     def _warn_order_changed(self, difference: str) -> None:

@@ -57,7 +57,10 @@ def overrides_iteration(loader: DataLoader[Any]) -> bool:
 def make_rank_loader(
     loader: DataLoader[Any], sampler: RankBatchSampler, seed: int
 ) -> DataLoader[Any]:
-    """Return a copy of the loader that reads the batches of `sampler`, seeded per sample. Local."""
+    """Return a copy of a `DataLoader` that loads only this rank's part of each batch. Local.
+
+    The indices come from `sampler`, and random transforms are seeded for each sample.
+    """
     clone = copy.copy(loader)
     overrides = {
         "dataset": _SeededDataset(loader.dataset),

@@ -78,9 +78,9 @@ class ResumableLoader(TrackedLoader):
         return len(self._loader)
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
-        """Swap in the tracking subclass, or restore the loader's class if `callback` is None.
+        """Patch the script's `DataLoader` to count its batches and call `callback` before each.
 
-        Local.
+        The loader's class is replaced by a subclass; None restores the original class. Local.
         """
         super().set_batch_callback(callback)
         while self._undo:
@@ -111,15 +111,15 @@ class ResumableLoader(TrackedLoader):
             self._undo.append(_swap_in_subclass(self._source, fetch_members))
 
     def _peek_batch(self) -> Iterator[Any]:
-        """Yield the loader's first batch, then undo the changes to its samplers."""
+        """Yield only the loader's first batch, then restore its samplers' previous state."""
         before = self._attributes.changed_attributes()
         yield next(self._original_iter())
         self._attributes.load(before)
 
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
-        """Yield (batch, global sample count) for one pass, starting after `start` batches.
+        """Yield one epoch's batches after the first `start`, each with its global sample count.
 
-        A resumed pass first restores the sampler attributes and the RNG state of its beginning, so
+        A resumed epoch first restores the sampler attributes and the RNG state of its beginning, so
         that the sampler draws the same order. The loop's RNG state is put back after the skip.
         """
         resuming, loop_rng = self._pass_start is not None, self._random.state()
@@ -172,7 +172,10 @@ class ResumableLoader(TrackedLoader):
         self._yields_all, self._yields_all_known = sampler_pass.num_requested == number, True
 
     def _fetch_batch(self, batches: Iterator[Any], sampler_pass: SamplerPass) -> Any:
-        """Return the loader's next batch, or `_END`, with `sampler_pass` supplying the indices."""
+        """Return the `DataLoader`'s next batch, or the sentinel `_END` after the last one.
+
+        During the call the loader takes its sample indices from `sampler_pass`.
+        """
         self._sampler_proxy.active_pass = sampler_pass
         try:
             return next(batches, _END)
@@ -181,9 +184,10 @@ class ResumableLoader(TrackedLoader):
             sampler_pass.restore_rng.close()
 
     def _capture_pass_start(self) -> dict[str, Any]:
-        """Return the state that replays a pass: its seeds, sampler attributes and RNG state.
+        """Return what is needed to repeat this epoch's sample order after a resume.
 
-        The seeds are the numbers that torch's generators would draw next.
+        These are the epoch's seeds, the samplers' attributes and the RNG state. The seeds are the
+        numbers that torch's generators would draw next.
         """
         order = torch.default_generator if ACTIVE_RNG.shared is None else ACTIVE_RNG.shared.torch
         return {
@@ -194,7 +198,10 @@ class ResumableLoader(TrackedLoader):
         }
 
     def _create_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        """Call `start` to create torch's iterator, with workers that ignore the stop signals."""
+        """Create torch's `DataLoader` iterator, with workers that ignore the job's stop signals.
+
+        `start` is the function that creates it.
+        """
         source = self._source
         init_fn, generator = source.worker_init_fn, source.generator
         source.worker_init_fn = IgnoreStopSignals(init_fn)
@@ -208,7 +215,10 @@ class ResumableLoader(TrackedLoader):
             source.worker_init_fn, source.generator = init_fn, generator
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's position, sampler state and `StatefulDataLoader` state. Local."""
+        """Return this rank's position in the data and its sampler's state, for a checkpoint.
+
+        The state of a torchdata `StatefulDataLoader` is included. Local.
+        """
         loader_state = self._saved_state
         iterator = getattr(self._source, torch_compat.PERSISTENT_ITERATOR, None)
         if self._stateful and loader_state is None and iterator is not None:
@@ -223,7 +233,7 @@ class ResumableLoader(TrackedLoader):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
+        """Restore the data loader's position, so that it continues at the saved batch. Local."""
         super().load_state_dict(state)
         self._yields_all, self._yields_all_known = state["each"], state["known"]
         self._must_replay = self._is_stream or not self._yields_all
@@ -238,7 +248,10 @@ class ResumableLoader(TrackedLoader):
             self._saved_state, self._must_replay = state["left"], False
 
     def _resume_at_new_world_size(self, state: dict[str, Any]) -> None:
-        """Approximate the position from rank 0's saved state after the world size has changed."""
+        """Estimate the batch at which to resume the epoch when the world size has changed.
+
+        The estimate uses the position that rank 0 saved.
+        """
         attributes = state["began"]["numbers"].items()
         self._attributes.load({k: value for k, value in attributes if type(value) in _SCALAR_TYPES})
         before, now = state["length"], self.length
@@ -265,7 +278,10 @@ class ResumableLoader(TrackedLoader):
 
 
 class _SamplerProxy:
-    """Stands in for the loader's sampler, without a reference that keeps the loader alive."""
+    """Replaces a `DataLoader`'s sampler, so that a resumed epoch can skip consumed batches.
+
+    It holds no reference that would keep the loader alive.
+    """
 
     active_pass: SamplerPass | None = None
     """The sampler pass to iterate over while the training loop is fetching a batch."""
@@ -282,7 +298,10 @@ class _SamplerProxy:
 
 
 def _tracked_iter(loader: DataLoader[Any], tracked: ResumableLoader) -> Iterator[Any]:
-    """Start a pass over a tracked loader; one without gradients (validation) is not counted."""
+    """Replacement for `DataLoader.__iter__` that counts batches, so that an epoch can resume.
+
+    An iteration with gradients disabled, such as a validation, is not counted.
+    """
     tracked._on_iter_called(loader)
     return tracked._iter_training_batches() if torch.is_grad_enabled() else tracked._original_iter()
 
@@ -301,7 +320,7 @@ def _swap_in_subclass(obj: Any, members: dict[str, Any]) -> Callable[[], None]:
 
 
 def _rebuild_untracked(kind: Any, members: dict[str, Any]) -> Any:
-    """Rebuild a copied or pickled loader with its original class, so that it is not tracked."""
+    """Rebuild a copied or pickled `DataLoader` with its original, unpatched class."""
     loader = kind.__new__(kind)
     vars(loader).update(members)
     return loader

@@ -50,11 +50,14 @@ class SamplerAttributeState:
         self._initial = self._snapshot()
 
     def changed_attributes(self) -> dict[str, Any]:
-        """Return the changed attributes by dotted path: scalars, lists, arrays and RNG states."""
+        """Return the loader's and samplers' attributes that have changed since their creation.
+
+        They are keyed by dotted path, and are scalars, lists, arrays and RNG states.
+        """
         return _diff_snapshots(self._snapshot(), self._initial)
 
     def load(self, changed: dict[str, Any]) -> None:
-        """Restore the saved attributes, and reset all others to their initial values."""
+        """Set the loader's and samplers' attributes to saved values, and reset all the others."""
         initial = {key: value for key, (value, _) in self._initial.items()}
         unsaved = _diff_snapshots(self._snapshot(), self._initial).keys() - changed.keys()
         for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
@@ -66,7 +69,7 @@ class SamplerAttributeState:
             setattr(owner, name, value)
 
     def _collect_samplers(self, path: str, obj: Any) -> None:
-        """Register an object and, recursively, the samplers and loaders among its attributes."""
+        """Find a loader's nested samplers and loaders, and store them by their dotted path."""
         if hasattr(obj, "__dict__") and all(obj is not other for other in self._owners.values()):
             self._owners[path] = obj
             for name, value in vars(obj).items():
@@ -74,7 +77,10 @@ class SamplerAttributeState:
                     self._collect_samplers(f"{path}.{name}", value)
 
     def _snapshot(self) -> _Snapshot:
-        """Return a copy and a hash of every serializable attribute, by dotted path."""
+        """Return a copy and a hash of each serializable attribute of the loader and its samplers.
+
+        They are keyed by dotted path.
+        """
         snapshot = {}
         for path, owner in self._owners.items():
             for name, attribute in vars(owner).items():
@@ -89,7 +95,10 @@ class SamplerAttributeState:
 
 
 def _diff_snapshots(values: _Snapshot, others: _Snapshot) -> dict[str, Any]:
-    """Return the values of the first snapshot that the second lacks or has with another hash."""
+    """Return the sampler attributes in the first snapshot that differ from those in the second.
+
+    Attributes are compared by hash; those that the second snapshot lacks count as different.
+    """
     digests = {key: digest for key, (_, digest) in others.items()}
     return {key: value for key, (value, digest) in values.items() if digest != digests.get(key)}
 
@@ -112,7 +121,10 @@ def _copy_attribute(value: Any) -> Any:
 
 
 def _restore_generator(kind: str, state: Any, rng: Any) -> Any:
-    """Set an RNG's state and return the RNG; create it if the attribute is still unset."""
+    """Load a saved state into a torch, Python or NumPy random generator, and return it.
+
+    A new generator is created if `rng` is None.
+    """
     if kind == "torch":
         rng = rng or torch.Generator()
         rng.set_state(state)
@@ -137,9 +149,10 @@ _EAGER_SAMPLER_PACKAGES = frozenset({"torch", "torchdata", "accelerate", "builti
 
 
 class SamplerPass(Iterator[Any]):
-    """Iterator over a loader's sampler for one epoch; skips consumed batches, seeds the rest.
+    """Iterates over a `DataLoader`'s sampler for one epoch, which may be resumed in the middle.
 
-    Local.
+    It skips the batches that were consumed before the checkpoint, and seeds the random transforms
+    of each remaining batch. Local.
 
     Args:
         seed: The epoch's seed, from which the seeds of its batches are derived.

@@ -10,7 +10,9 @@ from typing import Any
 
 
 class SamplerEpochTracker:
-    """Restores `set_epoch` values after a resume, and offsets a count that has restarted. Local.
+    """Restores the value last passed to `set_epoch` of a sampler or data set after a resume.
+
+    If the script's own epoch counter has restarted, later values are corrected too. Local.
 
     Args:
         loader: The `DataLoader` as the script created it.
@@ -33,14 +35,16 @@ class SamplerEpochTracker:
         """The script's own epoch count, for objects where it lags behind the true epoch."""
 
     def load(self, saved: dict[str, int]) -> None:
-        """Restore the epochs of the interrupted pass, before the script sets its own."""
+        """Call `set_epoch` with the values from a checkpoint, before the script sets its own."""
         self.current_epochs = saved
         for name, epoch in self._read_epochs().items():
             if saved.get(name, epoch) != epoch:
                 self._owners[name].set_epoch(saved[name])
 
     def begin_pass(self, *, endless: bool) -> None:
-        """Record the epochs of a new pass, and correct those of a script whose count lags.
+        """Record the values that the script passed to `set_epoch` for the epoch that now starts.
+
+        If the script's own epoch counter restarted at the resume, the true epoch is set instead.
 
         Args:
             endless: Whether an endless iterator begins this pass after the previous one.
@@ -56,7 +60,7 @@ class SamplerEpochTracker:
         self.current_epochs = epochs
 
     def resume_pass(self, *, endless: bool) -> None:
-        """Call `set_epoch` with the saved epochs, with which the interrupted pass began."""
+        """Call `set_epoch` with the checkpoint's values, so the resumed epoch keeps its order."""
         epochs = self._read_epochs()
         restored = {name: epoch for name, epoch in self.current_epochs.items() if name in epochs}
         self.current_epochs = epochs | restored

@@ -15,10 +15,11 @@ _FIX = (
 
 
 class LoaderLengthCheck:
-    """Compares the lengths of the tracked loaders over the ranks. Collective to create.
+    """Detects data loaders that have more batches on some ranks than on others.
 
-    Unequal lengths are a warning at first, because a script may only evaluate on such a loader, or
-    take a fixed number of batches from it.
+    Such a loader would make the ranks hang. Collective to create. Unequal lengths are a warning at
+    first, because a script may only evaluate on such a loader, or take a fixed number of batches
+    from it.
 
     Args:
         loaders: The tracked loaders by name.

@@ -50,9 +50,10 @@ def bucket_order(ddp: Any) -> list[int]:
 
 @torch.enable_grad()
 def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
-    """Make DDP rebuild its buckets now, by a backward pass of zeros in that order. Collective.
+    """Make DDP rebuild its gradient buckets now, in the parameter order of a checkpoint.
 
-    A hook such as PowerSGD keeps its residuals by bucket, so they fit only the rebuilt buckets.
+    It does so with a backward pass of zeros that reaches the parameters in that order. A hook such
+    as PowerSGD keeps its residuals by bucket, so they fit only the rebuilt buckets. Collective.
     """
     parameters = dict(enumerate(ddp.module.parameters()))
     reduced = {index for index, parameter in parameters.items() if _is_reduced_by_ddp(parameter)}

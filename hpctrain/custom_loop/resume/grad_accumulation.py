@@ -20,7 +20,9 @@ _MAX_WAITED_UPDATES = 8
 
 
 class GradAccumulationMonitor:
-    """Decides if a due checkpoint must wait for an optimizer step. Every method is local.
+    """Delays a checkpoint while gradients are being accumulated, since it would lose them.
+
+    The checkpoint waits for the next optimizer step. Every method is local.
 
     Args:
         models: The script's models.
@@ -47,11 +49,14 @@ class GradAccumulationMonitor:
 
     @property
     def has_waited_too_long(self) -> bool:
-        """True if gradients were still pending after each of many optimizer steps in a row."""
+        """True if a checkpoint has waited many optimizer steps for gradient accumulation to end.
+
+        Unapplied gradients were left after each of these steps.
+        """
         return self._waited_updates >= _MAX_WAITED_UPDATES
 
     def record_optimizer_step(self, step: int) -> None:
-        """Record that an optimizer has stepped in this step of the loop."""
+        """Record the time of an optimizer step, to measure how long gradient accumulation takes."""
         self._has_updated = True
         if step != self._updated_at_step:
             now_s = time.monotonic()
@@ -80,7 +85,7 @@ class GradAccumulationMonitor:
         return True
 
     def must_save_now(self, reason: int, request: stop_request.StopRequest, save_s: float) -> bool:
-        """Return True if the checkpoint cannot wait for pending gradients any longer.
+        """Return True if a checkpoint can no longer wait for gradient accumulation to end.
 
         Args:
             reason: The stop code, or `stop_request.NONE`.
@@ -95,5 +100,5 @@ class GradAccumulationMonitor:
         return bool(is_late or timed_out or self.has_waited_too_long)
 
     def reset_after_checkpoint(self) -> None:
-        """Reset the count of awaited optimizer steps once the checkpoint is taken."""
+        """After a checkpoint, reset the count of optimizer steps for which it was delayed."""
         self._checksums, self._waited_updates = [], 0

@@ -13,9 +13,10 @@ from hpctrain.state import State
 
 
 class LoopCounters:
-    """The iteration counters of a script's loops, numbered in the order they start. Local.
+    """The positions of a script's epoch and step loops, saved so that a resume continues them.
 
-    A nested loop restarts with each iteration of the outer one.
+    The loops are numbered in the order in which they start. A nested loop restarts with each
+    iteration of the outer one. Local.
 
     Args:
         loaders: The tracked loaders that these loops iterate over.
@@ -42,11 +43,11 @@ class LoopCounters:
 
     @property
     def first_loop_index(self) -> int:
-        """The current iteration index of the script's first loop."""
+        """The current epoch or step number of the first resumable loop in the script."""
         return self._indices[0] if self._indices else 0
 
     def resumable_range(self, end: int) -> Iterator[int]:
-        """Yield the iteration indices below `end` that are not done yet."""
+        """Like `range(end)`, but skip the iterations that were completed before a resume."""
         loop = self._next_loop
         start = self._indices[loop] if loop < len(self._indices) else 0
         self.depth += 1
@@ -63,7 +64,7 @@ class LoopCounters:
             self.depth -= 1
 
     def state(self) -> State:
-        """Return the loop counters for a checkpoint."""
+        """Return the current index of each epoch or step loop, for a checkpoint."""
         state = State(
             counters={"numbers": " ".join(map(str, self._indices)), "done": self.n_iterations}
         )
@@ -91,7 +92,10 @@ class LoopCounters:
             loader.passes_to_skip = loader.num_passes if indices else loader.passes_in_iteration
 
     def _enter_iteration(self, loop: int, index: int) -> None:
-        """Record that a loop is at this index, and set how many epochs each loader skips."""
+        """Record the index of an epoch or step loop, and tell the data loaders what to skip.
+
+        After a resume, each loader skips the epochs that it had completed before the checkpoint.
+        """
         self._next_loop = loop + 1
         if loop > self._resume_loop or self._indices[loop] != index:
             self._indices[loop:], self._resume_loop = [index], -1

@@ -38,7 +38,7 @@ WeightedSums = dict[str, tuple[Any, float]]
 
 @dataclass
 class _StepMetrics:
-    """The metric sums, learning rate and training progress of one step in a logging window."""
+    """The metric values, learning rate and training progress that were logged for one step."""
 
     progress: ProgressSnapshot
     lr: float | None
@@ -128,13 +128,16 @@ class MetricLogger:
         _add_weighted_sums(self._pending, sums)
 
     def discard_pending(self) -> None:
-        """Forget the values that were added since the last step. Local."""
+        """Drop the metric values that were logged since the last training step ended. Local."""
         self._pending = {}
 
     def end_step(
         self, progress: TrainingProgress, lr: float | None, epoch: object, *, complete: bool
     ) -> None:
-        """Assign the pending metrics to a step, and advance their all-reduces. Collective.
+        """Close the metrics of the training step that has just ended. Collective.
+
+        Every few steps this starts a non-blocking all-reduce of the collected metrics, and rank 0
+        writes them to the metrics file once it has finished.
 
         Args:
             progress: The step that has just ended.
@@ -171,7 +174,10 @@ class MetricLogger:
         self._finish_allreduce()
 
     def _assign_pending_to_step(self, progress: TrainingProgress, lr: float | None) -> _StepMetrics:
-        """Move the pending metric values into the row of the given step, and return that row."""
+        """Store the metric values logged since the previous step under the given step.
+
+        Returns all metrics of that step.
+        """
         # The last batch of an epoch is smaller, so a line has the largest batch of its window.
         self._batch = max(self._batch, progress.samples - self._samples)
         self._samples = progress.samples
@@ -184,7 +190,10 @@ class MetricLogger:
         return row
 
     def _close_logging_window(self, progress: TrainingProgress) -> _LoggingWindow:
-        """End the logging window: compute its throughput and start copying GPU sums to the host."""
+        """Close the current group of steps whose metrics are all-reduced together, and return it.
+
+        This computes their throughput, and starts copying metric sums from the GPU to the host.
+        """
         step, samples, now_s = progress.step, progress.samples, time.monotonic()
         n_steps, elapsed_s = max(step - self._window_start[0], 1), now_s - self._window_start[2]
         n_samples = samples - self._window_start[1]
@@ -206,10 +215,11 @@ class MetricLogger:
         return window
 
     def _start_allreduce(self) -> None:
-        """Start the all-reduce of the last closed logging window, if any. Collective.
+        """Start a non-blocking all-reduce of the metrics of the last few steps. Collective.
 
-        The message has shape (2 + (every + 1) * names, 2): whether a rank has new or refused names,
-        the bytes sent, and the total and weight of each name in each row.
+        Does nothing unless such a window of steps has been closed and not yet sent. The message has
+        shape (2 + (every + 1) * names, 2): whether a rank has new or refused names, the bytes sent,
+        and the total and weight of each name in each row.
         """
         window, self._closed_window = self._closed_window, None
         if window is None:
@@ -232,7 +242,7 @@ class MetricLogger:
         self._in_flight = window, message, self._comm.iallreduce(message)
 
     def _finish_allreduce(self) -> None:
-        """Wait for the metrics all-reduce in flight, if any, and write its rows. Collective."""
+        """Wait for the running all-reduce of metrics, if any, and write the result. Collective."""
         if self._in_flight is None:
             return
         (window, message, handle), self._in_flight = self._in_flight, None
@@ -243,7 +253,11 @@ class MetricLogger:
         self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
 
     def _allgather_new_metrics(self, window: _LoggingWindow) -> list[tuple[int, WeightedSums]]:
-        """All-gather the metrics whose names are new, and warn of rejected names. Collective."""
+        """All-gather the metrics logged under names that not all ranks know yet. Collective.
+
+        They have no slot in the all-reduce message. It also warns about names that exceed the
+        limits.
+        """
         local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
         gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
         admit = self._all_names.accept_name
@@ -261,7 +275,10 @@ class MetricLogger:
     def _write_window(
         self, window: _LoggingWindow, message: np.ndarray, new: list[tuple[int, WeightedSums]]
     ) -> None:
-        """Write the metrics rows of an all-reduced window, at most once. Local, on rank 0."""
+        """Write the all-reduced metrics of a few steps to the metrics file, at most once.
+
+        Local, on rank 0.
+        """
         if window.is_written:
             return
         window.is_written = True

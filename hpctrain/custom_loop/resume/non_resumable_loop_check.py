@@ -40,9 +40,10 @@ _JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
 class LoaderLoopChecker:
-    """Checks each source line that reads a loader for loops that a resume would change.
+    """Inspects the script's source for data loops that would behave differently after a resume.
 
-    Each line is checked once. Every method is local.
+    An example is `enumerate(loader)`, which counts from 0 again in the middle of an epoch. Each
+    line is checked once. Every method is local.
 
     Args:
         warn: Takes a category and the text of a warning about the loader.
@@ -53,7 +54,7 @@ class LoaderLoopChecker:
         self._checked_lines: set[tuple[str, CodeType, int]] = set()
 
     def warn_on_cycle(self, frame: FrameType, loader: object) -> None:
-        """Warn if the line that calls `iter` on the loader gives it to `itertools.cycle`."""
+        """Warn if the script wraps the data loader in `itertools.cycle`, which cannot resume."""
         if (tree := self._parse_source_once("iter", frame)) is None:
             return
         for node in ast.walk(tree):
@@ -72,7 +73,10 @@ class LoaderLoopChecker:
                 )
 
     def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
-        """Warn if the loop that fetches a batch, also via generators, recounts from 0 on resume."""
+        """Warn if the loop that reads the data has a counter that restarts from 0 after a resume.
+
+        The loop is also found if it reads the data loader through generators.
+        """
         while frame is not None:
             tree = self._parse_source_once("next", frame)
             if tree is not None and (problem := _find_restarting_counter(tree, frame.f_lineno)):
@@ -83,7 +87,10 @@ class LoaderLoopChecker:
             frame = frame.f_back
 
     def _parse_source_once(self, kind: str, frame: FrameType) -> ast.Module | None:
-        """Return the parsed source on the first visit of a line; None for library code."""
+        """Return the AST of a stack frame's source file, the first time its line is checked.
+
+        Returns None on later calls for that line, and for library code.
+        """
         key = kind, frame.f_code, frame.f_lineno
         if key in self._checked_lines:
             return None
@@ -98,7 +105,10 @@ class LoaderLoopChecker:
 
 
 def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
-    """Return a warning if the innermost loop at this line restarts its counter on resume."""
+    """Return a warning if the `for` loop at a source line would recount from 0 after a resume.
+
+    Only the innermost loop is checked. Returns None if there is no such problem.
+    """
     blocks = (n for n in ast.walk(tree) if isinstance(n, (ast.For, ast.While, ast.FunctionDef)))
     enclosing = [node for node in blocks if node.lineno <= line <= (node.end_lineno or 0)]
     if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
@@ -152,7 +162,10 @@ def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast
 def _iterator_calls(
     target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
-    """Yield the calls that build a loop's iterator, each with the variable bound to its items."""
+    """Yield the AST calls, such as `enumerate` or `range`, that build a `for` loop's iterator.
+
+    Each comes with the loop variable that is bound to its items.
+    """
     if isinstance(source, ast.Name):
         if earlier := [v for v in _assigned_values(scope, source.id) if v.lineno < line]:
             last = max(earlier, key=lambda value: value.lineno)
@@ -219,9 +232,10 @@ def _statements_affect_training(body: list[ast.stmt], names: set[str], *, guarde
 
 
 def _expression_affects_training(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
-    """Return True if an expression passes the counter to a non-logging call, or trains on it.
+    """Return True if an expression lets a loop counter influence the training, not just logs.
 
-    The second case is a call such as `optimizer.step()` under a condition on the counter.
+    It does if it passes the counter to a call that is not for logging, or makes a call such as
+    `optimizer.step()` under a condition on the counter.
     """
     if isinstance(node, ast.IfExp):
         guarded = guarded or _reads_any_variable(node.test, names)
@@ -252,19 +266,22 @@ def _reads_any_variable(node: ast.AST, names: set[str]) -> bool:
 
 
 def _is_range_with_constant_start(call: ast.Call) -> bool:
-    """Return True if the call is a `range` whose start cannot come from a checkpoint."""
+    """Return True if an AST call is a `range` with a constant start, which a resume repeats."""
     if _callee_name(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
         return False
     return len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
 
 
 def _callee_name(call: ast.Call) -> str:
-    """Return the last part of the name of the function that is called."""
+    """Return the name of the function that an AST call node calls: "step" for `opt.step()`."""
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
 def _loader_name(call: ast.Call) -> str:
-    """Return the script's name for the loader inside nested calls, or else "loader"."""
+    """Return the data loader's variable name in a call such as `enumerate(tqdm(loader))`.
+
+    It is used in warnings, and defaults to "loader".
+    """
     inner: ast.expr = call
     while isinstance(inner, ast.Call) and inner.args:
         inner = inner.args[0]

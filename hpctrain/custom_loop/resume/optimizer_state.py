@@ -55,7 +55,11 @@ class OptimizerAdapter(StateDictAdapter):
             _load_local_state_dict(optimizer, state[str(index)] if is_list else state)
 
     def state(self) -> State:
-        """Return the optimizer's state, its standalone parameters and added parameter groups."""
+        """Return the optimizer's state for a checkpoint.
+
+        It includes the parameters that belong to no saved module, and the parameter groups that
+        were added during training.
+        """
         state = super().state()
         names = {id(parameter): name for name, parameter in self._named_parameters().items()}
         if standalone := self._standalone_parameters(names):
@@ -74,7 +78,7 @@ class OptimizerAdapter(StateDictAdapter):
         return bool(self._missing_param_groups(state))
 
     def load_state(self, state: State) -> None:
-        """Restore the optimizer, after adding the parameter groups that it lacks.
+        """Restore the optimizer from a checkpoint, first adding saved parameter groups it lacks.
 
         Raises:
             ConfigError: The checkpoint is of another kind of optimizer.
@@ -110,7 +114,10 @@ class OptimizerAdapter(StateDictAdapter):
         ]
 
     def _standalone_parameters(self, saved: Container[int]) -> dict[int, Tensor]:
-        """Return the parameters that no saved module holds, by their index in the optimizer."""
+        """Return the optimizer's parameters that belong to no checkpointed module, by index.
+
+        A learned temperature is an example.
+        """
         params = [p for opt in self.optimizers for g in opt.param_groups for p in g["params"]]
         return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_dtensor(p)}
 
@@ -122,12 +129,15 @@ class OptimizerWrapperState:
         self._wrapper, self._inner = wrapper, inner
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the wrapper's own entries, such as the step count of post-local SGD."""
+        """Return the entries that an optimizer wrapper adds to its inner optimizer's state dict.
+
+        The step count of post-local SGD is an example.
+        """
         inner = self._inner.state_dict()
         return {key: value for key, value in self._wrapper.state_dict().items() if key not in inner}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the wrapper's own entries through its `load_state_dict()`."""
+        """Restore the state that an optimizer wrapper keeps beside its inner optimizer's."""
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
 
 
@@ -165,7 +175,10 @@ def _load_local_state_dict(optimizer: Any, state: Any) -> None:
 
 
 def _restore_state_dtypes(optimizer: torch.optim.Optimizer, state: Any) -> None:
-    """Undo torch's cast of loaded state to the parameter dtype, as of float32 master weights."""
+    """Give loaded optimizer state its saved dtypes again, such as float32 for master weights.
+
+    torch's `load_state_dict` casts the state to the dtype of the parameters.
+    """
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         return
     indices = [index for group in state["param_groups"] for index in group["params"]]

@@ -29,7 +29,9 @@ _NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 def warn_on_carried_tensors(
     steps: Iterator[int], frame: FrameType, warn: Callable[[str, str], None]
 ) -> Iterator[int]:
-    """Yield the step indices, and warn if their loop carries tensors across steps. Local.
+    """Yield the step indices, and warn if the loop keeps tensors from one step for the next.
+
+    Such a tensor, usually a prefetched batch, is in no checkpoint and is lost on resume. Local.
 
     Args:
         steps: The step indices that the loop iterates over.
@@ -63,7 +65,10 @@ def _has_nonscalar_tensor(value: Any) -> bool:
 
 
 def _loop_carried_variables(frame: FrameType) -> list[str]:
-    """Return the variables that the loop at the frame's line reads before it assigns them."""
+    """Return the variables whose values a `for` loop carries from one iteration to the next.
+
+    The loop is the one at the frame's current line. Its body reads them before it assigns them.
+    """
     line = frame.f_lineno
     for node in ast.walk(parse_frame_source(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
@@ -74,14 +79,19 @@ def _loop_carried_variables(frame: FrameType) -> list[str]:
 
 
 class _DataFlowAnalysis:
-    """Finds variables that a loop body reads before assignment; inner loops run at least once."""
+    """Static analysis that finds the variables which a loop body reads before assigning them.
+
+    It assumes that inner loops run at least once.
+    """
 
     def __init__(self) -> None:
         self.read_before_assignment: set[str] = set()
         self.assigned: set[str] = set()
 
     def visit_block(self, body: list[Any], defined: set[str]) -> set[str]:
-        """Analyze a block, and return the variables that are certainly assigned after it.
+        """Record which variables a list of AST statements reads before assigning them.
+
+        Returns the variables that are certainly assigned after these statements.
 
         Args:
             body: The statements of the block.

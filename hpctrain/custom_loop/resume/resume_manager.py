@@ -63,9 +63,10 @@ _LOOP_ENDED_CODE = 100
 
 
 class ResumeManager:
-    """Manages the run directory, checkpoints, resume and stop requests of a custom loop.
+    """Writes checkpoints for a user's own training loop, and resumes the loop from them.
 
-    Collective to create and to end.
+    It also manages the output directory, and stops all ranks cleanly on a signal or before the time
+    limit. Collective to create and to end.
 
     Args:
         comm: The communicator of the training ranks.
@@ -150,7 +151,7 @@ class ResumeManager:
             self._exit_stack.callback(loader.set_batch_callback, None)
 
     def resumable_range(self, end: int, *, stops: bool) -> Iterator[int]:
-        """Yield the epoch or step indices below `end` that are not done yet. Collective.
+        """Like `range(end)` for epochs or steps, but skip those done before a resume. Collective.
 
         Args:
             end: The total number of iterations.
@@ -174,7 +175,11 @@ class ResumeManager:
             self.finish_loop()
 
     def _end_epoch(self, *, idle: bool) -> None:
-        """Finish an epoch; one that read no tracked loader counts as one step. Local."""
+        """Record at the end of an epoch whether it read any checkpointed data loader. Local.
+
+        An epoch that read none (`idle`) counts as one step, and the first such epoch prints a
+        notice.
+        """
         if idle and not self._loops.n_idle_epochs:
             self._notify_user(
                 "an epoch has not read the tracked loader, so the script saves and stops only "
@@ -250,7 +255,7 @@ class ResumeManager:
         return fields
 
     def excuse_error_after_completion(self, error: BaseException) -> bool:
-        """Return True, and warn, if an error stems from relaunching a finished run. Local.
+        """Return True, and warn, if an exception comes from rerunning a finished training. Local.
 
         The loops of a finished run yield nothing, so code after them may miss variables that only
         the loop body assigns.
@@ -281,14 +286,21 @@ class ResumeManager:
         raise SystemExit(EXIT_STOPPED)
 
     def _after_first_update(self) -> None:
-        """Check for untracked state and preallocate the checkpoint's staging memory. Local."""
+        """Do the one-time work that has to wait for the first optimizer step. Local.
+
+        It warns about schedulers and DDP hooks that checkpoints would miss, and preallocates the
+        host memory into which checkpoints are copied.
+        """
         self._has_warmed_up = True
         self.untracked_check.check_schedulers_and_hooks()
         if self._run_manager.checkpointer.phase == "idle":
             self._run_manager.checkpointer.preallocate(self._state.module_and_optimizer_states())
 
     def _can_checkpoint_now(self, begins_step: bool) -> bool:
-        """Return True if all ranks could resume exactly from here, or time is up. Collective.
+        """Return True if all ranks are at a point where a checkpoint can be taken. Collective.
+
+        They must be between two steps, and not in a gradient accumulation unless the checkpoint
+        cannot wait any longer.
 
         Args:
             begins_step: True if this rank's loop is about to begin a step.
@@ -335,7 +347,10 @@ class ResumeManager:
         return active[0] is loader and not loader.is_exhausted
 
     def end(self, code: int) -> None:
-        """Write the exit status and release the run directory; later calls do nothing. Local."""
+        """Write the job's exit status to the output directory, and release its lock. Local.
+
+        Later calls do nothing.
+        """
         if self._ended:
             return
         self._ended = True
@@ -348,7 +363,11 @@ class ResumeManager:
         self.end(code)
 
     def _on_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Record an optimizer step and its learning rate, or report an untracked optimizer."""
+        """Record an optimizer step and its learning rate; torch calls it for every optimizer.
+
+        If the optimizer is not part of the checkpoints, it is checked for state that a resume
+        loses.
+        """
         if optimizer not in self._tracked_optimizers:
             self.untracked_check.on_untracked_optimizer_step(optimizer, self.step)
             return
@@ -360,25 +379,31 @@ class ResumeManager:
 
     @property
     def step(self) -> int:
-        """The global step: batches done over all attempts, or loop iterations without a loader."""
+        """The global step: the number of batches trained on, including those before a resume.
+
+        If no data loader is checkpointed, loop iterations are counted instead.
+        """
         if not self.loaders:
             return self._loops.n_iterations
         return sum(loader.batches for loader in self.loaders.values()) + self._loops.n_idle_epochs
 
     @property
     def _loop_position(self) -> object:
-        """The loop counters and loader positions that determine where a resume continues."""
+        """The epoch, step and data loader counters at which training would resume from here."""
         loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
         return self._loops.state(), loaders
 
     @property
     def samples(self) -> int:
-        """The number of samples consumed by all ranks, over all attempts. Local."""
+        """The number of samples trained on by all ranks, including those before a resume. Local."""
         return sum(loader.samples for loader in self.loaders.values())
 
     @property
     def epoch(self) -> float:
-        """The fractional epoch count of the first loader; 0 if nothing counts epochs. Local."""
+        """The number of epochs trained so far, as a fraction, in the first data loader. Local.
+
+        Without a loader it is the index of the `epochs` loop, or 0 if there is none.
+        """
         loader = next(iter(self.loaders.values()), None)
         if loader is None:
             return float(self._loops.first_loop_index) if self._counts_epochs else 0.0
@@ -425,7 +450,11 @@ class ResumeManager:
         self._notify_user(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
 
     def _checkpoint_state(self) -> dict[str, State]:
-        """Return the components of a checkpoint: models, objects, RNG and loop. Collective."""
+        """Collect everything that a checkpoint holds, by name. Collective.
+
+        These are the models, the script's other registered objects, the RNG state and the loop
+        counters.
+        """
         for loader in self.loaders.values():
             loader.end_abandoned_pass()
             loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
@@ -435,7 +464,10 @@ class ResumeManager:
         return parts
 
     def _restore_state(self, parts: dict[str, State], *, at_batch: bool) -> None:
-        """Restore models, objects and RNG state; see `ScriptState.restore_objects`. Collective."""
+        """Restore the models, other registered objects and RNG state from a checkpoint.
+
+        See `ScriptState.restore_objects` for `at_batch`. Collective.
+        """
         checkpoint, counters = self._run_manager.resume_checkpoint, parts["loop"].counters
         assert checkpoint is not None
         if at_batch and not counters.get("after_loop"):  # else the script has moved on since
@@ -451,7 +483,9 @@ class ResumeManager:
         self._run_manager.start_checkpoint(progress, parts, self._state.consistency_specs(parts))
 
     def finish_loop(self) -> None:
-        """Checkpoint at the end of a loop or script, unless the run was stopped. Collective.
+        """Write a final checkpoint when the training loop or the script ends. Collective.
+
+        Does nothing if training has already been stopped.
 
         Raises:
             WriteError: the checkpoint could not be written.

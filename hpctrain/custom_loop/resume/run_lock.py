@@ -61,9 +61,10 @@ class RunLock:
 
 
 def _find_legacy_run(name: str, folder: Path | None, start: Path) -> Path | None:
-    """Return an existing run below the current working directory rather than `start`. Local.
+    """Return an output directory to resume from in the place that release 0.2.0 used, or None.
 
-    Release 0.2.0 created runs there if the script had changed its working directory.
+    If the script had changed its working directory, that release created it below the new directory
+    rather than the initial one (`start`). Local.
     """
     if folder is None:
         has_current = find_resumable_run(name, start / RUNS_DIR)

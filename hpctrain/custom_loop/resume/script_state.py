@@ -37,9 +37,10 @@ _RESERVED_NAMES = frozenset({"random", "loop"})
 
 
 class ScriptState:
-    """Converts a script's models and tracked objects to checkpoint components, and back.
+    """Collects and restores the state of everything that a training script checkpoints.
 
-    Collective to create.
+    These are its models, its optimizers and the other objects that it passed to `track`. Each
+    becomes a named part of the checkpoint, called a component. Collective to create.
 
     Args:
         comm: The communicator of the training ranks.
@@ -89,7 +90,7 @@ class ScriptState:
         }
 
     def _as_stateful(self, name: str, value: Any, comm: Communicator, rng: LoopRngState) -> Any:
-        """Return the object, or an adapter that gives it a `state_dict()`."""
+        """Return the object itself if it has `state_dict()`, or else a wrapper that adds one."""
         if isinstance(value, dict):
             return state_adapters.DictState(value)
         if isinstance(value, DataLoader):
@@ -106,7 +107,7 @@ class ScriptState:
         )
 
     def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictAdapter:
-        """Return the checkpoint adapter for an optimizer, a module or any other stateful object."""
+        """Return the helper that saves and restores an optimizer, a module or another object."""
         if hasattr(value, "param_groups"):
             return OptimizerAdapter(name, value, sharded, self.gpu, self.named_parameters)
         adapter = ModuleAdapter if isinstance(value, nn.Module) else StateDictAdapter
@@ -117,7 +118,10 @@ class ScriptState:
         return [state for ddp in self.ddp_wrappers for state in ddp_state.comm_hook_states(ddp)]
 
     def named_parameters(self) -> dict[str, Tensor]:
-        """Return the parameters of all saved modules, keyed by "COMPONENT/NAME". Local."""
+        """Return the parameters of all checkpointed modules, keyed by "MODULE/PARAMETER". Local.
+
+        MODULE is the module's name in the checkpoint, such as "model.0".
+        """
         return {
             f"{part}/{strip_wrappers(name)}": parameter
             for part, module in self.modules.items()
@@ -126,11 +130,17 @@ class ScriptState:
 
     @property
     def trained_names(self) -> list[str]:
-        """The checkpoint components of models and optimizers, whose values must stay finite."""
+        """The names under which models and optimizers are stored in a checkpoint.
+
+        Their values must not be inf or NaN.
+        """
         return [*(f"model.{n}" for n in range(len(self.models))), *self._optimizer_adapters]
 
     def collect_state(self) -> dict[str, State]:
-        """Return the current state by checkpoint component; tensors are not copied. Collective."""
+        """Return the state of all models and registered objects by name, for a checkpoint.
+
+        Tensors are not copied. Collective.
+        """
         parts: dict[str, State] = {}
         for number, model in enumerate(self.models):  # first, since FSDP2 may have to reshard
             parts |= model.checkpoint_states(str(number))
@@ -145,13 +155,16 @@ class ScriptState:
         return parts
 
     def module_and_optimizer_states(self) -> dict[str, State]:
-        """Return the module and optimizer states, for which staging memory is reserved. Local."""
+        """Return the states of the modules and optimizers, the large parts of a checkpoint. Local.
+
+        They determine how much staging memory is reserved for writing checkpoints.
+        """
         parts = {name: get_module_state(module) for name, module in self.modules.items()}
         parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
         return self._tag_with_replica(parts)
 
     def consistency_specs(self, parts: Mapping[str, State]) -> dict[str, ConsistencySpec]:
-        """Return how each checkpoint component is checked for equality across ranks. Local."""
+        """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
         optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
         trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
@@ -174,7 +187,7 @@ class ScriptState:
     def restore_template(
         self, checkpoint: Path, stored: Mapping[str, State], current: dict[str, State]
     ) -> dict[str, State]:
-        """Return the components, and this rank's shards, to read from a checkpoint. Local.
+        """Return which parts of a checkpoint, and which tensor shards, this rank must read. Local.
 
         Args:
             checkpoint: The checkpoint's directory.
@@ -205,7 +218,9 @@ class ScriptState:
         return current
 
     def restore_objects(self, checkpoint: Path, parts: dict[str, State], *, at_batch: bool) -> None:
-        """Restore the models and tracked objects from a checkpoint. Collective.
+        """Restore the script's models, optimizers and other objects from a checkpoint.
+
+        Collective.
 
         Args:
             checkpoint: The checkpoint's directory, for messages.
@@ -233,7 +248,11 @@ class ScriptState:
             match_state_strides(opt)
 
     def ddp_bucket_orders(self) -> str:
-        """Return the bucket order of each DDP wrapper whose hook state is saved, as JSON."""
+        """Return the order of the parameters in DDP's gradient buckets as JSON, for a checkpoint.
+
+        There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
+        communication hook is checkpointed.
+        """
         orders = [self._is_hook_saved(w) and ddp_state.bucket_order(w) for w in self.ddp_wrappers]
         return json.dumps(orders)
 
@@ -248,7 +267,10 @@ class ScriptState:
         return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 
     def _tag_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
-        """Mark each tensor with the replica, and the copy of a sharded model, that owns it."""
+        """Label checkpoint tensors with the index of the model replica that they belong to.
+
+        This applies to independently trained replicas, and to the copies of a sharded model.
+        """
         if self._shard_replica is not None:
             index, count = self._shard_replica
             for part in parts.values():
@@ -262,7 +284,10 @@ class ScriptState:
 
 
 def _check_same_names_on_all_ranks(comm: Communicator, names: list[str]) -> None:
-    """Raise if the ranks track differently named objects, which could not resume. Collective."""
+    """Raise unless all ranks register the same object names for checkpointing. Collective.
+
+    Otherwise the checkpoint could not be resumed.
+    """
     by_rank = comm.allgather_json(names)
     if rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None):
         raise UsageError(
@@ -293,6 +318,9 @@ def _wrap_restore_errors(checkpoint: Path, component: str) -> Iterator[None]:
 
 
 def _sharded_replica_index(comm: Communicator, parameter: Any) -> tuple[int, int]:
-    """Return the index of this rank's copy of a sharded model, and their number. Collective."""
+    """Return which copy of a sharded model this rank belongs to, and how many copies exist.
+
+    Collective.
+    """
     slots = comm.allgather_json(shard_coordinates(parameter))
     return slots[: comm.rank].count(slots[comm.rank]), max(map(slots.count, slots))

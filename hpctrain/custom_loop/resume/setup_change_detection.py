@@ -41,7 +41,10 @@ class SetupSnapshot:
         """
 
     def checkpoint_entries(self) -> dict[str, Counter]:
-        """Return the setup as checkpoint entries, and warn of parameters added by the loop."""
+        """Return the initial hyperparameters, frozen layers and DDP bucket order for a checkpoint.
+
+        Warns if the training loop has added parameters, which a resume would not find.
+        """
         named = self._state.named_parameters()
         known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
         if added := [n for n in named if n.removesuffix(self.pruning_suffix) not in known]:
@@ -59,7 +62,10 @@ class SetupSnapshot:
         }
 
     def restore_from_checkpoint(self, counters: Mapping[str, Counter]) -> None:
-        """Warn of changed hyperparameters; restore frozen layers and DDP buckets. Collective."""
+        """On resume, restore which layers were frozen and the order of DDP's gradient buckets.
+
+        Warns if the script's hyperparameters differ from those in the checkpoint. Collective.
+        """
         stored: Hyperparameters = json.loads(str(counters.get("setup", "{}")))
         for name, now in self._hyperparameters.items():
             before = stored.get(name, {})
@@ -111,7 +117,10 @@ def _collect_hyperparameters(state: ScriptState) -> Hyperparameters:
 
 
 def _initial_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a parameter group without `lr` if a scheduler has already changed that."""
+    """Return the hyperparameters of an optimizer's parameter group as the script set them.
+
+    `lr` is left out if a scheduler has already changed it.
+    """
     return {key: value for key, value in group.items() if key != "lr" or "initial_lr" not in group}
 
 

@@ -17,7 +17,10 @@ from hpctrain.state import CONTENT, Placed, State
 
 
 class DictState:
-    """Gives `state_dict()` to a plain dictionary of values that a loop carries along. Local."""
+    """Wraps a plain dictionary in `state_dict()` and `load_state_dict()`, to checkpoint it.
+
+    Local.
+    """
 
     def __init__(self, entries: dict[Any, Any]) -> None:
         self._entries = entries
@@ -33,7 +36,10 @@ class DictState:
 
 
 class AttributeState:
-    """Gives `state_dict()` to a random generator, a dataclass or a DDP hook's state. Local."""
+    """Wraps an object that has no `state_dict()`, so that it can be checkpointed. Local.
+
+    The object is a random generator, a dataclass or the state of a DDP communication hook.
+    """
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -97,9 +103,10 @@ class StateDictAdapter:
         apply_state_dict(self.obj, state)
 
     def expected_shards(self, stored: State) -> State:
-        """Return the shards that this rank reads from a checkpoint, from the stored shapes.
+        """Return the DTensor shards that this rank must read from a checkpoint for this object.
 
-        The object itself may have no tensors yet, like an optimizer before its first step.
+        They are derived from the shapes that the checkpoint stores. The object itself may have no
+        tensors yet, like an optimizer before its first step.
         """
         shapes = dtensor_shapes(str(stored.counters[CONTENT])).items()
         return State({str(i): shard_to_placed(self._sharded_by_shape[s]) for i, s in shapes})
@@ -124,7 +131,10 @@ class StateDictAdapter:
 
 
 class ModuleAdapter(StateDictAdapter):
-    """Checkpoints an additional `nn.Module`, such as EMA weights, in the model's format."""
+    """Checkpoints an `nn.Module` other than the trained model, such as an EMA copy.
+
+    It uses the same format as for the model.
+    """
 
     def state(self) -> State:
         return get_module_state(self.obj)
@@ -140,7 +150,10 @@ class ModuleAdapter(StateDictAdapter):
 
 
 def _materialize_tensor(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
-    """Return a stored tensor in memory that the object may keep, reusing `old` if it fits."""
+    """Return a tensor from a checkpoint on `device`, in memory that the caller may keep.
+
+    The values are copied into the existing tensor `old` if its dtype and shape match.
+    """
     values = stored.tensor
     if old is not None and old.dtype == values.dtype:
         values = values.view(old.shape) if stored.pieces else values  # a shard is stored flat

@@ -54,12 +54,16 @@ class UntrackedStateChecker:
             _ACTIVE_CHECKERS.add(self)
 
     def close(self) -> None:
-        """Stop checking for untracked state."""
+        """Stop watching for schedulers, scalers and EMA models that checkpoints would miss."""
         with _LOCK:
             _ACTIVE_CHECKERS.discard(self)
 
     def check_schedulers_and_hooks(self) -> None:
-        """Warn about untracked per-epoch schedulers and DDP hook states, after the first update."""
+        """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
+
+        It is called after the first optimizer step, and also finds schedulers that step once per
+        epoch.
+        """
         reachable = _reachable_objects(self._state.objects.values())
         schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
         for optimizer in self._state.optimizers:
@@ -99,7 +103,7 @@ class UntrackedStateChecker:
             self._warn_untracked("average", text, "ema=averaged_model")
 
     def on_untracked_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
-        """Warn if an optimizer that was not given to `track` has state that a resume loses.
+        """Warn if an optimizer that is not checkpointed has state that a resume would lose.
 
         Args:
             optimizer: The optimizer that has just stepped.
@@ -123,7 +127,7 @@ class UntrackedStateChecker:
             self._warn_untracked("optimizer", text, "another=optimizer")
 
     def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
-        """Return True if a tracked object, such as a wrapper, includes this optimizer's state."""
+        """Return True if a checkpointed object, such as a wrapper, holds this optimizer's state."""
         _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
         others = [a for a in self._state.adapters.values() if not isinstance(a, ModuleAdapter)]
         states = [a.state_dict() for a in others if a.name not in self._state.loaders]
@@ -131,7 +135,7 @@ class UntrackedStateChecker:
         return _data_pointers(tensors) <= _data_pointers(saved)
 
     def _is_newly_found_untracked(self, value: Any) -> bool:
-        """Return True the first time it is called with an object that no tracked object holds."""
+        """Return True if an object is missing from checkpoints and has not been checked before."""
         if value in self._checked:
             return False
         self._checked |= [obj for obj in _reachable_objects([value]).values() if _is_scheduler(obj)]
@@ -158,7 +162,11 @@ def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:
 
 
 def _reachable_objects(roots: Iterable[Any]) -> dict[int, Any]:
-    """Return the roots and the stateful objects nested in them, by id; datasets are skipped."""
+    """Return the given objects and all stateful objects nested in them, keyed by `id()`.
+
+    It tells whether a scheduler, for example, is saved as part of another object. Data sets are not
+    searched.
+    """
     by_id: dict[int, Any] = {}
     level = list(roots)
     for _ in range(_MAX_SEARCH_DEPTH):
@@ -191,7 +199,11 @@ def _patch_torch_step_methods() -> None:
 
 
 def _patch_method(cls: type, name: str, notify: Callable[..., None]) -> None:
-    """Wrap a method so that it first notifies the active checkers of the calling thread."""
+    """Monkey-patch a torch method so that each call is checked for state missing from checkpoints.
+
+    The wrapper calls `notify` on the calling thread's active checkers, and then the original
+    method.
+    """
     method = getattr(cls, name)
 
     @functools.wraps(method)
