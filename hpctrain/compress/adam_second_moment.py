@@ -27,7 +27,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class AdamScaling:
-    """Hyperparameters with which AdamW's second moment scales the update direction."""
+    """AdamW's betas and epsilon, and the number of nodes or ranks that each apply AdamW locally."""
 
     betas: tuple[float, float]
     """AdamW's decay rates; the first is the momentum of the update direction."""
@@ -37,7 +37,10 @@ class AdamScaling:
 
 
 class AdamSecondMoment:
-    """AdamW's second moment of one gradient shard, on the gradient's device. Local.
+    """AdamW's running average of squared gradients, for one contiguous part of the model. Local.
+
+    With top-k sparsification, it turns the gradient into an AdamW update before the largest
+    elements are selected. It is stored on the gradient's device.
 
     Args:
         scaling: AdamW's hyperparameters.
@@ -58,7 +61,10 @@ class AdamSecondMoment:
         self._eps_N: float | Tensor = 0.0
 
     def begin_step(self) -> None:
-        """Compute this step's bias corrections, per element if update counts differ."""
+        """Compute Adam's bias corrections for the coming optimizer step.
+
+        They are scalars, or per-element tensors if the parameters' update counts differ.
+        """
         (b1, b2), t_R = self._scaling.betas, self._updates_R + 1.0
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
         factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
@@ -68,7 +74,9 @@ class AdamSecondMoment:
     def normalize_direction(
         self, direction_K: Tensor, grad_K: Tensor, region: slice, *, dry_run: bool = False
     ) -> Tensor:
-        """Divide the velocity by the root of the second moment, and return a new tensor.
+        """Return Adam's update direction: the momentum divided by the second moment's root.
+
+        The result is a new tensor.
 
         Args:
             direction_K: The velocity u of the elements `region`.
@@ -86,14 +94,20 @@ class AdamSecondMoment:
         return torch.div(direction_K, root, out=root)
 
     def _expand_to_elements(self, values_R: np.ndarray) -> float | Tensor:
-        """Expand one value per parameter to one per element, or a float if all are equal."""
+        """Repeat each parameter tensor's value, such as a bias correction, for all its elements.
+
+        A single float is returned if all parameters in the shard have the same value.
+        """
         present = values_R[self._lengths_R > 0]
         if not len(present) or (present == present[0]).all():
             return float(present[:1].sum())
         return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.exp_avg_sq_N)
 
     def commit_step(self, frozen: Sequence[slice] = ()) -> None:
-        """Adopt this step's second moment, except in the regions `frozen`."""
+        """Keep the squared-gradient average computed in this step, as the step was not skipped.
+
+        The slices `frozen` keep their previous values.
+        """
         for region in frozen:
             self._next_N[region] = self.exp_avg_sq_N[region]
         self.exp_avg_sq_N, self._next_N = self._next_N, self.exp_avg_sq_N

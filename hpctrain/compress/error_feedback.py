@@ -48,7 +48,7 @@ Vector = TypeVar("Vector", np.ndarray, Tensor)
 
 @dataclass(frozen=True)
 class LocalUpdateRule:
-    """The part of the optimizer's update rule that is applied locally, before top-k selection."""
+    """Momentum and weight decay settings that are applied to a gradient before top-k selection."""
 
     momentum: float = 0.0
     nesterov: bool = False
@@ -61,7 +61,9 @@ class LocalUpdateRule:
 
 
 class ResidualBuffers(Generic[Vector]):
-    """An error-feedback residual that can be rolled back without copying it. Local.
+    """Holds an error-feedback residual, the part of past gradients not yet sent. Local.
+
+    The residual can be rolled back to a snapshot without being copied.
 
     Without momentum, each step writes the next residual into another buffer. Two buffers alternate;
     a third is allocated when `undo` has to go back more than one step.
@@ -77,25 +79,31 @@ class ResidualBuffers(Generic[Vector]):
 
     @property
     def saved_residual_N(self) -> Vector:
-        """The residual that `undo` would restore: the snapshot, or else the current one."""
+        """The error-feedback residual at the last snapshot, or the current one if there is none.
+
+        This is the value that `undo` would restore.
+        """
         return self.residual_N if self._snapshot is None else self._snapshot[0]
 
     def remember(self) -> None:
-        """Snapshot the residual for `undo`, unless a snapshot exists. Requires no momentum."""
+        """Snapshot the error-feedback residual, so that `undo` can roll later steps back.
+
+        An existing snapshot is kept. This works only without momentum.
+        """
         if self._snapshot is None:
             self._snapshot = self.residual_N, self._residual_sq
 
     def undo(self) -> None:
-        """Roll the residual back to the snapshot taken by `remember`, if there is one."""
+        """Roll the error-feedback residual back to the snapshot that `remember` took, if any."""
         if self._snapshot is not None:
             self.residual_N, self._residual_sq = self._snapshot
 
     def forget(self) -> None:
-        """Drop the residual's snapshot, which makes the steps since `remember` final."""
+        """Drop the snapshot of the error-feedback residual; later steps can no longer be undone."""
         self._snapshot = None
 
     def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
-        """Start the top-k selection on the GPU, and return handles to wait on.
+        """Start selecting the k largest gradient elements on the GPU; return handles to wait on.
 
         Once they complete, `select_topk` does not block; other buckets can proceed meanwhile. On
         the CPU there is nothing to start, and no handle.
@@ -103,19 +111,31 @@ class ResidualBuffers(Generic[Vector]):
         return ()
 
     def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
-        """Start copying accumulator elements to the host for `gather_values`; return handles."""
+        """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices.
+
+        Once the returned handles complete, `gather_values` does not block.
+        """
         return ()
 
     def prefetch_sample(self, where: slice) -> Sequence[Handle]:
-        """Start copying a strided sample of the accumulator to the host; return handles."""
+        """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
+
+        The sample is used to tune the top-k density. Returns handles to wait on.
+        """
         return ()
 
     def prefetch_dense(self) -> Sequence[Handle]:
-        """Start copying the accumulator to the host for a dense all-reduce; return handles."""
+        """Start a GPU-to-CPU copy of the whole error-corrected gradient, for a dense all-reduce.
+
+        Returns handles to wait on.
+        """
         return ()
 
     def _next_free_buffer(self) -> Vector:
-        """Return a buffer that holds neither the current residual nor its snapshot."""
+        """Return a buffer for the next error-feedback residual, allocating one if necessary.
+
+        It holds neither the current residual nor the snapshot that is kept for a rollback.
+        """
         needed = self.residual_N, self.saved_residual_N
         free = [v for v in self._buffers if all(v is not used for used in needed)]
         if not free:
@@ -125,7 +145,10 @@ class ResidualBuffers(Generic[Vector]):
 
 
 class ErrorFeedback(ResidualBuffers[np.ndarray]):
-    """Error-feedback residual and momentum of one gradient shard on the CPU. Local.
+    """Error feedback for top-k on the CPU: unsent gradient elements are kept for later steps.
+
+    It holds the residual (what is still unsent) and the momentum of one gradient shard. Each step
+    selects from the accumulator, residual + lr * update direction. Local.
 
     Args:
         rule: The update rule applied before selection.
@@ -184,7 +207,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     def begin_step(
         self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
     ) -> None:
-        """Set the learning rate and clipping factor of a new step, and reset the accumulator.
+        """Prepare error feedback for a new step, with its learning rate and clipping factor.
+
+        The accumulator (residual + lr * update direction) is marked as not yet computed.
 
         Args:
             lr: The learning rate.
@@ -204,11 +229,17 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
     @property
     def residual_sq(self) -> float:
-        """The squared norm of the committed residual; NaN after a step without `track_norm`."""
+        """The squared norm of the error-feedback residual after the last completed step.
+
+        It is NaN if that step did not measure it (`track_norm` was False).
+        """
         return float(self._residual_sq)
 
     def grad_norm_sq(self) -> float:
-        """Return the squared norm of the node's summed gradient. Call before `begin_step`."""
+        """Return the squared norm of this gradient shard, summed over the node's ranks.
+
+        It is used for gradient clipping. Call it before `begin_step`.
+        """
         norm_sq = 0.0
         for grad, peer_grads in zip(self._grads, self._peer_blocks, strict=True):
             total = sum(peer_grads, grad)
@@ -217,7 +248,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
     @np.errstate(all="ignore")
     def sample_accumulator(self, region: slice) -> np.ndarray:
-        """Return the values that the accumulator will have in `region`, without side effects."""
+        """Compute residual + lr * update direction for the slice `region`, without side effects.
+
+        Top-k selection estimates its threshold from such a sample.
+        """
         if self._accumulated:
             return self.acc_N[region]
         rule = self._rule
@@ -241,7 +275,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         return direction
 
     def accumulate_block(self, start: int, stop: int) -> None:
-        """Compute one block of the accumulator, residual + lr * direction, once per step."""
+        """Compute residual + lr * update direction for one cache-sized block of the gradient.
+
+        The result, from which top-k selects, is written to the accumulator once per step.
+        """
         if self._accumulated:
             return
         rule, index = self._rule, start // self._block
@@ -267,7 +304,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._finite = self._finite and bool(torch.isfinite(acc).all())
 
     def accumulate_all(self) -> bool:
-        """Compute the entire accumulator, and return True if it is finite."""
+        """Compute residual + lr * update direction for all elements; return True if finite."""
         self._check_finite = True
         for start in range(0, self.n, self._block):
             self.accumulate_block(start, min(start + self._block, self.n))
@@ -277,9 +314,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     def select_topk(
         self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
     ) -> SparseEntries:
-        """Select the k elements of largest magnitude from the accumulator's range [start, stop).
+        """Select the k largest-magnitude elements of the error-corrected gradient to send.
 
-        A partial range requires `accumulate_all` first. The returned indices count from `start`.
+        Only the range [start, stop) is searched, and the returned indices count from `start`. A
+        partial range requires `accumulate_all` first.
         """
         if self._accumulated:
             return selector.select_topk(self.acc_N[start:stop], k)
@@ -289,15 +327,20 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         )
 
     def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
-        """Return the accumulator's values at the given indices."""
+        """Return the values of the error-corrected gradient (the accumulator) at given indices."""
         return np.asarray(self.acc_N[indices_K])
 
     def dense_accumulator(self) -> tuple[np.ndarray, bool]:
-        """Return the entire accumulator for an in-place all-reduce, and whether it is finite."""
+        """Return the whole error-corrected gradient, and whether it is free of inf and NaN.
+
+        The caller all-reduces the array in place, in a step without sparsification.
+        """
         return self.acc_N, self.accumulate_all()
 
     def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
-        """Subtract the sent values from the accumulator, and mask their momentum if enabled.
+        """Subtract the transmitted values, so that only the unsent rest becomes the residual.
+
+        With momentum masking, the momentum of the transmitted elements is also set to zero.
 
         No index may occur twice.
         """
@@ -306,7 +349,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._next_velocity_N[indices_K] = 0.0
 
     def publish_accumulator(self) -> None:
-        """Place the accumulator in the shared memory that the node's other ranks read.
+        """Put the all-reduced update in shared memory, where the node's other ranks read it.
 
         That is the buffer `dense_N` if it was given, else this rank's gradient.
         """
@@ -314,7 +357,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._grad_N[:] = self.acc_N
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
-        """Make the accumulator the new residual, or zero the residual if everything was sent.
+        """Store what this step did not send as the error-feedback residual for the next step.
+
+        With `sent_all`, after a dense all-reduce, the residual becomes zero.
 
         The residual and the velocity keep their old values in the regions `frozen`.
         """
@@ -343,7 +388,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._residual_sq = self._compute_residual_sq() if self._track_norm else math.nan
 
     def state_tensors(self) -> tuple[Tensor, Tensor]:
-        """Return the residual (N,) and the velocity (N,) for a checkpoint.
+        """Return the error-feedback residual (N,) and the momentum buffer (N,) for a checkpoint.
 
         The residual is the one that `undo` would restore. The velocity is empty without momentum.
         Both may alias live memory.
@@ -355,7 +400,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     def load_state_tensors(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
-        """Restore the residual and the velocity from a checkpoint.
+        """Restore the error-feedback residual and the momentum buffer from a checkpoint.
 
         `norm_tracked` is the `track_norm` of the last step before the checkpoint.
         """
@@ -369,12 +414,12 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self.velocity_N[:] = velocity_N
 
     def _compute_residual_sq(self) -> float:
-        """Compute the squared norm of the residual, block by block."""
+        """Compute the squared Euclidean norm of the error-feedback residual, block by block."""
         return sum(float(torch.dot(part, part)) for part in self._split_blocks(self.residual_N))
 
     @property
     def _uses_residual(self) -> bool:
-        """True if error feedback is enabled and there is a residual to add."""
+        """True if error feedback is on, and there are unsent values of earlier steps to add."""
         return self._rule.feedback and len(self.residual_N) > 0
 
     def _split_blocks(self, vector: np.ndarray) -> Sequence[Tensor]:

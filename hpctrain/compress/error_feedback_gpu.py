@@ -24,7 +24,9 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
 
 class GpuErrorFeedback(ResidualBuffers[Tensor]):
-    """Error-feedback residual and momentum of one gradient shard on a GPU. Local.
+    """Error feedback for top-k on a GPU: unsent gradient elements are kept for later steps.
+
+    It holds the residual (what is still unsent) and the momentum of one gradient shard. Local.
 
     It has the same interface as `ErrorFeedback`.
 
@@ -65,13 +67,19 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
     @property
     def residual_sq(self) -> float:
-        """The squared norm of the committed residual; waits for the GPU if not yet copied."""
+        """The squared norm of the error-feedback residual after the last completed step.
+
+        Reading it waits for the GPU if the value has not been copied to the host yet.
+        """
         return float(self._residual_sq.read())
 
     def begin_step(
         self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
     ) -> None:
-        """Set the learning rate and clipping factor of a new step, and reset the accumulator."""
+        """Prepare error feedback for a new step, with its learning rate and clipping factor.
+
+        The accumulator (residual + lr * update direction) is marked as not yet computed.
+        """
         self._lr, self._clip, self._track_norm, self._step = lr, clip, track_norm, step
         self._accumulated, self._prefetched, self._finite = False, None, None
         if self._buffers:
@@ -80,7 +88,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.second_moment.begin_step()
 
     def accumulate_all(self) -> bool:
-        """Compute the entire accumulator, and return True if it is finite.
+        """Compute residual + lr * update direction for all elements; return True if finite.
 
         This waits for the GPU, unless a range of the accumulator or all of it was prefetched.
         """
@@ -90,12 +98,15 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         return bool(self._finite.read())
 
     def prefetch_sample(self, region: slice) -> Sequence[Handle]:
-        """Start copying a strided sample of the accumulator to the host; return the handle."""
+        """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
+
+        The sample is used to tune the top-k density. Returns the handle to wait on.
+        """
         self._accumulate()
         return self._start_host_copy(self._acc_N[region])
 
     def sample_accumulator(self, region: slice) -> np.ndarray:
-        """Return the accumulator's values in `region` as a host array."""
+        """Return the slice `region` of the error-corrected gradient, copied to a NumPy array."""
         if self._prefetched is None:
             self.prefetch_sample(region)
         return self._read_prefetched()
@@ -115,7 +126,10 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
     def select_topk(
         self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
     ) -> SparseEntries:
-        """Return about the k largest elements of the accumulator's range, as host arrays."""
+        """Return about k largest-magnitude elements of the error-corrected gradient to send.
+
+        Only the range [start, stop) is searched. Indices and values are NumPy arrays on the host.
+        """
         if self._prefetched is None:
             self.prefetch_topk(k, start, stop)
         message = self._read_prefetched()
@@ -125,40 +139,52 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
 
     def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
-        """Start copying the accumulator's values at these indices to the host."""
+        """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices."""
         return self._start_host_copy(self._acc_N[self._indices_to_device(indices_K)])
 
     def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
-        """Return the accumulator's values at the given indices as a host array."""
+        """Return the error-corrected gradient's values at the given indices as a NumPy array."""
         if self._prefetched is None:
             self.prefetch_values(indices_K)
         return self._read_prefetched()
 
     def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
-        """Subtract the sent values from the accumulator, and mask their momentum if enabled."""
+        """Subtract the transmitted values, so that only the unsent rest becomes the residual.
+
+        With momentum masking, the momentum of the transmitted elements is also set to zero.
+        """
         indices = self._indices_to_device(indices_K)
         self._acc_N.index_add_(0, indices, to_device(-sent_K, self._acc_N.device))
         if self._rule.masking:
             self._next_velocity_N[indices] = 0.0
 
     def prefetch_dense(self) -> Sequence[Handle]:
-        """Start copying the entire accumulator to the host; return the handle."""
+        """Start a GPU-to-CPU copy of the whole error-corrected gradient; return the handle."""
         self._accumulate()
         self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
         return self._start_host_copy(self._acc_N)
 
     def dense_accumulator(self) -> tuple[np.ndarray, bool]:
-        """Return a host copy of the accumulator for an all-reduce, and whether it is finite."""
+        """Return a CPU copy of the whole error-corrected gradient, and whether it is finite.
+
+        The caller all-reduces the copy in place, in a step without sparsification.
+        """
         if self._prefetched is None:
             self.prefetch_dense()
         self._sum_N[:] = self._read_prefetched()
         return self._sum_N, self.accumulate_all()
 
     def publish_accumulator(self) -> None:
-        """Do nothing: `dense_accumulator` already returned the buffer that holds the sum."""
+        """Do nothing, because on GPUs the all-reduced sum needs no copy to shared memory.
+
+        It is already in the host buffer that `dense_accumulator` returned.
+        """
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
-        """Make the accumulator the new residual, except in the regions `frozen`."""
+        """Store what this step did not send as the error-feedback residual for the next step.
+
+        The slices `frozen` keep their previous residual and momentum.
+        """
         vectors = (self.residual_N, self.velocity_N)
         before = [[vector[region].clone() for region in frozen] for vector in vectors]
         if not self._has_residual:
@@ -180,20 +206,26 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self._measure_residual()
 
     def _measure_residual(self) -> None:
-        """Start copying the residual's squared norm to the host; NaN if it is not tracked."""
+        """Compute the error-feedback residual's squared norm, and start copying it to the host.
+
+        The value is NaN in steps that do not track the norm.
+        """
         nan = torch.tensor(math.nan, device="cpu")
         norm_sq = _squared_norm(self.residual_N) if self._track_norm else nan
         self._residual_sq = AsyncHostCopy(norm_sq)
 
     def state_tensors(self) -> tuple[Tensor, Tensor]:
-        """Return the residual and the velocity for a checkpoint; they may alias live memory."""
+        """Return the error-feedback residual and the momentum buffer for a checkpoint.
+
+        They may alias live memory.
+        """
         saved_N = self.saved_residual_N
         return saved_N if len(saved_N) else torch.zeros_like(self._grad_N), self.velocity_N
 
     def load_state_tensors(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
-        """Restore the residual and the velocity from a checkpoint."""
+        """Restore the error-feedback residual and the momentum buffer from a checkpoint."""
         if not self._has_residual and residual_N.any():
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
@@ -214,7 +246,10 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         return copy.read().numpy()
 
     def _accumulate(self) -> None:
-        """Compute the accumulator, residual + lr * direction, once per step."""
+        """Compute residual + lr * update direction, the vector that top-k selects from.
+
+        Further calls in the same step do nothing.
+        """
         if self._accumulated:
             return
         self._accumulated = True

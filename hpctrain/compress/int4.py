@@ -50,11 +50,13 @@ class Int4Codec:
             self._decode_kernel = int4_numba.decode_add_chunks
 
     def message_bytes(self, n: int) -> int:
-        """Return the size in bytes of the message for n elements; always an even number."""
+        """Return the size in bytes of n elements quantized to 4 bits; always an even number."""
         return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
 
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Quantize a float32 vector into `message`, and leave the residual in the vector. Local.
+        """Quantize a float32 vector to 4 bits per element, writing into `message`. Local.
+
+        The vector is overwritten with its rounding error, for error feedback.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
@@ -65,7 +67,7 @@ class Int4Codec:
             self._encode_kernel(chunks, scales[rows], codes[rows])
 
     def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
-        """Decode a message and add it to a float32 vector, or overwrite the vector. Local.
+        """Dequantize a 4-bit message, and add it to a float32 vector or overwrite that. Local.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
@@ -76,7 +78,10 @@ class Int4Codec:
             self._decode_kernel(chunks, scales[rows], codes[rows], overwrite)
 
     def _split_message(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return views of a message's scales (C,) and codes (C, bytes)."""
+        """Split a quantized byte buffer into views of its per-chunk scales and its 4-bit codes.
+
+        For C chunks, their shapes are (C,) and (C, bytes).
+        """
         n_chunks = len(message) // (SCALE_BYTES + CODE_BYTES)
         codes = message[SCALE_BYTES * n_chunks :].reshape(n_chunks, CODE_BYTES)
         return message[: SCALE_BYTES * n_chunks].view(np.int16), codes
@@ -88,16 +93,19 @@ class Bfloat16Codec:
     kernel = "torch"
 
     def message_bytes(self, n: int) -> int:
-        """Return the size in bytes of the message for n elements."""
+        """Return the size in bytes of n elements encoded as bfloat16."""
         return 2 * n
 
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Round a float32 vector into `message`, and leave the residual in the vector. Local."""
+        """Round a float32 vector to bfloat16, writing into the byte buffer `message`. Local.
+
+        The vector is overwritten with its rounding error, for error feedback.
+        """
         _check_buffers(x_N, message, self.message_bytes(x_N.numel()))
         x_N.sub_(self._view_as_bfloat16(message).copy_(x_N))
 
     def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
-        """Decode a message and add it to a float32 vector, or overwrite the vector. Local."""
+        """Read bfloat16 bytes, and add them to a float32 vector or overwrite that. Local."""
         _check_buffers(out_N, message, self.message_bytes(out_N.numel()))
         (out_N.copy_ if overwrite else out_N.add_)(self._view_as_bfloat16(message))
 
@@ -110,7 +118,9 @@ Codec = Int4Codec | Bfloat16Codec
 
 
 def _check_buffers(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
-    """Check the dtype, shape and contiguity of a vector and of its message of `nbytes`. Local.
+    """Check that a float32 vector and its encoded buffer of `nbytes` fit the codec. Local.
+
+    Both must have the right dtype and shape, and be contiguous.
 
     Raises:
         ValueError: one of them is wrong.
@@ -128,7 +138,9 @@ def _check_buffers(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
 
 
 def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
-    """Yield writable runs of full chunks of a vector, each with its slice of chunk indices.
+    """Yield a vector as writable arrays of whole 256-element chunks, for 4-bit quantization.
+
+    Each array comes with the slice of the chunk indices that it covers.
 
     A partial last chunk is zero-padded and copied back afterwards. NumPy is used because every
     torch call would release the GIL to the thread that runs the backward pass.
@@ -144,7 +156,10 @@ def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
 
 
 def encode_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
-    """Quantize full chunks into scales and codes, and leave the rounding error in `x_N`."""
+    """Quantize whole 256-element chunks to 4-bit codes with one scale each, using torch.
+
+    `x_N` is overwritten with its rounding error.
+    """
     for start in range(0, len(x_N), _BLOCK_ELEMENTS):
         x_CK = torch.from_numpy(x_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
         rows = slice(start // CHUNK, start // CHUNK + len(x_CK))
@@ -155,7 +170,7 @@ def encode_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -
 def decode_add_chunks(
     out_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray, overwrite: bool
 ) -> None:
-    """Dequantize full chunks and add them to `out_N`, or overwrite it with them."""
+    """Dequantize chunks of 4-bit codes with torch, and add them to `out_N` or overwrite it."""
     for start in range(0, len(out_N), _BLOCK_ELEMENTS):
         out_CK = torch.from_numpy(out_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
         rows = slice(start // CHUNK, start // CHUNK + len(out_CK))
@@ -166,7 +181,9 @@ def decode_add_chunks(
 
 
 def quantize_chunks(x_CK: Tensor) -> tuple[Tensor, Tensor]:
-    """Quantize chunks on any device, and return their scales (C,) and codes (C, 128).
+    """Quantize C chunks of 256 floats to 4 bits per element, on any device.
+
+    Returns one scale per chunk (C,) and the codes, packed two to a byte (C, 128).
 
     Args:
         x_CK: (C, 256), float32; overwritten with the rounding error.

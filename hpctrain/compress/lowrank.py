@@ -27,7 +27,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class _MatrixViews:
-    """Views of one weight matrix's gradient, residual and factors in the flat buffers."""
+    """Views of one weight matrix's gradient, error-feedback residual and PowerSGD factors."""
 
     grad: Tensor
     residual: Tensor
@@ -72,18 +72,24 @@ class LowRankFactors:
             at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
 
     def add_residual(self) -> None:
-        """Add the residual to the gradient."""
+        """Add the compression error of earlier steps to each gradient matrix (error feedback)."""
         for matrix in self._matrices:
             matrix.grad.add_(matrix.residual)
 
     def compute_p(self) -> None:
-        """Compute this rank's P factors, A orth(Q), into `p_N`."""
+        """Compute PowerSGD's left factors: each gradient matrix times its orthonormalized Q.
+
+        This rank's P factors are written to `p_N`, which the caller then all-reduces.
+        """
         qs = _orthonormalize([matrix.q for matrix in self._matrices])
         for matrix, q in zip(self._matrices, qs, strict=True):
             torch.mm(matrix.grad, q, out=matrix.p)
 
     def compute_q(self) -> None:
-        """Compute this rank's Q factors into `q_sum_N` from the all-reduced, finite `p_N`."""
+        """Compute PowerSGD's right factors: each transposed gradient times its orthonormalized P.
+
+        `p_N` must be all-reduced and finite. This rank's Q factors are written to `q_sum_N`.
+        """
         ps = _orthonormalize([matrix.p for matrix in self._matrices])
         for matrix, p in zip(self._matrices, ps, strict=True):
             matrix.p.copy_(p)
@@ -91,7 +97,10 @@ class LowRankFactors:
         self.q_sum_N.copy_(self._q_local_N)
 
     def commit_step(self) -> None:
-        """Compute the gradient, the residual and the next Q from the all-reduced `q_sum_N`."""
+        """Replace each gradient by the product of its all-reduced PowerSGD factors, P Qᵀ.
+
+        The approximation error becomes the residual, and `q_sum_N` becomes the next step's Q.
+        """
         for matrix in self._matrices:
             matrix.residual.copy_(matrix.grad).addmm_(matrix.p, matrix.q_local.T, alpha=-1.0)
             torch.mm(matrix.p, matrix.q_sum.T, out=matrix.grad)
@@ -99,7 +108,10 @@ class LowRankFactors:
 
     @contextmanager
     def preserve_matrices(self, indices: Sequence[int]) -> Iterator[None]:
-        """Restore the residuals and Q factors of the given matrices when the block exits."""
+        """Context manager that keeps the PowerSGD state of the given weight matrices unchanged.
+
+        Their residuals and Q factors are restored on exit. It is used for unused parameters.
+        """
         chosen = [self._matrices[number] for number in indices]
         before = [(matrix.residual.clone(), matrix.q.clone()) for matrix in chosen]
         yield
@@ -109,7 +121,7 @@ class LowRankFactors:
 
 
 def choose_factor_rank(shape: torch.Size, max_rank: int, min_compression_rate: float) -> int:
-    """Return the rank k of a parameter's factors, or 0 if it should stay dense. Local.
+    """Return the rank k of a parameter's PowerSGD factors; 0 to leave it uncompressed. Local.
 
     Args:
         shape: The parameter's shape; it is treated as a matrix with shape[0] rows.

@@ -81,7 +81,9 @@ def numba_import_error(module: str = "numba") -> str:
 def choose_kernel(
     operation: KernelSpec, n: int, kernel: Kernel = "auto"
 ) -> Literal["numpy", "numba"]:
-    """Choose the implementation for vectors of at most `n` elements, and compile it. Local.
+    """Choose between the numba kernel and its NumPy fallback, and compile the kernel. Local.
+
+    The choice is for vectors of at most `n` elements; short ones do not repay the compilation.
 
     Raises:
         ConfigError: "numba" is requested and cannot be used.
@@ -104,7 +106,9 @@ def choose_kernel(
 
 @contextlib.contextmanager
 def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[None]:
-    """Warn once on rank 0 about each kernel that any rank failed to load in the block. Collective.
+    """Context manager that warns if any rank could not load a numba kernel in it. Collective.
+
+    Rank 0 prints one warning per kernel, which says that a slower fallback is used.
 
     Args:
         comm: The ranks that build an exchange or a synchronization method in the block.
@@ -129,6 +133,6 @@ def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[Non
 
 
 def _format_hosts(comm: Communicator, ranks: list[int]) -> str:
-    """Name the first of the hosts that run `ranks`, and count the others. Local."""
+    """Format the hosts of `ranks` for a warning, as in "node1 and 2 more node(s)". Local."""
     first, *others = dict.fromkeys(comm.topology.hosts[rank] for rank in ranks)
     return f"{first} and {len(others)} more node(s)" if others else first

@@ -40,7 +40,7 @@ def quantized_allreduce(comm: Communicator, codec: Codec, vector_N: Tensor) -> N
 
 
 def reduce_scatter(comm: Communicator, codec: Codec, slices: Sequence[Tensor]) -> Iterator[Handle]:
-    """Send each slice to its owner in quantized form, and sum this rank's slice. Collective.
+    """Reduce-scatter a vector in quantized form: rank r receives the sum of slice r. Collective.
 
     Yields a handle to wait on. The other slices are left holding their rounding errors.
     """
@@ -59,7 +59,9 @@ def reduce_scatter(comm: Communicator, codec: Codec, slices: Sequence[Tensor]) -
 def all_gather(
     comm: Communicator, codec: Codec, slices: Sequence[Tensor], messages: Sequence[np.ndarray]
 ) -> Handle:
-    """Quantize this rank's slice, and start all-gathering it into `messages`. Collective.
+    """Quantize this rank's slice of a vector, and start an all-gather of it. Collective.
+
+    The quantized slices of all ranks arrive in `messages`.
 
     This rank's slice is left holding its rounding error.
     """
@@ -68,13 +70,13 @@ def all_gather(
 
 
 def split_by_owner(vector_N: Tensor, count: int) -> list[Tensor]:
-    """Split a vector into `count` nearly equal views, one per owning rank. Local."""
+    """Split a vector into `count` nearly equal views, one per rank of a reduce-scatter. Local."""
     bounds = (shard_bounds(len(vector_N), owner, count) for owner in range(count))
     return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
 
 
 class HandleGroup:
-    """A handle that completes when all of several non-blocking operations have completed."""
+    """Combines several non-blocking MPI requests into one that can be tested or waited on."""
 
     def __init__(self, handles: list[Handle]) -> None:
         self._pending = handles

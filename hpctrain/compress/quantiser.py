@@ -50,7 +50,7 @@ class Quantiser:
 
     @property
     def n_chunks(self) -> int:
-        """Number of chunks, and so of scales; the last chunk may be shorter."""
+        """Number of chunks of the vector, each with its own scale; the last may be shorter."""
         return -(-self.n // self.chunk)
 
     @property
@@ -60,16 +60,16 @@ class Quantiser:
 
     @property
     def message_bytes(self) -> int:
-        """Size of a message in bytes: 4 per chunk, and `bits` / 8 per padded element."""
+        """Size in bytes of the quantized vector: 4 per chunk, and `bits` / 8 per padded element."""
         return 4 * self.n_chunks + self.padded_length * self.bits // 8
 
     @property
     def max_level(self) -> int:
-        """The largest quantization level, s."""
+        """The largest integer to which an element's magnitude is quantized; s in the QSGD paper."""
         return 1 if self.bits == 1 else 2 ** (self.bits - 1) - 1
 
     def chunk_blocks(self) -> list[range]:
-        """Split the chunk indices into blocks that fit in the CPU cache."""
+        """Split the vector's quantization chunks into ranges that each fit in the CPU cache."""
         step = max(1, _BLOCK_ELEMENTS // self.chunk)
         starts = range(0, self.n_chunks, step)
         return [range(start, min(start + step, self.n_chunks)) for start in starts]
@@ -79,7 +79,7 @@ class Quantiser:
         return slice(chunks.start * self.chunk, chunks.stop * self.chunk)
 
     def view_scales(self, message: np.ndarray) -> np.ndarray:
-        """Return a float32 view of the per-chunk scales in a message."""
+        """Return a float32 view of the scale factors, one per chunk, in a quantized byte buffer."""
         return message[: 4 * self.n_chunks].view(np.float32)
 
     def encode(self, x_N: np.ndarray, message: np.ndarray, rng: np.random.Generator) -> None:
@@ -123,7 +123,10 @@ class Quantiser:
     def sum_messages(
         self, messages: np.ndarray, total_N: np.ndarray, local_rank: int, acc_N: np.ndarray
     ) -> bool:
-        """Sum all ranks' messages in rank order, and subtract this rank's from its accumulator.
+        """Dequantize the all-gathered gradients of all ranks, and sum them in rank order.
+
+        This rank's dequantized gradient is also subtracted from `acc_N`, which leaves its rounding
+        error there for error feedback.
 
         Args:
             messages: (ranks, `message_bytes`).
@@ -179,7 +182,7 @@ class Quantiser:
         return level_CK.astype(np.uint8), scale_C
 
     def _view_codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
-        """Return a view of the bytes that hold one block's codes in a message."""
+        """Return the bytes of a quantized message that hold the bit-packed values of `chunks`."""
         entries = self.element_slice(chunks)
         packed = message[4 * self.n_chunks :]
         return packed[entries.start * self.bits // 8 : entries.stop * self.bits // 8]

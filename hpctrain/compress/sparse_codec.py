@@ -45,23 +45,26 @@ class WireError(Exception):
 
 @dataclass(frozen=True)
 class SparseEncoding:
-    """The wire formats of the indices and the values in a sparse message."""
+    """The number formats in which the indices and values of a sparse gradient are sent."""
 
     index: IndexFormat = "block16"
     value: ValueFormat = "float16"
 
     def slot_bytes(self, n: int, capacity: int) -> int:
-        """Return the message size for up to `capacity` of `n` elements, a multiple of 8 bytes."""
+        """Return the bytes of a sparse message with up to `capacity` of a vector's `n` elements.
+
+        The size includes the header, and is a multiple of 8.
+        """
         return HEADER_BYTES + sum(map(_pad_to_8_bytes, self._section_bytes(n, capacity)))
 
     @property
     def index_bytes(self) -> int:
-        """Bytes per encoded index."""
+        """Number of bytes that the index of one element takes in a sparse gradient message."""
         return _INDEX_BYTES[self.index]
 
     @property
     def value_bits(self) -> int:
-        """Bits per encoded value."""
+        """Number of bits that the value of one element takes in a sparse gradient message."""
         return _VALUE_BITS[self.value]
 
     def bytes_per_element(self) -> float:
@@ -69,7 +72,10 @@ class SparseEncoding:
         return self.index_bytes + self.value_bits / 8
 
     def _section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
-        """Return the sizes in bytes of a message's block counts, indices and values."""
+        """Return the byte sizes of the three sections of a sparse message that follow its header.
+
+        They hold the number of elements in each block of 65,536, the indices, and the values.
+        """
         values = -(-capacity * _VALUE_BITS[self.value] // 8)
         counts = 4 * _count_index_blocks(n) if self.index == "block16" else 0
         return counts, _INDEX_BYTES[self.index] * capacity, values
@@ -114,7 +120,9 @@ class MessageSlot:
     def encode(
         self, step: int, bucket: int, entries: SparseEntries, header: MessageHeader
     ) -> np.ndarray:
-        """Encode up to `capacity` elements and the header; unused bytes are unchanged. Local.
+        """Write sparse (index, value) pairs and a checksummed header into the buffer. Local.
+
+        At most `capacity` pairs fit. Unused bytes are left unchanged.
 
         Returns:
             (K,) float32: the values as the receiver will decode them.
@@ -177,7 +185,10 @@ class MessageSlot:
         return header, indices, self._decode_values(count)
 
     def _encode_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
-        """Encode the values, and return their scale and the values as they will be decoded."""
+        """Write a sparse message's values in their wire format, such as float16 or signs.
+
+        Returns the scale factor, and the rounded values as the receiver will decode them.
+        """
         count, coding = len(values_K), self.coding.value
         scale = 1.0
         if coding == "float32":
@@ -229,7 +240,7 @@ class MessageSlot:
 def split_into_slots(
     memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
 ) -> list[MessageSlot]:
-    """Split a byte buffer into `size` consecutive message slots. Local."""
+    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank. Local."""
     nbytes = coding.slot_bytes(n, capacity)
     return [MessageSlot(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
 

@@ -42,7 +42,7 @@ class SparseEntries:
     """False if the vector contains inf or NaN; the selection is then meaningless."""
 
     def subset(self, positions: np.ndarray) -> SparseEntries:
-        """Return the (index, value) pairs at the given positions of this selection."""
+        """Return a sparse vector with only the (index, value) pairs at the given list positions."""
         indices_K, values_K = self.indices_K.take(positions), self.values_K.take(positions)
         return SparseEntries(indices_K, values_K, self.finite)
 
@@ -112,7 +112,10 @@ class TopkSelector:
     def _collect_candidates(
         self, x_N: np.ndarray, threshold: float, prepare: Callable[[int, int], None]
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the indices and values of all elements above `threshold`, inf or NaN."""
+        """Return the indices and values of the top-k candidates in a vector.
+
+        These are the elements whose magnitude exceeds `threshold`, and any inf or NaN.
+        """
         indices, values = [], []
         for start in range(0, len(x_N), self._block):
             stop = min(start + self._block, len(x_N))
@@ -138,7 +141,10 @@ def _sample_stride(n: int, k: int) -> int:
 
 
 def _estimate_threshold(magnitudes: np.ndarray, count: float) -> float:
-    """Return a threshold that about `count` sampled magnitudes exceed; 0 if all may."""
+    """Estimate the top-k cutoff: the value that about `count` of the sampled magnitudes exceed.
+
+    It is 0 if the sample is so small that all of them may.
+    """
     index = len(magnitudes) - int(count) - 1
     if index < 0:
         return 0.0
@@ -159,7 +165,10 @@ def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
 
 
 class ThresholdScan(Protocol):
-    """A kernel that finds the elements of a block above a threshold, with its buffers. Local."""
+    """Interface of the kernels that find the array elements whose magnitude exceeds a threshold.
+
+    Top-k selection calls one on each block of a gradient. Each has its own buffers. Local.
+    """
 
     def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
         """Return the ascending int64 indices of magnitudes above `threshold`, inf and NaN.
@@ -190,7 +199,10 @@ class NumpyThresholdScan:
 
 
 def make_threshold_scan(kernel: Literal["numpy", "numba"], block: int) -> ThresholdScan:
-    """Create the threshold scan for a kernel; numba's is compiled first, in about a second."""
+    """Create the NumPy or numba kernel that finds the elements above a top-k threshold.
+
+    The numba kernel is compiled first, which takes about a second.
+    """
     if kernel == "numpy":
         return NumpyThresholdScan(block)
     from hpctrain.compress.topk_select_numba import NumbaThresholdScan

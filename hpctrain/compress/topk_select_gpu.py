@@ -28,7 +28,7 @@ _MAX_SAMPLES = 1 << 16
 
 @dataclass(frozen=True)
 class DeviceEntries:
-    """Selected elements of a vector, as index and value tensors on the vector's device."""
+    """The result of top-k selection, as index and value tensors on the input vector's device."""
 
     indices_K: Tensor
     """(K,) int64 indices, ascending."""

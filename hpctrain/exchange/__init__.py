@@ -1,14 +1,15 @@
 """Gradient exchanges: how the ranks combine their gradients at every step (`[exchange]`).
 
-    dense_allreduce.py       bucketed all-reduce during backward, as in DDP (4 bits: int4_allreduce.py)
-    topk/          top-k sparsification; it selects in hpctrain/compress/topk_select.py
-    powersgd.py    low-rank compression
-    quantise.py    sign and QSGD quantization
-    delayed_allreduce.py     all-reduce whose result is applied some steps later
+    dense_allreduce.py      bucketed all-reduce during backward, as in DDP
+    int4_allreduce.py       the same in 4 bits per element, with error feedback
+    topk/                   top-k sparsification; it selects in hpctrain/compress/topk_select.py
+    powersgd.py             low-rank compression
+    quantise.py             sign and QSGD quantization
+    delayed_allreduce.py    all-reduce whose result is applied some steps later
 
-To add an exchange, subclass `Exchange` (base.py) in a new file here; delayed_allreduce.py is a short example.
-Then add its configuration class to config.py and to the union `ExchangeConfig` at the end of that
-file. docs/add-a-method.md has the details.
+To add an exchange, subclass `Exchange` (base.py) in a new file here; delayed_allreduce.py is a
+short example. Then add its configuration class to config.py and to the union `ExchangeConfig` at
+the end of that file. docs/add-a-method.md has the details.
 """
 
 from __future__ import annotations

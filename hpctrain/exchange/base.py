@@ -14,7 +14,7 @@ from hpctrain.state import State
 
 
 class Exchange:
-    """Base class of gradient exchanges, which combine the flat gradient across ranks.
+    """Base class of the methods that sum gradients across ranks, such as all-reduce or top-k.
 
     A step calls `arm`, the last backward pass, `finish`, `apply`, and then the optimizer's step.
     The built-in trainer also calls `look_ahead` before the step's backward passes and `look_back`
@@ -40,27 +40,39 @@ class Exchange:
 
     @property
     def current(self) -> int:
-        """Index of the bucket being waited for, or -1; read by the watchdog thread."""
+        """Index of the gradient bucket whose communication this rank is waiting for, or -1.
+
+        The watchdog thread reads it to report where a job hangs.
+        """
         return -1
 
     def look_ahead(self) -> None:
-        """Temporarily shift the parameters to where the gradient is evaluated. Collective."""
+        """Hook that may temporarily shift the weights before a step's forward passes. Collective.
+
+        The gradient is then computed at the shifted weights, and `look_back` restores them. Top-k
+        with AdamW shifts them by updates that it has not sent yet.
+        """
 
     def look_back(self) -> None:
-        """Restore the parameters that `look_ahead` shifted, bit for bit. Local.
+        """Restore the weights, bit for bit, after their temporary shift by `look_ahead`. Local.
 
         It is called between the step's last backward pass and `finish`.
         """
 
     def arm(self, lr: float = 1.0) -> None:
-        """Mark the next backward pass as the step's last, so that it starts the exchange. Local.
+        """Make the next backward pass start the gradient communication between ranks. Local.
+
+        Call it before the step's last backward pass; earlier ones only accumulate gradients.
 
         Args:
             lr: The learning rate; only used by an exchange that applies the update itself.
         """
 
     def disarm(self) -> None:
-        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
+        """Make the next backward pass only accumulate gradients, like DDP's `no_sync`. Local.
+
+        This cancels an earlier call of `arm`.
+        """
 
     def finish(self) -> bool:
         """Complete this step's gradient communication and wait for it. Collective.
@@ -71,7 +83,9 @@ class Exchange:
         return True
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Commit the result of `finish`, or discard it and restore the old state. Collective.
+        """Use the gradient sum that `finish` communicated, or discard a skipped step. Collective.
+
+        Discarding restores the state from before the step.
 
         Afterwards the flat gradient (or the flat parameters) is identical on all ranks.
 
@@ -87,14 +101,20 @@ class Exchange:
         return unreached
 
     def scale_residual(self, factor: float) -> None:
-        """Multiply the residual of error feedback by `factor`, between two steps. Local."""
+        """Multiply the error-feedback residual (gradient not yet sent) by `factor`. Local.
+
+        It is called between two steps, after an outlier gradient was clipped.
+        """
         self.load_state(self.state().times(factor))
 
     def spread(self) -> None:
         """All-gather the parameter shards after a sharded optimizer's step. Collective."""
 
     def tally(self) -> dict[str, float]:
-        """Return the last step's metrics for metrics.jsonl, identical on all ranks. Local."""
+        """Return the last step's gradient communication metrics, to log in metrics.jsonl. Local.
+
+        They are identical on all ranks.
+        """
         return {}
 
     def close(self) -> None:
@@ -105,15 +125,18 @@ class Exchange:
         return State()
 
     def remember(self) -> None:
-        """Snapshot the error-feedback state, unless a snapshot exists. Local.
+        """Snapshot the gradient compressor's error-feedback state, for a later rollback. Local.
 
-        If the gradients of the following steps are discarded, `undo` rolls back to it.
+        If the gradients of the following steps are discarded, `undo` returns to the snapshot. An
+        existing snapshot is kept.
         """
         if self._snapshot is None:
             self._snapshot = self.state().times(1.0)
 
     def undo(self) -> None:
-        """Roll the error-feedback state back to the last `remember()`. Local.
+        """Roll the error-feedback state back to its snapshot, after gradients were discarded.
+
+        The snapshot is the one that `remember` took. Local.
 
         This also drops the snapshot, and does nothing without one.
         """
@@ -122,15 +145,23 @@ class Exchange:
         self.forget()
 
     def forget(self) -> None:
-        """Drop the snapshot taken by `remember`, which makes the steps since then final. Local."""
+        """Drop the snapshot of the error-feedback state that `remember` took for a rollback.
+
+        The steps since then can no longer be undone. Local.
+        """
         self._snapshot = None
 
     def owed(self) -> State:
-        """Return the state that `undo` would restore: the snapshot, or else `state()`. Local."""
+        """Return the error-feedback state to checkpoint, without steps that may still be undone.
+
+        That is the snapshot taken by `remember` if there is one, or else `state()`. Local.
+        """
         return self._snapshot or self.state()
 
     def load_state(self, state: State) -> None:
-        """Restore the state from a checkpoint; an exchange with state overrides this. Local.
+        """Restore state such as error-feedback residuals from a checkpoint. Local.
+
+        A subclass that has state overrides this; the default only checks that none would be lost.
 
         Raises:
             ConfigError: the state was saved by another exchange or with other settings.

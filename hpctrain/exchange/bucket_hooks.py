@@ -13,7 +13,9 @@ from hpctrain.models.flat import FlatModel
 
 
 class ReadyBuckets:
-    """Calls `start(index)` once per step for each gradient bucket, as soon as it is ready.
+    """Autograd hooks that start each gradient bucket's communication during backward, as in DDP.
+
+    They call `start(index)` once per step for each bucket, as soon as it is ready.
 
     A bucket is ready when all of its parameters have their gradients. Buckets always start in index
     order, not in the order in which they become ready, so every rank issues the same sequence of
@@ -46,18 +48,21 @@ class ReadyBuckets:
         ]
 
     def arm(self) -> None:
-        """Make the next backward pass start each bucket as its gradients become ready."""
+        """Make the next backward pass start communicating each gradient bucket once it is ready."""
         self.armed = True
         self._next_bucket = 0
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
         self._has_gradient = bytearray(len(self._has_gradient))
 
     def disarm(self) -> None:
-        """Cancel `arm`, so that the next backward pass only accumulates gradients."""
+        """Make the next backward pass only accumulate gradients, like DDP's `no_sync`."""
         self.armed = False
 
     def finish(self) -> None:
-        """Start the buckets that the backward pass did not complete."""
+        """Start communicating the gradient buckets that the backward pass did not start.
+
+        These are left over if some parameters received no gradient.
+        """
         if not self.armed:
             self.arm()
         self.armed = False
@@ -73,7 +78,10 @@ class ReadyBuckets:
             hook.remove()
 
     def _make_gradient_hook(self, number: int, index: int) -> Callable[[torch.Tensor], None]:
-        """Create the hook that marks a gradient of bucket `index` ready and starts buckets."""
+        """Create the autograd hook that records that one parameter's gradient has been computed.
+
+        The parameter is in bucket `index`. The hook starts communicating all completed buckets.
+        """
 
         def on_gradient(parameter: torch.Tensor) -> None:
             assert isinstance(parameter, nn.Parameter)
@@ -99,7 +107,7 @@ class ReadyBuckets:
         return on_gradient
 
     def _start_buckets_until(self, end: int) -> None:
-        """Start, in order, all buckets below index `end` that have not started yet."""
+        """Start communicating, in order, the gradient buckets below index `end` not yet started."""
         while self._next_bucket < end:
             if self._flat.on_ready is not None:
                 bucket = self._buckets[self._next_bucket]

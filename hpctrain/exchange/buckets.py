@@ -63,7 +63,7 @@ def make_buckets(
 def split_large_buckets(
     buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int
 ) -> list[Bucket]:
-    """Split every bucket that exceeds `bucket_bytes` into equal parts. Local.
+    """Split every gradient bucket that exceeds `bucket_bytes` into equal parts. Local.
 
     The parts of one parameter start together, but each is all-reduced separately.
 
@@ -91,7 +91,10 @@ def make_topk_buckets(
     itemsize: int,
     bucket_bytes: int,
 ) -> list[Bucket]:
-    """Bucket the large parameters as usual, and put all small ones in one last bucket. Local.
+    """Split the flat gradient into buckets for top-k sparsification. Local.
+
+    Large parameters are bucketed by size. All small ones, which are all-reduced without
+    compression, share one last bucket.
 
     Args:
         names: Parameter names in the order of the flat vector.

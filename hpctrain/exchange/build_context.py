@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ExchangeContext:
-    """The model, communicator and optimizer settings passed to an exchange's `build` method."""
+    """The model, communicator and optimizer settings needed to set up gradient communication.
+
+    It is passed to the `build` method of an [exchange] configuration.
+    """
 
     flat: FlatModel
     """The model; exchanges read and overwrite its flat gradient."""
@@ -45,7 +48,10 @@ class ExchangeContext:
     def local_rule(
         self, gives: Literal["update", "gradient"], parties: int, *, feedback: bool, masking: bool
     ) -> LocalUpdateRule:
-        """Return the part of the optimizer's rule that is applied before top-k selection. Local.
+        """Return the momentum and weight decay to apply to a gradient before top-k selection.
+
+        They are the part of the optimizer's update rule that each node or rank runs on its own.
+        Local.
 
         That is all of SGD. For AdamW it is the first moment, never masked; `AdamSecondMoment` holds
         the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is

@@ -21,7 +21,7 @@ or NaN, and the sum of their residuals' squared norms.
 
 
 class CompressedExchange(Exchange):
-    """Base class of exchanges that compress a float32 gradient after the backward pass.
+    """Base class of methods that compress the float32 gradient after backward and then sum it.
 
     Each rank keeps its own error-feedback residual. Construction is collective.
 
@@ -42,11 +42,14 @@ class CompressedExchange(Exchange):
         self._steps, self._residual_norm = 0, 0.0
 
     def tally(self) -> dict[str, float]:
-        """Return the norm of all ranks' residuals at the start of the last step. Local."""
+        """Return the metric "residual_norm": the size of the gradient not yet sent. Local.
+
+        It is the norm of all ranks' error-feedback residuals at the start of the last step.
+        """
         return {"residual_norm": self._residual_norm}
 
     def load_state(self, state: State) -> None:
-        """Restore the residual and the step count from a checkpoint. Local.
+        """Restore the error-feedback residual and the step count from a checkpoint. Local.
 
         Raises:
             ConfigError: the state was saved with other settings or another model.
@@ -55,12 +58,18 @@ class CompressedExchange(Exchange):
         self._steps = int(state.counters["steps"] or 0)
 
     def _residual_state(self, residual_N: Tensor, segments: FlatSegments) -> Placed:
-        """Wrap this rank's residual of the given gradient segments for a checkpoint. Local."""
+        """Prepare this rank's error-feedback residual for saving in a checkpoint. Local.
+
+        The result records which `segments` of the flat gradient the residual belongs to.
+        """
         pieces = PieceLayout(self._comm.rank, self._comm.size, segments.spans)
         return Placed(residual_N, "pieces", "sum", pieces)
 
     def _read_header(self, sum_N: Tensor) -> bool:
-        """Read an all-reduced buffer's header; return False on inf or NaN on any rank. Local."""
+        """Return False if the header of an all-reduced buffer shows inf or NaN on any rank. Local.
+
+        Otherwise, store the norm of the error-feedback residuals, which the header also carries.
+        """
         if not all_finite(sum_N) or float(sum_N[0]):
             return False
         self._residual_norm = math.sqrt(float(sum_N[1]))
@@ -68,7 +77,9 @@ class CompressedExchange(Exchange):
 
 
 class FlatSegments:
-    """Segments of a flat vector that can be packed into one contiguous buffer. Local.
+    """Copies chosen slices of a flat vector into one contiguous buffer and back. Local.
+
+    This lets scattered parameters be sent in one message.
 
     Args:
         slices: The segments, ascending; adjacent ones are merged.
@@ -99,7 +110,9 @@ class FlatSegments:
 
 
 def check_float32_model(kind: str, flat: FlatModel) -> None:
-    """Check that the model's parameters are float32, which the exchange `kind` requires. Local.
+    """Check that the model's parameters are float32, as gradient compression requires. Local.
+
+    `kind` names the method in the error message.
 
     Raises:
         ConfigError: the parameters have another dtype.

@@ -38,7 +38,11 @@ _SIZE_REGEX = r"^size:[1-9]\d{0,8}$"
 
 
 def _validate_scope(scope: object) -> object:
-    """Validate `exchange.scope`, with one error that lists both of its forms. Local."""
+    """Validate `exchange.scope`, the setting for which ranks sum their gradients. Local.
+
+    It is a name such as "node", or "size:N". An invalid value gives one error that lists both
+    forms.
+    """
     if scope in get_args(_Scope) or (isinstance(scope, str) and re.fullmatch(_SIZE_REGEX, scope)):
         return scope
     expected = ", ".join([*get_args(_Scope), "size:N"])
@@ -46,11 +50,16 @@ def _validate_scope(scope: object) -> object:
 
 
 class ExchangeSettings(KindConfig):
-    """Base class of all [exchange] configurations, with the properties that the trainer reads."""
+    """Base class of the configurations that choose how gradients are summed across ranks.
+
+    Each subclass is one `kind` of the [exchange] section. The trainer reads these properties.
+    """
 
     @property
     def exact(self) -> bool:
-        """True if `finish` leaves this step's exact mean gradient on every rank.
+        """True if every rank gets the exact mean gradient of the current step, as with DDP.
+
+        It is there as soon as the exchange's `finish` returns.
 
         That includes inf and NaN. `apply` then has nothing to roll back.
         """
@@ -64,18 +73,23 @@ class ExchangeSettings(KindConfig):
     def horovod_groups(
         self, replica_of: Sequence[int], node_of: Sequence[int]
     ) -> Sequence[Hashable]:
-        """Return a label per rank, equal for ranks that all-reduce together in Horovod. Local.
+        """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
         The result is empty unless the configuration selects Horovod explicitly.
         """
         return ()
 
     def comes_last(self, shape: torch.Size) -> bool:
-        """Return True if parameters of this shape go at the end of the flat vector. Local."""
+        """Return True to place parameters of this shape at the end of the flat vector. Local.
+
+        Top-k uses this to keep the small parameters, which it does not compress, together.
+        """
         return False
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Check that [train] and [optimiser] are compatible with this exchange. Local.
+        """Check that this gradient communication method suits the training and optimizer settings.
+
+        Those are the [train] and [optimiser] sections of the configuration. Local.
 
         Raises:
             ValueError: they are not; the message says what is allowed.
@@ -83,11 +97,14 @@ class ExchangeSettings(KindConfig):
 
     @abstractmethod
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the gradient exchange that this configuration describes. Collective."""
+        """Create the object that sums gradients across ranks with these settings. Collective."""
 
 
 class Scoped(ExchangeSettings):
-    """Base configuration of the exchanges that communicate; it adds the key `scope`."""
+    """Base configuration that adds `scope`: the set of ranks over which gradients are summed.
+
+    All gradient exchanges that communicate derive from it.
+    """
 
     scope: Annotated[
         _Scope | Annotated[str, Field(pattern=_SIZE_REGEX)], BeforeValidator(_validate_scope)
@@ -99,7 +116,10 @@ class Scoped(ExchangeSettings):
 
 
 class ExchangeTable(Scoped):
-    """Base class for the configuration of user-defined and most built-in gradient exchanges."""
+    """Base class for the settings of a method that sums gradients across ranks: [exchange].
+
+    Subclass it to add a method of your own. Most built-in methods derive from it too.
+    """
 
     gives: ClassVar[Literal["gradient", "update"]] = "gradient"
     """The exchange's result: the summed gradient, or the update, already applied."""
@@ -129,18 +149,28 @@ class Dense(ExchangeTable):
 
     @property
     def exact(self) -> bool:
-        """True unless the wire format keeps rounding errors in an error-feedback residual."""
+        """True if every rank gets the exact mean gradient of the current step, as with DDP.
+
+        It is False for quantized formats that carry their rounding errors over to later steps.
+        """
         return not self.wire_bits
 
     @property
     def wire_bits(self) -> tuple[int, ...]:
-        """The candidate bits per element of a wire format with error feedback; else empty."""
+        """The bits per element to which gradients may be quantized, with error feedback.
+
+        It is (4,) for `wire_dtype = "int4"`, (16, 4) for "auto", and empty for all other formats.
+        """
         return {"int4": (4,), "auto": (16, 4)}.get(self.wire_dtype, ())
 
     def horovod_groups(
         self, replica_of: Sequence[int], node_of: Sequence[int]
     ) -> Sequence[Hashable]:
-        """Return the replicas, unless the format is bfloat16, which Horovod lacks. Local."""
+        """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
+
+        The label is the rank's model replica. The result is empty unless Horovod is selected, and
+        with bfloat16, which Horovod does not support.
+        """
         named = self.dense_backend == "horovod" and self.wire_dtype != "bfloat16"
         return replica_of if named else ()
 
@@ -154,7 +184,9 @@ class Dense(ExchangeTable):
         return self
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Check the backend and wire format against [train] and [optimiser]. Local.
+        """Check that the all-reduce backend and dtype suit the training and optimizer settings.
+
+        Those are the [train] and [optimiser] sections of the configuration. Local.
 
         Raises:
             ValueError: they are incompatible; the message says what is allowed.
@@ -181,14 +213,17 @@ class Dense(ExchangeTable):
             )
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the dense all-reduce exchange. Collective."""
+        """Create the object that all-reduces the full gradient during backward. Collective."""
         from hpctrain.exchange.dense_allreduce import build_dense_exchange
 
         return build_dense_exchange(self, context)
 
 
 class Tuned(Table):
-    """Configuration of automatic top-k density tuning from the gradient: [exchange.tune]."""
+    """Settings for tuning the fraction of gradient elements that top-k sends: [exchange.tune].
+
+    The fraction (density) is chosen automatically from the gradient at every step.
+    """
 
     cost: Literal["seconds", "bits", "packets"] = "seconds"
     """The cost that descent is weighed against: measured step time, bits, or network packets."""
@@ -210,7 +245,10 @@ class Tuned(Table):
         return self
 
     def build_cost_model(self, seconds: TimeCost) -> CostModel:
-        """Return the cost model that the key `cost` selects; `seconds` is the timed one. Local."""
+        """Return the model of a message's cost that is used to tune the top-k density. Local.
+
+        The key `cost` selects bits, packets, or the measured time model passed as `seconds`.
+        """
         from hpctrain.exchange.topk.density_cost_model import BitCost, PacketCost
 
         header_bits = 8.0 * self.header_bytes
@@ -223,7 +261,7 @@ class Tuned(Table):
 
 
 class TopkSettings(Scoped):
-    """Configuration keys shared by the exchanges "topk" and "auto"."""
+    """Settings of top-k gradient sparsification, shared by [exchange] kind "topk" and "auto"."""
 
     density: float = Field(default=0.01, gt=0.0, le=1.0)
     """Fraction of each bucket's elements that each node sends per step."""
@@ -295,7 +333,10 @@ class TopkSettings(Scoped):
     def horovod_groups(
         self, replica_of: Sequence[int], node_of: Sequence[int]
     ) -> Sequence[Hashable]:
-        """Return a (replica, node) label per rank if Horovod sums within nodes. Local."""
+        """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
+
+        The label is (replica, node). The result is empty unless Horovod sums within nodes.
+        """
         named = self.dense_backend == "horovod"
         return list(zip(replica_of, node_of, strict=True)) if named else ()
 
@@ -313,16 +354,19 @@ class TopkSettings(Scoped):
 
     @property
     def sends_all(self) -> bool:
-        """True if every step is dense, because the density is 1 and is not tuned."""
+        """True if top-k sends every gradient element at every step: a fixed density of 1."""
         return self.density == 1.0 and self.tune is None
 
     def count(self, n: int, density: float) -> int:
-        """Return k, the number of elements that a shard of n sends at this density. Local."""
+        """Return k, how many of n gradient elements top-k sends at this density. Local."""
         # Round first: in floating point, 0.07 * 100 is slightly more than 7.
         return min(n, max(1, math.ceil(round(density * n, 6))))
 
     def comes_last(self, shape: torch.Size) -> bool:
-        """Return True if parameters of this shape are all-reduced densely, and go last. Local."""
+        """Return True if a parameter of this shape is too small for top-k, or is 1-D. Local.
+
+        Such parameters are all-reduced uncompressed, and go at the end of the flat vector.
+        """
         return len(shape) < 2 or shape.numel() < self.dense_below
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
@@ -359,13 +403,16 @@ class TopkSettings(Scoped):
 
     @property
     def coding(self) -> SparseEncoding:
-        """The wire formats of the selected indices and values."""
+        """The number formats in which the indices and values of top-k elements are sent."""
         from hpctrain.compress.sparse_codec import SparseEncoding
 
         return SparseEncoding(self.index, self.values)
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback | None:
-        """Create the per-bucket choice between sparse and dense; None if always sparse. Local."""
+        """Create the object that switches gradient buckets between top-k and dense all-reduce.
+
+        This default returns None, which means that top-k is always used. Local.
+        """
         return None
 
 
@@ -376,7 +423,7 @@ class Topk(TopkSettings):
     """Send only the largest elements of the accumulated gradient."""
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the top-k exchange. Collective."""
+        """Create the object that sums top-k sparsified gradients across ranks. Collective."""
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
         return TopkExchange(self, context)
@@ -400,7 +447,10 @@ class Auto(TopkSettings):
     """Maximum fraction of the training time spent on timing the slower mode again."""
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Raise ValueError if [train] or [optimiser] is incompatible with these keys. Local."""
+        """Check that automatic gradient compression suits the training and optimizer settings.
+
+        It raises ValueError if [train] or [optimiser] is incompatible with it. Local.
+        """
         if not self._uses_dense_exchange(optimiser):
             super().require_fit(train, optimiser)
             return
@@ -408,13 +458,19 @@ class Auto(TopkSettings):
         self._to_dense_config(f'optimiser.kind = "{optimiser.kind}"')
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback:
-        """Create the timer that chooses between sparse and dense for each bucket. Local."""
+        """Create the object that times top-k against a dense all-reduce for each bucket. Local.
+
+        It then selects the faster of the two.
+        """
         from hpctrain.exchange.topk.dense_fallback import DenseFallback
 
         return DenseFallback(self.hysteresis, self.retry_share, n_buckets, comm)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the top-k exchange, or the dense one with a tuned wire format. Collective."""
+        """Set up automatic gradient compression for the configured optimizer. Collective.
+
+        That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
+        """
         if context.optimiser and self._uses_dense_exchange(context.optimiser):
             return self._to_dense_config(context.optimiser.kind).build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
@@ -422,7 +478,10 @@ class Auto(TopkSettings):
         return TopkExchange(self, context)
 
     def for_loop(self, optimiser: str) -> ExchangeConfig:
-        """Resolve "auto" for a custom training loop, given its optimizer's class name. Local.
+        """Return the gradient compression settings that "auto" means in a user's own loop. Local.
+
+        `optimiser` is the class name of the loop's optimizer. SGD gets top-k, and by default all
+        others get a quantized dense all-reduce.
 
         Raises:
             ValueError: a top-k key is set, but the optimizer gets a dense exchange.
@@ -438,7 +497,10 @@ class Auto(TopkSettings):
         return self.gives == "update" and not isinstance(optimiser, Sgd)
 
     def _to_dense_config(self, optimiser: str) -> Dense:
-        """Convert to `Dense(wire_dtype="auto")`; raise ValueError if a top-k key is set."""
+        """Return the settings of a dense all-reduce that chooses between 16 and 4 bits by timing.
+
+        That is `Dense(wire_dtype="auto")`. It raises ValueError if the user set a top-k key.
+        """
         keys = self.model_dump(exclude_defaults=True)
         changed = keys.keys() - {"kind", "scope", "bucket_mib"}
         if self.dense_backend == "mpi":
@@ -469,7 +531,10 @@ class PowerSgd(ExchangeTable):
         check_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the PowerSGD exchange; raise ConfigError unless it is float32. Collective."""
+        """Create the object that all-reduces low-rank PowerSGD factors of gradients. Collective.
+
+        It raises ConfigError unless the model is float32.
+        """
         from hpctrain.exchange.powersgd import PowerSgdExchange
 
         return PowerSgdExchange(self, context.flat, context.comm)
@@ -503,7 +568,10 @@ class Quantise(ExchangeTable):
         check_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the quantized exchange; raise ConfigError unless it is float32. Collective."""
+        """Create the object that sums sign- or QSGD-quantized gradients across ranks. Collective.
+
+        It raises ConfigError unless the model is float32.
+        """
         from hpctrain.exchange.quantise import QuantiseExchange
 
         return QuantiseExchange(self, context.flat, context.comm)
@@ -523,14 +591,14 @@ class Delayed(ExchangeTable):
         return self.delay
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the delayed all-reduce exchange. Collective."""
+        """Create the object that applies all-reduced gradients some steps late. Collective."""
         from hpctrain.exchange.delayed_allreduce import DelayedExchange
 
         return DelayedExchange(context.flat, context.comm.duplicate(), self.delay)
 
 
 class NoExchange(ExchangeSettings):
-    """Configuration for training without a gradient exchange: [exchange] kind = "none"."""
+    """Configuration for training in which ranks share no gradients: [exchange] kind = "none"."""
 
     kind: Literal["none"] = "none"
     """Exchange no gradients: every rank is a separate replica."""
@@ -539,7 +607,7 @@ class NoExchange(ExchangeSettings):
     scope: ClassVar[Literal["rank"]] = "rank"
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Create the exchange that leaves each gradient on its rank. Local."""
+        """Create a stand-in for the all-reduce that leaves each gradient on its own rank. Local."""
         from hpctrain.exchange.no_exchange import LocalGradient
 
         return LocalGradient(context.flat)

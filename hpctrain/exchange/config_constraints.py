@@ -7,7 +7,9 @@ WARMUP_STAGE_RATIO = 0.25
 
 
 def check_float32(kind: str, dtype: str) -> None:
-    """Check that the model is float32, which the exchange `kind` requires. Local.
+    """Check that the configured dtype is float32, as gradient compression requires. Local.
+
+    `kind` names the method in the error message.
 
     Raises:
         ValueError: `dtype` is not "float32".

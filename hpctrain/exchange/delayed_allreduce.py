@@ -55,7 +55,9 @@ class DelayedExchange(Exchange):
         self.bucket_names = ["gradient"]
 
     def finish(self) -> bool:
-        """Check this step's gradients, and wait for the sum from `delay` steps ago. Collective.
+        """Check the new gradients for inf and NaN, and wait for an older all-reduce. Collective.
+
+        That all-reduce was started `delay` steps ago, and its result is applied in this step.
 
         Returns:
             True if the sum of this step's gradients will be finite.
@@ -74,7 +76,9 @@ class DelayedExchange(Exchange):
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Start this step's all-reduce, and put the delayed sum in the gradient. Collective.
+        """Start all-reducing this step's gradient, and replace it by an older sum. Collective.
+
+        The optimizer thus gets the all-reduced gradient from `delay` steps ago.
 
         Without `keep`, the flat gradient and the in-flight sums are unchanged.
 
@@ -104,7 +108,9 @@ class DelayedExchange(Exchange):
         self._wait_for_in_flight()
 
     def state(self) -> State:
-        """Wait for the in-flight sums and return them for a checkpoint. Collective.
+        """Return the all-reduced gradients that are not applied yet, for a checkpoint. Collective.
+
+        Their all-reduces are completed first.
 
         They are ordered oldest first, and are identical on all ranks.
         """
@@ -118,7 +124,7 @@ class DelayedExchange(Exchange):
         return State(sums, {"delay": self._delay})
 
     def load_state(self, state: State) -> None:
-        """Restore the in-flight gradient sums from a checkpoint. Local.
+        """Restore the all-reduced gradients that were not yet applied at the checkpoint. Local.
 
         Raises:
             ConfigError: they were saved with another delay.

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
-    """Create the dense exchange with its buckets and its all-reduce backend. Collective."""
+    """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective."""
     buckets = make_dense_buckets(config, context.flat)
     names = [bucket.name for bucket in buckets]
     flat, optimizer = context.flat, context.optimiser
@@ -70,7 +70,7 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
 def _build_quantized_reducer(
     config: Dense, buckets: Sequence[Bucket], context: ExchangeContext, *, scatter: bool
 ) -> QuantizedReducer | GpuQuantizedReducer:
-    """Create the 4- or 16-bit reducer with error feedback, on NCCL or MPI. Collective.
+    """Create the gradient all-reduce in 4 or 16 bits with error feedback. Collective.
 
     NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
     Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
@@ -126,7 +126,7 @@ class DenseExchange(Exchange):
 
     @property
     def current(self) -> int:
-        """Index of the bucket being waited for, or -1."""
+        """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
         return self._reducer.current if self._reducer else -1
 
     def arm(self, lr: float = 1.0) -> None:
@@ -134,7 +134,7 @@ class DenseExchange(Exchange):
         self._bucket_hooks.arm()
 
     def disarm(self) -> None:
-        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
+        """Make the next backward pass only accumulate gradients, like DDP's `no_sync`. Local."""
         self._bucket_hooks.disarm()
 
     def finish(self) -> bool:
@@ -152,34 +152,49 @@ class DenseExchange(Exchange):
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Commit this step's quantization residual, if the wire format has one. Local."""
+        """Keep this step's quantization error for error feedback, unless the step is skipped.
+
+        Without quantization there is nothing to do, as the gradient already holds the sum. Local.
+        """
         if keep and self._residual is not None:
             self._residual.commit_step([self._flat.slices[position] for position in unreached])
         return unreached
 
     def scale_residual(self, factor: float) -> None:
-        """Scale the residual in place, without restarting a trial of wire formats. Local."""
+        """Multiply the stored quantization error (the error-feedback residual) by `factor`. Local.
+
+        This works in place, so that the timing of 16 against 4 bits is not restarted.
+        """
         if self._residual is not None:
             self._residual.residual_N.mul_(factor)
 
     def remember(self) -> None:
-        """Snapshot the quantization residual for `undo`, without copying it. Local."""
+        """Snapshot the stored quantization error, so that `undo` can roll later steps back. Local.
+
+        Nothing is copied.
+        """
         if self._residual is not None:
             self._residual.remember()
 
     def undo(self) -> None:
-        """Roll the quantization residual back to its snapshot, and drop the snapshot. Local."""
+        """Roll the stored quantization error back to the snapshot that `remember` took. Local.
+
+        The snapshot is then dropped.
+        """
         if self._residual is not None:
             self._residual.undo()
             self._residual.forget()
 
     def forget(self) -> None:
-        """Drop the snapshot of the quantization residual. Local."""
+        """Drop the rollback snapshot of the stored quantization error, if there is one. Local."""
         if self._residual is not None:
             self._residual.forget()
 
     def state(self) -> State:
-        """Return the quantization residual for a checkpoint, as `undo` would leave it. Local."""
+        """Return the quantization error that error feedback has stored, for a checkpoint. Local.
+
+        If there is a rollback snapshot, its value is returned.
+        """
         return super().state() if self._residual is None else self._residual.state()
 
     def load_state(self, state: State) -> None:
@@ -190,7 +205,7 @@ class DenseExchange(Exchange):
             self._residual.load_state(state)
 
     def tally(self) -> dict[str, float]:
-        """Return the reducer's metrics of the last step, for metrics.jsonl. Local."""
+        """Return the all-reduce backend's metrics of the last step, for metrics.jsonl. Local."""
         return reducer_metrics(self._reducer)
 
     def close(self) -> None:
@@ -255,7 +270,7 @@ class ShardedExchange(DenseExchange):
 
 
 def make_dense_buckets(config: Dense, flat: FlatModel) -> list[Bucket]:
-    """Split the model's gradient into the buckets of the dense exchange. Local.
+    """Split the model's gradient into buckets for a DDP-style all-reduce. Local.
 
     The result is identical on all ranks.
     """

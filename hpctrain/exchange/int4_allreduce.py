@@ -50,7 +50,9 @@ _NODE_SCATTER_TAG, _NODE_GATHER_TAG = range(2)
 
 
 class QuantizationResidual(ResidualBuffers[Tensor]):
-    """The error-feedback residual of a quantized all-reduce, and its choice of wire format.
+    """Stores the rounding error of a quantized all-reduce, to add it to the next gradient.
+
+    This is error feedback. The class also chooses each step's number of bits per element.
 
     Construction is collective if there are several formats, otherwise local.
 
@@ -83,13 +85,18 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         self._buffers, self._residual_sq = [self.residual_N], 0.0
 
     def _begin_step(self) -> None:
-        """Select the step's wire format and residual buffer. Local, as it runs inside backward."""
+        """Choose this step's bits per element, and a buffer for its rounding errors.
+
+        Local, because it runs inside the backward pass.
+        """
         self._next_N = self._next_free_buffer()
         if self._tuner:
             self._bits = self._next_bits or self._tuner.next_step_bits()  # first call is local
 
     def end_step(self) -> None:
-        """Choose the next step's format, once the sums of this one have arrived. Collective.
+        """Choose whether the next step's gradients are sent in 16 or in 4 bits. Collective.
+
+        Call it once this step's all-reduces have completed.
 
         The choice may block, so it cannot be made inside backward: a rank without a loss joins the
         exchange only after the backward pass of the other ranks has ended.
@@ -98,7 +105,7 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
             self._next_bits = self._tuner.next_step_bits()
 
     def commit_step(self, unreached: Sequence[slice]) -> None:
-        """Make this step's rounding errors the new residual. Local.
+        """Keep this step's quantization errors, to be added to the next step's gradient. Local.
 
         Args:
             unreached: Slices of the flat gradient of unused parameters; their residual is kept.
@@ -113,7 +120,9 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         self.residual_N = self._next_N
 
     def state(self) -> State:
-        """Return the residual, as `undo` would leave it, and the wire format. Local.
+        """Return the stored quantization error and the bits per element for a checkpoint. Local.
+
+        If there is a rollback snapshot of the error, its value is returned.
 
         The sum of the residuals is conserved on a resume with another number of groups.
         """
@@ -124,7 +133,10 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         return State({"residual": placed}, {"wire_bits": bits})
 
     def load_state(self, state: State) -> None:
-        """Restore the residual from a checkpoint; zero if the run was unquantized so far. Local."""
+        """Restore the quantization error that error feedback had stored in a checkpoint. Local.
+
+        It is set to zero if the checkpoint comes from training without quantization.
+        """
         self.forget()
         self.residual_N.zero_()
         if state.tensors:
@@ -188,7 +200,7 @@ class QuantizedReducer(QuantizationResidual):
 
     @property
     def current(self) -> int:
-        """Index of the bucket being waited for, or -1."""
+        """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
         return self._pipeline.current
 
     def start(self, index: int, bucket: Tensor) -> None:
@@ -198,7 +210,10 @@ class QuantizedReducer(QuantizationResidual):
         self._pipeline.start(index, self._reduce_bucket(index, AsyncHostCopy(bucket)))
 
     def finish(self) -> None:
-        """Wait for all buckets, and copy their sums back to the GPU if needed. Collective."""
+        """Wait for the all-reduces of all gradient buckets to complete. Collective.
+
+        If the gradients are on a GPU, the sums are copied back to it.
+        """
         began = time.perf_counter()
         self._pipeline.finish()
         for target, sum_N in self._pending_copies:
@@ -211,16 +226,19 @@ class QuantizedReducer(QuantizationResidual):
         self._param_gatherer.all_gather(vectors)
 
     def close(self) -> None:
-        """Stop the background thread that runs the buckets. Collective."""
+        """Stop the background thread that all-reduces the gradient buckets. Collective."""
         self._pipeline.close()
 
     @property
     def _codec(self) -> Int4Codec | Bfloat16Codec:
-        """The codec of the current step's wire format."""
+        """The int4 or bfloat16 encoder with which gradients are sent in the current step."""
         return self._codecs[self._bits]
 
     def _shard_bounds(self, n: int, shard: int | None) -> tuple[int, int]:
-        """Return the range of a bucket of n elements that a shard covers; empty for None."""
+        """Return (start, stop) of one rank's share of a gradient bucket of n elements.
+
+        The range is empty if `shard` is None, for a rank that has no share.
+        """
         return (0, 0) if shard is None else shard_bounds(n, shard, self._groups.n_shards)
 
     def _reduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[Handle]:
@@ -258,14 +276,20 @@ class QuantizedReducer(QuantizationResidual):
                 self._codec.decode_add(message, target, overwrite=True)
 
     def _allocate_messages(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
-        """Allocate the all-gather buffer of one shard; return it and its view for each owner."""
+        """Allocate the byte buffer into which a quantized part of a bucket is all-gathered.
+
+        Returns the buffer, and its view for each of the nodes or ranks that send a slice.
+        """
         slices = split_by_owner(part_N, self._groups.count)
         lengths = [self._codec.message_bytes(len(piece)) for piece in slices]
         buffer = np.empty(sum(lengths), np.uint8)
         return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
 
     def _reduce_scatter_in_node(self, parts: Sequence[Tensor]) -> Iterator[Handle]:
-        """Add the node's other ranks' gradients to this rank's shard. Collective over the node."""
+        """Reduce-scatter a gradient bucket among the ranks of this node, in full precision.
+
+        Each rank is left with the node's sum of its own part. Collective over the node.
+        """
         inside, shard = self._groups.intra_comm, self._groups.shard_id
         peers = [rank for rank in range(inside.size) if rank != inside.rank]
         arriving = [] if shard is None else [torch.empty_like(parts[shard]) for _ in peers]
@@ -283,7 +307,10 @@ class QuantizedReducer(QuantizationResidual):
             parts[inside.rank].add_(received)
 
     def _allgather_in_node(self, messages: Sequence[np.ndarray]) -> Handle:
-        """Start sending each shard's messages to all ranks of the node. Collective over it."""
+        """Start all-gathering the quantized gradient sums among the ranks of this node.
+
+        Collective over the node.
+        """
         inside, handles = self._groups.intra_comm, []
         for owner, message in enumerate(messages):
             if owner != inside.rank:

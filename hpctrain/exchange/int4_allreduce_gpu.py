@@ -81,7 +81,9 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._warm_up(formats, buckets)
 
     def start(self, index: int, bucket: Tensor) -> None:
-        """Begin the next bucket's sum, or defer it until the divisor is known. Collective.
+        """Start the quantized all-reduce of the next gradient bucket. Collective.
+
+        It is deferred while the ranks are still agreeing on the number to divide gradients by.
 
         This runs inside backward and must not block: a rank without a loss sends its count only
         after the backward pass of the other ranks has ended.
@@ -95,7 +97,7 @@ class GpuQuantizedReducer(QuantizationResidual):
             self._queue_deferred_buckets()
 
     def finish(self) -> None:
-        """Queue the remaining sums, and make the GPU's later work wait for all. Collective."""
+        """Launch the remaining all-reduces, and make later GPU work wait for all. Collective."""
         self._poll_divisor(wait=True)
         self._queue_deferred_buckets()
         with time_communication(self._comm.ledger):
@@ -108,7 +110,9 @@ class GpuQuantizedReducer(QuantizationResidual):
             self._reducer.close()
 
     def _warm_up(self, formats: Sequence[int], buckets: Sequence[Bucket]) -> None:
-        """Sum zeros of each bucket's size in each format; the residual stays zero. Collective.
+        """Set up NCCL's connections by all-reducing zeros once before training. Collective.
+
+        This is done for each bucket size and bit width. The error-feedback residual stays zero.
 
         NCCL connects an algorithm, and the peers of an all-to-all, at their first use and blocks
         until all ranks have come. That must not happen inside backward.
@@ -122,7 +126,10 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._bits = formats[0]
 
     def _poll_divisor(self, *, wait: bool) -> bool:
-        """Advance the all-reduce of the gradient divisor; return True once known. Collective."""
+        """Return True once the ranks have agreed on the number to divide this step's gradient by.
+
+        Each call advances the non-blocking all-reduce that computes it. Collective.
+        """
         deadline = time.perf_counter() + _DIVISOR_TIMEOUT_S
         while self._divisor_task is not None:
             if self._handle is not None and wait:
@@ -138,14 +145,20 @@ class GpuQuantizedReducer(QuantizationResidual):
         return True
 
     def _queue_deferred_buckets(self) -> None:
-        """Queue the sums of all buckets that are ready, in order. Collective."""
+        """Launch the all-reduces of all waiting gradient buckets on the side stream. Collective.
+
+        They are launched in bucket order.
+        """
         for index, bucket in self._deferred:
             with self._links.side_stream():
                 self._count_bytes(*self._reduce_bucket(index, bucket))
         self._deferred.clear()
 
     def _reduce_bucket(self, index: int, bucket: Tensor) -> tuple[int, int]:
-        """All-reduce one bucket in place; return the byte counts for `_count_bytes`. Collective."""
+        """All-reduce one gradient bucket in place, quantized and with error feedback. Collective.
+
+        Returns the bytes of one quantized message and of this rank's float32 part, for statistics.
+        """
         links, packed, (_, real) = self._links, self._padded_slices[index], self._regions[index]
         padded = bucket.new_zeros(links.group_size * (packed.stop - packed.start))
         padded[: len(bucket)] = bucket
@@ -187,7 +200,10 @@ class GpuQuantizedReducer(QuantizationResidual):
         return dequantize_chunks(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
 
     def _count_bytes(self, message_bytes: int, part_bytes: int) -> None:
-        """Add the bytes that this rank sent for one bucket, within and between nodes."""
+        """Add the bytes that this rank sent for one gradient bucket to the traffic statistics.
+
+        Bytes within a node and between nodes are counted separately.
+        """
         links = self._links
         between = 2 * (links.n_groups - 1) * message_bytes
         inside = (links.group_size - 1) * (part_bytes + links.n_groups * message_bytes)

@@ -7,7 +7,10 @@ from hpctrain.models.flat import FlatModel, all_finite
 
 
 class LocalGradient(Exchange):
-    """An exchange that communicates nothing and only checks for inf and NaN. Local."""
+    """A stand-in for the gradient all-reduce that only checks this rank's gradient. Local.
+
+    It communicates nothing, and reports whether the gradient contains inf or NaN.
+    """
 
     def __init__(self, flat: FlatModel) -> None:
         self._flat = flat

@@ -55,7 +55,10 @@ if TYPE_CHECKING:
 
 
 class PowerSgdExchange(CompressedExchange):
-    """PowerSGD gradient exchange for a float32 model, on a duplicate of the communicator."""
+    """Sums gradients across ranks with PowerSGD, by all-reducing two low-rank factors of each.
+
+    The model must be float32. It communicates on a duplicate of the communicator.
+    """
 
     def __init__(self, config: PowerSgd, flat: FlatModel, comm: Communicator) -> None:
         self.bucket_names = ["dense parameters and P factors", "Q factors"]
@@ -81,7 +84,7 @@ class PowerSgdExchange(CompressedExchange):
         )
 
     def finish(self) -> bool:
-        """All-reduce the P and Q factors, and return True if all is finite. Collective.
+        """All-reduce the gradients' low-rank factors P and Q; return True if finite. Collective.
 
         The residuals and the warm-start Q do not change until `apply`.
         """
@@ -104,7 +107,9 @@ class PowerSgdExchange(CompressedExchange):
         return all_finite(factors.q_sum_N)
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Reconstruct the gradient from the factors, and update the residual and Q. Local.
+        """Reconstruct the summed gradient from its all-reduced low-rank factors. Local.
+
+        This also updates the error-feedback residual, and the Q that the next step starts from.
 
         Without `keep`, the residual and Q are unchanged, and the flat gradient is left invalid.
         """

@@ -50,7 +50,10 @@ if TYPE_CHECKING:
 
 
 class QuantiseExchange(CompressedExchange):
-    """Sign or QSGD gradient exchange for a float32 model, on a duplicate of the communicator."""
+    """Sums gradients across ranks by all-gathering them in sign or QSGD quantization.
+
+    The model must be float32. It communicates on a duplicate of the communicator.
+    """
 
     def __init__(self, config: Quantise, flat: FlatModel, comm: Communicator) -> None:
         self.bucket_names = ["dense parameters", "quantised parameters"]
@@ -115,7 +118,9 @@ class QuantiseExchange(CompressedExchange):
         return True
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Write the summed gradient to the model, and commit the new residual. Local.
+        """Write the summed gradient to the model, and keep the quantization error. Local.
+
+        The error (the residual) is added to the next step's gradient.
 
         Without `keep`, the residual is unchanged, and the flat gradient does not hold the sum.
         """
@@ -131,7 +136,7 @@ class QuantiseExchange(CompressedExchange):
         return unreached
 
     def state(self) -> State:
-        """Return this rank's residual and the step count for a checkpoint.
+        """Return this rank's error-feedback residual and the step count for a checkpoint.
 
         The sum of the residuals is conserved on a resume with another world size.
         """

@@ -33,7 +33,9 @@ _USUAL_KEY, _ENABLED_KEY = "usual_clip_factor", "scales_residual"
 
 
 class ResidualClipping:
-    """Scales an exchange's error-feedback residual after an outlier gradient was clipped. Local.
+    """Shrinks the error-feedback residual after an unusually large gradient was clipped. Local.
+
+    Otherwise the unsent, unclipped part of that gradient would swamp many later steps.
 
     Args:
         exchange: The gradient exchange; if it has no residual, nothing is scaled.
@@ -58,7 +60,7 @@ class ResidualClipping:
             self._factor = AsyncHostCopy(factor) if isinstance(factor, Tensor) else factor
 
     def scale_if_outlier(self) -> None:
-        """Scale the residual if the last update's gradient was an outlier.
+        """Shrink the error-feedback residual if the last gradient was clipped unusually hard.
 
         Call it after the next forward pass: by then a GPU has computed the factor.
         """
@@ -73,7 +75,10 @@ class ResidualClipping:
             self._usual_factor = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
 
     def state(self) -> State:
-        """Return the exchange's state for a checkpoint, with the usual clipping factor."""
+        """Return the gradient compressor's state and the typical clipping factor to checkpoint.
+
+        The typical factor is the baseline against which outlier gradients are detected.
+        """
         self.scale_if_outlier()
         state = self.exchange.owed()
         if not self.enabled:
@@ -83,7 +88,7 @@ class ResidualClipping:
         return State(tensors, state.counters | {_ENABLED_KEY: True})
 
     def load_state(self, state: State) -> None:
-        """Restore the exchange's state and the usual clipping factor from a checkpoint.
+        """Restore the gradient compressor's state and the typical clipping factor on a resume.
 
         A run started by an earlier release resumes without the scaling, to stay bitwise identical.
 
@@ -99,7 +104,7 @@ class ResidualClipping:
 
 
 class CustomLoopResidualClipping(ResidualClipping):
-    """Residual clipping for a custom training loop, which clips its gradients itself. Local.
+    """Shrinks the error-feedback residual when a user's own loop clips an outlier gradient. Local.
 
     The clipping factor is inferred from the gradient norms after backward and before the update.
     """
@@ -114,7 +119,10 @@ class CustomLoopResidualClipping(ResidualClipping):
 
     @torch.no_grad()
     def before_update(self, flat: FlatModel, optimizer: Any) -> None:
-        """Infer the clipping factor from the gradient that `optimizer` is about to use."""
+        """Work out by how much the user's loop has clipped the gradient, just before the update.
+
+        The norm of the gradient that `optimizer` will use is compared with that after backward.
+        """
         if self._unclipped_norm is None:
             return
         for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
@@ -127,7 +135,7 @@ class CustomLoopResidualClipping(ResidualClipping):
         self.record_clipping(self._unclipped_norm, norm)
 
     def replace_exchange(self, exchange: Exchange) -> None:
-        """Switch to an exchange that was rebuilt because parameters were added."""
+        """Point to the new gradient communication object, rebuilt after parameters were added."""
         self.exchange, self._unclipped_norm = exchange, None
 
 

@@ -36,7 +36,9 @@ _MIN_TRIAL_GAP = 200
 
 
 class WireDtypeTuner:
-    """Times the wire formats and chooses each step's bits per element, the same on all ranks.
+    """Chooses whether to all-reduce gradients in 16 or 4 bits, by timing steps with each.
+
+    The choice is the same on all ranks.
 
     Construction is collective.
 
@@ -60,7 +62,10 @@ class WireDtypeTuner:
         self._step_start: float | None = None
 
     def resume_with_bits(self, bits: int) -> None:
-        """Restart with the format chosen before a resume, if it is a candidate. Local."""
+        """Continue with the gradient bit width that was saved in a checkpoint. Local.
+
+        It is ignored if it is not one of the candidates. The timing schedule starts again.
+        """
         known = bits in self._formats
         if known:
             self.chosen_bits = bits
@@ -68,7 +73,7 @@ class WireDtypeTuner:
         self._step_start = None
 
     def next_step_bits(self) -> int:
-        """Time the step that just ended, and return the next step's bits per element.
+        """Return the bits per gradient element for the next step, and time the step just ended.
 
         Collective at the end of each round of a trial, otherwise local.
         """
@@ -78,7 +83,11 @@ class WireDtypeTuner:
         return self._schedule.send(self._step_start - before)
 
     def _generate_schedule(self, wait: int) -> Generator[int, float, None]:
-        """Yield each step's bits and receive its duration; the first trial follows `wait` steps."""
+        """Yield the gradient bit width for each step, and receive that step's duration.
+
+        It alternates between the best width so far and timing trials of all candidates. The first
+        trial begins after `wait` steps.
+        """
         while True:
             for _ in range(wait):
                 yield self.chosen_bits
@@ -90,7 +99,10 @@ class WireDtypeTuner:
             wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
 
     def _run_trial(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
-        """Yield the bits of each trial step; return each format's step time and step count."""
+        """Time training steps with each candidate gradient bit width, yielding the width to use.
+
+        Returns the median step time of each width, and the number of steps that it was timed for.
+        """
         active, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
         timings: dict[int, list[float]] = {bits: [] for bits in active}
         for done in range(_MAX_ROUNDS):

@@ -72,7 +72,7 @@ class AdamWOptimiser(Optimiser):
             )
 
     def state(self) -> State:
-        """Return the moments and the update counts for the bias correction. Local.
+        """Return AdamW's moments and its step counts (for bias correction) to checkpoint. Local.
 
         "counts" holds the number of updates, and of their samples with `half_life_batch`. It is a
         tensor because replicas can differ. "missed" counts the updates that each parameter skipped,
@@ -86,7 +86,7 @@ class AdamWOptimiser(Optimiser):
         return state
 
     def _build_kernel_groups(self) -> None:
-        """Group the parameters that have the same weight decay and number of updates."""
+        """Group the parameters by weight decay and update count, one fused AdamW call per group."""
         flat, self._grouped_missed = self._flat, self._missed.copy()
         keys = list(zip(self._decays, *self._missed.tolist(), strict=True))
         runs = _merge_adjacent_params(flat, keys)

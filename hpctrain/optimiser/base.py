@@ -27,7 +27,9 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Optimiser(ABC):
-    """Base class of the optimizers of the flat parameter vector, built from [optimiser].
+    """Base class of optimizers that update all model parameters as one flat vector.
+
+    Each is built from the [optimiser] section of the configuration.
 
     Attributes:
         vectors: The optimizer state, as flat vectors in parameter order: "momentum_buffer" (SGD
@@ -101,7 +103,10 @@ class Optimiser(ABC):
         return self.norm
 
     def distribute_work(self, comm: Communicator) -> None:  # noqa: B027 - optional
-        """Split expensive update work among ranks that make identical updates. Collective."""
+        """Let ranks that would all compute the same optimizer update share that work. Collective.
+
+        The default does nothing; Muon splits its matrices among the ranks of a node.
+        """
 
     def reset(self) -> None:
         """Zero the optimizer state and the update counts. Local."""
@@ -123,7 +128,11 @@ class Optimiser(ABC):
         return norm
 
     def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
-        """Update all parameters, then restore the unused ones, which decay and momentum moved."""
+        """Run the optimizer update, but leave parameters without a gradient unchanged.
+
+        All are updated first. The unused ones, which weight decay and momentum moved, are then
+        restored together with their optimizer state.
+        """
         slices = self._flat.slices
         owned = [pair for position in unreached for pair in self._local_slices(slices[position])]
         parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]
@@ -137,14 +146,23 @@ class Optimiser(ABC):
 
     @abstractmethod
     def _apply_update(self, lr: float, batch: int | None) -> None:
-        """Apply the update rule; `batch` is None unless `half_life_batch` is set."""
+        """Update the parameters from their gradients with the subclass's formula, such as SGD.
+
+        `batch`, the batch size, is None unless `half_life_batch` is set.
+        """
 
     def _local_slices(self, region: slice) -> list[tuple[slice, slice]]:
-        """Return this rank's share of a region, as slices of the flat vector and the state."""
+        """Return the parts of a range of the flat parameter vector that this rank updates.
+
+        Each part is a pair: its slice of the parameter vector and of the optimizer state.
+        """
         return [(region, region)] if self._shard is None else list(self._shard.intersect(region))
 
     def _decay_exponent(self, batch: int | None) -> float:
-        """Return batch / `half_life_batch`, the power to which momentum or beta2 is raised."""
+        """Return the power to which momentum or beta2 is raised to adapt it to the batch size.
+
+        It is batch / `half_life_batch`, which keeps the average's half-life constant in samples.
+        """
         return batch / self._half_life_batch if batch and self._half_life_batch else 1.0
 
     def state(self) -> State:
@@ -193,23 +211,32 @@ class Optimiser(ABC):
 
 
 class NoOpOptimiser:
-    """Placeholder for an `Optimiser` when the gradient exchange applies the update itself."""
+    """An optimizer that does nothing, for when gradient communication also updates the weights.
+
+    Top-k sparsification, for example, applies SGD or AdamW before it selects what to send.
+    """
 
     vectors: ClassVar[dict[str, Tensor]] = {}
     norm: ClassVar[None] = None
     skips_non_finite: ClassVar[bool] = False
 
     def step(self, *_: object) -> None:
-        """Do nothing, because the exchange has already updated the parameters. Local."""
+        """Do nothing: the gradient communication has already updated the parameters. Local."""
 
     def reset(self) -> None:
-        """Do nothing; the exchange owns the momentum, and the configuration forbids a reset."""
+        """Do nothing, because this placeholder optimizer has no momentum to reset.
+
+        The gradient exchange holds the momentum, and the configuration forbids a reset.
+        """
 
     def distribute_work(self, comm: Communicator) -> None:
         """Do nothing, because there is no update work to split among ranks. Local."""
 
     def state(self) -> State:
-        """Return an empty state, because the exchange owns the optimizer's moments. Local."""
+        """Return an empty checkpoint state, because this placeholder optimizer has none. Local.
+
+        The gradient exchange, which applies the update, saves the optimizer's moments.
+        """
         return State()
 
     def load_state(self, state: State) -> None:

@@ -39,7 +39,10 @@ class OptimiserTable(Table):
 
     @property
     def has_flat_state(self) -> bool:
-        """True if the optimizer state consists only of flat vectors as long as the parameters."""
+        """True if all optimizer state, such as momentum, is in flat vectors like the parameters.
+
+        Each such vector has one element for each element of the model's parameters.
+        """
         return True
 
     @abstractmethod
@@ -95,7 +98,10 @@ class Group(Table):
 
 
 class MuonGroup(Group):
-    """Configuration of a Muon parameter group for hidden layers' matrices; see `muon.py`."""
+    """Configuration of a parameter group that the Muon optimizer updates; see `muon.py`.
+
+    It is meant for the weight matrices of hidden layers.
+    """
 
     kind: Literal["muon"] = "muon"
     """Optimize these parameters with Muon."""
@@ -188,11 +194,17 @@ class AdamW(OptimiserTable):
 
     @property
     def has_flat_state(self) -> bool:
-        """True if the state consists only of flat vectors, which holds without groups."""
+        """True if all optimizer state is in flat vectors like the parameters.
+
+        That is the case unless some parameter groups use another optimizer.
+        """
         return not self.group
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """Create AdamW for a model's parameters or this rank's shard, and its groups. Local."""
+        """Create the AdamW optimizer for a model's parameters, or for this rank's shard. Local.
+
+        Parameter groups that are configured with another optimizer get their own.
+        """
         if self.group:
             from hpctrain.optimiser.param_groups import build_grouped_optimiser
 
@@ -232,7 +244,9 @@ class CustomOptimiser(OptimiserTable):
         return False
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """Create the torch optimizer, and those of its groups, for a model's parameters. Local.
+        """Create the configured `torch.optim` optimizer for a model's parameters. Local.
+
+        Parameter groups that are configured with another optimizer get their own.
 
         Raises:
             ConfigError: a class cannot be imported or used, or a group matches no parameter.

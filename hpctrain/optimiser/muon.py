@@ -77,7 +77,10 @@ class MuonOptimiser(Optimiser):
         """Communicator of the ranks that split the matrices; None if this rank updates all."""
 
     def distribute_work(self, comm: Communicator) -> None:
-        """Assign the matrices to the node's ranks, balancing their cost; CPUs only. Collective."""
+        """Split Muon's weight matrices among the node's ranks, so each updates a share. Collective.
+
+        The shares have about equal cost. On GPUs nothing is split.
+        """
         if self._flat.grads_P.is_cuda or comm.node().size == 1:
             return
         self._node_comm = comm.node().duplicate()

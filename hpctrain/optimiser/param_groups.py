@@ -17,7 +17,9 @@ from hpctrain.transport.communicator import Communicator
 
 
 def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
-    """Create the main optimizer, and one more for each group that names a `kind`. Local.
+    """Create the optimizer for a model whose parameters are divided into groups. Local.
+
+    Each group that names a `kind` gets its own optimizer; the main one updates the rest.
 
     Raises:
         ConfigError: an optimizer class cannot be used, or a group matches no parameter.
@@ -51,7 +53,11 @@ def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) ->
 
 
 def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
-    """Return the names that match a group's patterns; raise ConfigError if there are none."""
+    """Return the parameter names that match a parameter group's glob patterns.
+
+    Raises:
+        ConfigError: none of them matches.
+    """
     matches = [name for name in names if any(fnmatchcase(name, p) for p in group.match)]
     if not matches:
         raise ConfigError(
@@ -91,7 +97,7 @@ class GroupedOptimiser(Optimiser):
         self._update_except_unused((), lr, batch)
 
     def distribute_work(self, comm: Communicator) -> None:
-        """Let each group's optimizer split its update work among the ranks. Collective."""
+        """Let each parameter group's optimizer split its computation among ranks. Collective."""
         for optimizer in self._optimizers.values():
             optimizer.distribute_work(comm)
 

@@ -37,14 +37,20 @@ class ParameterShard:
         self._comm = comm
 
     def checkpoint_layout(self) -> PieceLayout | None:
-        """Return the shard's spans for a checkpoint; None if all ranks have the same shard."""
+        """Describe which ranges of the flat parameter vector this rank saves in a checkpoint.
+
+        Returns None if all ranks have the same shard.
+        """
         if self._comm is None:
             return None
         spans = tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
         return PieceLayout(0, 1, spans)
 
     def intersect(self, region: slice) -> Iterator[tuple[slice, slice]]:
-        """Yield the overlap of `region` with the shard, as flat-vector and shard slices."""
+        """Yield the parts of a range of the flat parameter vector that lie in this rank's shard.
+
+        Each part is a pair of slices: into the full vector, and into the shard's own storage.
+        """
         offset = 0
         for piece in self.slices:
             start, stop = max(piece.start, region.start), min(piece.stop, region.stop)

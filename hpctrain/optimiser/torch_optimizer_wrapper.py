@@ -161,7 +161,10 @@ class TorchOptimiser(Optimiser):
         self._resumed = True
 
     def _iter_group_states(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
-        """Yield the name, live dict and initial dict of each state that is not per parameter."""
+        """Yield the torch optimizer's state that belongs to no single parameter, to checkpoint it.
+
+        Each item is (name, live dict, initial dict), for one parameter group or for all groups.
+        """
         pairs = zip(self._optimizer.param_groups, self._initial_state["param_groups"], strict=True)
         for number, (group, initial) in enumerate(pairs):
             yield f"group {number}", group, initial

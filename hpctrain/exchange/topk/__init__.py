@@ -10,12 +10,12 @@ The selection itself is in `hpctrain/compress/topk_select.py` (on GPUs, `topk_se
 The ranks of a node first sum their gradients in shared memory, and each then works on its shard of
 the sum. 1-D and small parameters are all-reduced densely.
 
-    topk_exchange.py                   `TopkExchange`, which runs a step; start here
+    topk_exchange.py              `TopkExchange`, which runs a step; start here
     compression_groups.py         which rank compresses which shard, in which memory
-    sparse_or_dense_choice.py              k per bucket, and sparse or dense
+    sparse_or_dense_choice.py     k per bucket, and sparse or dense
     sparse_allgather.py           the base class of the sparse collectives, and "gather"
     sparse_reduce_scatter.py      the collective "owner"
-    disjoint_partition_topk.py        the collective "exclusive"
+    disjoint_partition_topk.py    the collective "exclusive"
     compress/error_feedback.py    residual, momentum, weight decay and clipping
     compress/sparse_codec.py      the wire format
 

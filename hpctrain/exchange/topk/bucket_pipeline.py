@@ -25,7 +25,10 @@ _BUSY_WAIT_S = 1e-3
 
 
 class _RunningTask:
-    """A started bucket task, with its current phase and the handle that it waits for."""
+    """The communication of one gradient bucket in progress, as a generator that is paused.
+
+    It records how far the generator has come, and the non-blocking request that it waits for.
+    """
 
     def __init__(self, index: int, task: BucketTask) -> None:
         self.index = index
@@ -35,13 +38,15 @@ class _RunningTask:
         self.run_next_phase()
 
     def run_next_phase(self) -> None:
-        """Resume the task until it yields its next handle or ends."""
+        """Resume a bucket's communication until it has to wait for another request, or ends."""
         self.handle = next(self._task, None)
         self.phase += 1
 
 
 class BucketPipeline:
-    """Interleaves the buckets' communication tasks in one thread. Collective.
+    """Runs the communication of several gradient buckets concurrently in one thread. Collective.
+
+    Each bucket's work is a task: a generator that yields the non-blocking requests it waits for.
 
     Tasks begin in the order of `start`. A task enters a phase only after all earlier tasks have
     entered it, so all ranks issue the collectives of one phase in the same order; each phase needs
@@ -84,7 +89,10 @@ class BucketPipeline:
             self._deferred.append((index, task))
 
     def finish(self) -> None:
-        """Wait until all submitted tasks have ended, and re-raise a background thread's error."""
+        """Wait until the communication of all submitted gradient buckets has ended.
+
+        An error in the background thread is re-raised here.
+        """
         if self._error is not None:
             raise self._error
         if self._thread and not self.sequential:
@@ -104,7 +112,7 @@ class BucketPipeline:
             self._drain_tasks()
 
     def close(self) -> None:
-        """Stop the background thread. Local."""
+        """Stop the background thread that communicates the gradient buckets. Local."""
         if self._thread:
             self._queue.put(False)
             if self._error is None and not self._active:
@@ -112,7 +120,10 @@ class BucketPipeline:
             self._thread = None
 
     def _run_worker(self) -> None:
-        """Start queued tasks and poll the running ones; True means drain, and False exit."""
+        """Run the background thread, which starts and polls the gradient buckets' communication.
+
+        Besides tasks, its queue may hold True (complete all running tasks) or False (exit).
+        """
         if self._device is not None and self._device.type == "cuda":
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
         while True:
@@ -140,7 +151,10 @@ class BucketPipeline:
         self._drop_finished_tasks()
 
     def _poll_tasks(self) -> bool:
-        """Advance each task whose handle is complete, in order; return True if any advanced."""
+        """Resume, in order, each bucket's communication whose pending request has completed.
+
+        Returns True if any of them made progress.
+        """
         furthest, advanced = None, False
         for running in self._active:
             while (
@@ -156,7 +170,10 @@ class BucketPipeline:
         return advanced
 
     def _drain_tasks(self) -> None:
-        """Run all started tasks to completion, sleeping between polls during a long wait."""
+        """Block until the communication of all started gradient buckets is complete.
+
+        It polls, and sleeps between polls during a long wait.
+        """
         last_s = time.perf_counter()
         while self._active:
             if self._poll_tasks():

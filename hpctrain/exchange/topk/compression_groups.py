@@ -47,7 +47,9 @@ _GRAD_SQ_COLUMN = 5
 
 
 class CompressionGroups:
-    """The groups of ranks that compress a common gradient sum, and their communicators.
+    """Divides the ranks into groups that sum their gradients before compressing them.
+
+    It also holds the communicators within and between these groups.
 
     A group is a node or a single rank. Its gradient is split into as many shards as the smallest
     group has ranks. Rank p of a group works on shard p, together with rank p of the other groups.
@@ -80,7 +82,10 @@ class CompressionGroups:
         self.phase_comms = [across.duplicate() for _ in range(N_PHASE_COMMS)]
 
     def flush_traffic(self, ledger: TrafficCounter, seconds: float) -> None:
-        """Add the bytes sent since the last call, and the seconds waited, to `ledger`. Local."""
+        """Add the bytes sent since the last call to the communication statistics `ledger`. Local.
+
+        `seconds`, the time spent waiting for the communication, is added too.
+        """
         sent = self.ledger
         intra, inter = sent.bytes_sent_intra, sent.bytes_sent_inter
         ledger.add(intra=intra, inter=inter, seconds=seconds, source=sent.source)
@@ -114,7 +119,10 @@ class GroupSharedMemory:
 
 @dataclass(frozen=True)
 class ShardLayout:
-    """The element range and shared-memory layout of one gradient shard, known to all ranks."""
+    """Where one rank's share of a gradient bucket lies in the flat vector and in shared memory.
+
+    All ranks know the layouts of all shares (shards).
+    """
 
     start: int
     stop: int
@@ -134,14 +142,17 @@ class ShardLayout:
         return self.stop - self.start
 
     def local_slices(self, slices: Sequence[slice]) -> list[slice]:
-        """Intersect slices of the flat vector with the shard, relative to its start. Local."""
+        """Clip slices of the flat gradient to this shard, and count them from its start. Local."""
         cuts = [(max(w.start, self.start), min(w.stop, self.stop)) for w in slices]
         return [slice(a - self.start, b - self.start) for a, b in cuts if a < b]
 
 
 @dataclass
 class GradientShard:
-    """One shard of a gradient bucket, with its sparse collective and its error feedback."""
+    """One rank's share of a gradient bucket in top-k sparsification.
+
+    It holds the algorithm that sends the selected elements, and the error-feedback state.
+    """
 
     layout: ShardLayout
     shard_id: int
@@ -158,13 +169,15 @@ class GradientShard:
     """Number of elements that each group sends in this step, unless the step is dense."""
 
     def set_k(self, count: int) -> None:
-        """Set the number of elements sent per step; it must be the same on all ranks. Local."""
+        """Set k, how many elements top-k sends per step; it must be equal on all ranks. Local."""
         if self.sparse is not None and count != self.k:
             self.sparse.set_count(count)
             self.k = count
 
     def dense_allreduce(self, feedback: AnyErrorFeedback, comm: Communicator) -> ReducedHeader:
-        """All-reduce the shard's entire accumulator between the groups. Collective.
+        """All-reduce this part of the error-corrected gradient without sparsifying it. Collective.
+
+        The sum runs over the compression groups, the nodes or ranks that otherwise select top-k.
 
         This is used for small parameters, during warm-up, and with a single group:
 
@@ -200,7 +213,9 @@ def plan_shard_layouts(
     offset: int,
     share_residuals: bool,
 ) -> list[list[ShardLayout]]:
-    """Split each bucket into shards, and reserve shared memory for their messages. Local.
+    """Split each gradient bucket among a node's ranks, and lay out their shared memory. Local.
+
+    Each share (shard) gets space for the top-k messages that it receives.
 
     Args:
         config: The [exchange] section.
@@ -235,7 +250,10 @@ def plan_shard_layouts(
 
 
 def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> DensityWarmup:
-    """Create the density warm-up schedule for a collective and a number of groups. Local."""
+    """Create the schedule that gradually lowers the fraction of elements that top-k sends. Local.
+
+    `kind` is the sparse collective, and `groups` the number of nodes or ranks that take part.
+    """
 
     def volume(density: float) -> float:
         sent = KINDS[kind].sent_bytes(groups, config.coding, 1_000_000)
@@ -246,7 +264,7 @@ def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> Density
 
 @dataclass(frozen=True)
 class StepReport:
-    """Statistics of one step's top-k exchange, combined over all shards and groups."""
+    """Statistics of one step of top-k gradient communication, combined over all ranks."""
 
     finite: bool
     residual_sq: float
@@ -258,7 +276,9 @@ class StepReport:
 
 
 class ShardedGradient:
-    """The model's gradient split into top-k shards, with their residuals and shared memory.
+    """The model's gradient, split among a node's ranks for top-k sparsification.
+
+    It owns each share's (shard's) error-feedback residual, and the node's shared memory.
 
     Construction is collective, and moves the model's gradients into the node's shared memory.
 
@@ -318,13 +338,16 @@ class ShardedGradient:
         self.max_numel = max((plan.numel for shards in plans for plan in shards), default=0)
 
     def residual_holders(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
-        """Yield this rank's objects that hold a residual, shard by shard. Local."""
+        """Yield this rank's objects that store unsent gradient values, for a rollback. Local.
+
+        These are the error-feedback state and the sparse collective of each of its shards.
+        """
         for shard in self.local:
             if shard is not None:
                 yield from (part for part in (shard.feedback, shard.sparse) if part is not None)
 
     def state(self) -> dict[str, Placed]:
-        """Return the residuals and moments of this rank's shards for a checkpoint. Local.
+        """Return this rank's error-feedback residuals and optimizer moments to checkpoint. Local.
 
         The residuals include those of the "owner" collective. With the same groups and shards they
         are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
@@ -366,7 +389,7 @@ class ShardedGradient:
         return placed
 
     def load_state(self, state: State, *, norm_tracked: bool) -> None:
-        """Copy checkpointed residuals and moments into the live buffers. Local.
+        """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
 
         `norm_tracked` is True if the last step before the checkpoint measured the residual norm.
         """
@@ -396,7 +419,9 @@ class ShardedGradient:
                 at += len(values)
 
     def iter_residuals(self) -> Iterator[tuple[slice, torch.Tensor]]:
-        """Yield each shard's slice of the flat vector and its live residual. Collective.
+        """Yield each error-feedback residual with the slice of the flat gradient that it covers.
+
+        The residuals are live memory, not copies. Collective.
 
         It covers all shards of this rank's group, and is collective over that group only.
         """
@@ -416,11 +441,18 @@ class ShardedGradient:
 
     @property
     def clips_gradient(self) -> bool:
-        """True if the gradient is clipped before selection, which needs the entire gradient."""
+        """True if the gradient is clipped before top-k selection.
+
+        Clipping needs the entire gradient, so communication cannot overlap the backward pass.
+        """
         return self._clip_norm is not None
 
     def compute_clip_factor(self) -> float:
-        """Return the factor that clips this group's gradient. Collective over the group."""
+        """Return the factor, at most 1, that clips the gradient's norm before top-k selection.
+
+        The gradient is the sum over this rank's compression group (its node, or itself alone).
+        Collective over the group.
+        """
         if self._clip_norm is None:
             return 1.0
         norm = self._group_grad_norm() if self._on_host else self._flat.grad_norm()
@@ -428,7 +460,10 @@ class ShardedGradient:
         return limit / norm if norm > limit else 1.0
 
     def _group_grad_norm(self) -> float:
-        """Return the norm of the sum of the group's gradients. Collective over the group."""
+        """Return the norm of the gradient summed over this node's ranks, for gradient clipping.
+
+        Without summing within nodes, it is this rank's norm. Collective over the ranks summed.
+        """
         self.memory.fence()
         shard_id = self.groups.shard_id
         if shard_id is not None:
@@ -439,7 +474,9 @@ class ShardedGradient:
         return math.sqrt(sum(float(report[:, _GRAD_SQ_COLUMN].sum()) for report in self._reports))
 
     def write_report(self, bucket: int, outcome: ReducedHeader, xi: Sequence[float]) -> None:
-        """Write the outcome of this rank's shard of `bucket` to shared memory. Local.
+        """Write this rank's top-k statistics of one gradient bucket to shared memory. Local.
+
+        The node's other ranks read them there, such as whether all values were finite.
 
         Args:
             bucket: The bucket index.
@@ -452,7 +489,10 @@ class ShardedGradient:
         self._reports[shard_id][bucket, :_GRAD_SQ_COLUMN] = row
 
     def read_report(self) -> StepReport:
-        """Combine the outcomes of all shards; after a fence, identical within a group. Local."""
+        """Combine the top-k statistics that the node's ranks wrote to shared memory. Local.
+
+        After a memory fence, the result is identical on all ranks that share the memory.
+        """
         rows = np.array(self._reports)
         finite, residual_sq, _, error_sq, fresh_sq, _ = rows.sum(axis=(0, 1))
         xi = math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan
@@ -460,7 +500,10 @@ class ShardedGradient:
         return StepReport(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
 
     def metrics(self, is_dense: Sequence[bool], report: StepReport) -> dict[str, float]:
-        """Return the step's density, bytes, residual norm and xi for metrics.jsonl. Local.
+        """Return this step's top-k metrics for metrics.jsonl. Local.
+
+        They are the fraction of elements sent, the bytes sent, the norm of the error-feedback
+        residuals, and the convergence constant xi.
 
         Args:
             is_dense: For each bucket, True if it was all-reduced densely.
@@ -483,7 +526,7 @@ class ShardedGradient:
         return metrics
 
     def describe_algorithm(self) -> str:
-        """Return a one-line description of the collective and wire format for the log. Local."""
+        """Describe the top-k algorithm, its density and its encoding in one log line. Local."""
         config, by_node = self._config, self._config.hierarchy and self._on_host
         if self.groups.count == 1:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
@@ -495,7 +538,10 @@ class ShardedGradient:
         )
 
     def close(self) -> None:
-        """Move the gradients out of shared memory and free it. Collective over the group."""
+        """Move the model's gradients out of the node's shared memory, and free that memory.
+
+        Collective over the ranks that share it.
+        """
         if self._on_host:
             self._flat.place_gradients(torch.zeros_like(self._flat.params_P))
         self.by_bucket, self.local, self._gradients, self._reports = [], [], [], []
@@ -538,7 +584,10 @@ class ShardedGradient:
         return ErrorFeedback(rule, local_N, others, params_N.numpy(), dense_N, moment, residual_N)
 
     def _build_second_moment(self, plan: ShardLayout) -> AdamSecondMoment | None:
-        """Create AdamW's second moment for one of this rank's shards; None without AdamW."""
+        """Create AdamW's squared-gradient average for one of this rank's parts of the gradient.
+
+        Returns None unless AdamW is applied before top-k selection.
+        """
         if self._scaling is None:
             return None
         starts, stops = np.array([(where.start, where.stop) for where in self._flat.slices]).T

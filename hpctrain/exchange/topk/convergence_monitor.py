@@ -33,7 +33,10 @@ def exchange_and_measure_xi(
     step: int,
     bucket: int,
 ) -> Generator[Handle, None, tuple[ReducedHeader, float, float]]:
-    """Run one shard's sparse exchange, and compare it with the exact global top-k. Collective.
+    """Communicate top-k gradient elements, and measure the error of selecting per node.
+
+    The result is compared with the exact top k of the gradient summed over all ranks, which gives
+    the constant xi of the convergence proof by Alistarh et al. Collective.
 
     Args:
         exchange: The shard's sparse exchange, not yet started.

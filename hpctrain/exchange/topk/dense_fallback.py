@@ -61,7 +61,9 @@ class DenseFallback:
     def record_step_times(
         self, step_s: float, exchange_s: Sequence[float], apply_s: Sequence[float]
     ) -> None:
-        """Record a step's timings, and start, continue or conclude a trial of both modes.
+        """Record a step's timings, to find out whether top-k or a dense all-reduce is faster.
+
+        This starts, continues or concludes a trial, in which both are timed for a few steps.
 
         Collective in a timed step, otherwise local.
 
@@ -90,11 +92,14 @@ class DenseFallback:
                 self._choose_faster_mode()
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return each bucket's sparse or dense choice for a checkpoint. Local."""
+        """Return each gradient bucket's choice, top-k or dense, for a checkpoint. Local."""
         return {"whole": "".join("1" if dense else "0" for dense in self._choice)}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the choices from a checkpoint, if it has as many buckets. Local."""
+        """Restore from a checkpoint which gradient buckets use a dense all-reduce, not top-k.
+
+        Nothing is restored if the number of buckets differs. Local.
+        """
         stored = str(counters.get("whole", ""))
         if len(stored) == len(self._choice):
             self._choice = [mark == "1" for mark in stored]
@@ -110,7 +115,10 @@ class DenseFallback:
         return bool(max(sparse_s, dense_s) > _DECISIVE_RATIO * min(sparse_s, dense_s))
 
     def _median_seconds(self) -> list[np.ndarray]:
-        """Return the lower median seconds per bucket of the sparse and of the dense mode."""
+        """Return each gradient bucket's median time with top-k and with a dense all-reduce.
+
+        The times are lower medians in seconds, in one array for each of the two methods.
+        """
         return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._timings]
 
     def _start_trial(self, mode: int) -> None:

@@ -39,15 +39,25 @@ MAX_SAMPLES = 1 << 16
 
 
 class CostModel(Protocol):
-    """A model of a message's cost, in any unit, as a function of its payload."""
+    """Interface for estimating what it costs to send a compressed gradient of a given size.
+
+    The unit may be bits, packets or seconds. The cost is weighed against the expected loss decrease
+    to choose how many elements top-k sends.
+    """
 
     def cost(self, payload_bits: FloatArray) -> FloatArray:
-        """Return the cost of each payload size; it is positive from one bit on."""
+        """Return the cost of sending a message of each given size in bits, such as in seconds.
+
+        The cost is positive for any message of at least one bit.
+        """
 
 
 @dataclass(frozen=True)
 class BitCost:
-    """Message cost in bits on the wire: c1 * payload + a fixed overhead c0."""
+    """Estimates the cost of sending a gradient message as the number of bits on the network.
+
+    The cost is c1 * payload + c0, where c0 is a fixed overhead per message.
+    """
 
     c1: float = 1.0
     c0: float = 0.0
@@ -58,7 +68,10 @@ class BitCost:
 
 @dataclass(frozen=True)
 class PacketCost:
-    """Message cost in packets, full or not: c1 * ceil(payload / packet_bits) + c0."""
+    """Estimates the cost of sending a gradient message from the number of network packets.
+
+    A partly filled packet counts in full: c1 * ceil(payload / packet_bits) + c0.
+    """
 
     c1: float
     c0: float
@@ -70,7 +83,9 @@ class PacketCost:
 
 @dataclass(frozen=True)
 class TimeCost:
-    """Message cost as step time in seconds: compute_s + latency_s + payload * seconds_per_bit.
+    """Estimates a training step's duration in seconds from the size of its gradient message.
+
+    The estimate is compute_s + latency_s + payload * seconds_per_bit.
 
     Args:
         latency_s: Seconds for an empty message.
@@ -89,7 +104,9 @@ class TimeCost:
 def expected_descent(
     compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray
 ) -> FloatArray:
-    """Return the loss decrease guaranteed by a compressed step, relative to dense. Local.
+    """Return how much a step along a compressed gradient is guaranteed to lower the loss. Local.
+
+    The result is relative to a step along the uncompressed gradient.
 
     The unit is ||g||^2 / (2L), so the result is between 0 and 1.
 
@@ -128,7 +145,9 @@ def payload_bits(
     index_bits: int | None = None,
     value_bits: int = 32,
 ) -> FloatArray:
-    """Return the payload in bits for `counts` of n elements (the mean, if stochastic). Local.
+    """Return the size in bits of a sparse message that holds `counts` of n gradient elements.
+
+    For the stochastic compressor it is the mean size. Local.
 
     Args:
         compressor: The compression scheme.
@@ -153,7 +172,9 @@ def find_best_k(
     index_bits: int | None = None,
     value_bits: int = 32,
 ) -> int:
-    """Return the number of elements to send with the most descent per cost. Local.
+    """Return the top-k size with the largest loss decrease per communication cost. Local.
+
+    Local.
 
     Ties go to the smallest number.
 
@@ -195,7 +216,10 @@ def find_best_k(
 
 
 def _candidate_counts(lowest: int, highest: int) -> FloatArray:
-    """Return the counts to try: all if few, else the first 1,024 and then steps of 0.5 %."""
+    """Return the values of k to evaluate when searching for the best top-k size.
+
+    These are all in the range if it is small, else the first 1,024 and then steps of 0.5 %.
+    """
     if highest - lowest < MAX_SAMPLES:
         return np.arange(lowest, highest + 1.0)
     first = np.arange(lowest, lowest + 1024.0)

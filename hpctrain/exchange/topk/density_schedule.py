@@ -25,7 +25,9 @@ from hpctrain.exchange.topk.density_cost_model import Compressor, CostModel, fin
 
 @dataclass(frozen=True)
 class DensityTuner:
-    """Proposes a bucket's k from this rank's gradient magnitudes. Local and stateless.
+    """Proposes how many elements of a gradient bucket top-k should send. Local and stateless.
+
+    It weighs the loss decrease that this rank's gradient promises against the cost of sending.
 
     Args:
         cost: The cost model, from `Tuned.build_cost_model`.
@@ -44,7 +46,9 @@ class DensityTuner:
     value_bits: int = 32
 
     def propose_k(self, sample_magnitudes: NDArray[Any], n: int) -> int:
-        """Return the k with the most descent per cost, within the density limits rounded up.
+        """Return the number of gradient elements to send for the best loss decrease per cost.
+
+        It lies between the minimum and the maximum density times n, both rounded up.
 
         Args:
             sample_magnitudes: All n magnitudes, or an evenly spaced sample of them.
@@ -57,7 +61,9 @@ class DensityTuner:
 
 @dataclass(frozen=True)
 class DensityWarmup:
-    """The warm-up schedule that lowers the top-k density in stages. Local and stateless.
+    """A warm-up that lowers, in stages, the fraction of gradient elements that top-k sends.
+
+    That fraction is called the density. Local and stateless.
 
     Args:
         target: The density after warm-up. With a warm-up it must be below that of the first stage,
@@ -74,7 +80,10 @@ class DensityWarmup:
 
     @property
     def stage_densities(self) -> list[float]:
-        """The density of each warm-up stage, in order; 1 for a stage that runs dense."""
+        """The fraction of gradient elements that top-k sends in each warm-up stage, in order.
+
+        It is 1 for a stage that uses a dense all-reduce.
+        """
         densities, density = [], WARMUP_STAGE_RATIO
         while self.steps and density > self.target:
             densities.append(density if self.volume(density) < 1.0 else 1.0)
@@ -82,7 +91,7 @@ class DensityWarmup:
         return densities
 
     def density_at(self, step: int) -> float:
-        """Return the top-k density at a step, counted from 0."""
+        """Return the fraction of gradient elements that top-k sends at a step, counted from 0."""
         if step >= self.steps:
             return self.target
         return self.stage_densities[step * len(self.stage_densities) // self.steps]

@@ -34,9 +34,9 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 
 class ExclusivePartitionCollective(SparseCollective):
-    """Sparse collective in which each group selects the indices within its own partition.
+    """Top-k gradient sum in which each node selects indices in a different part of the vector.
 
-    All groups then sum their values at those indices.
+    All nodes (or ranks, if each selects on its own) then sum their values at those indices.
     """
 
     def _partition_shard(self) -> None:
@@ -47,19 +47,22 @@ class ExclusivePartitionCollective(SparseCollective):
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the size of the receive buffer for up to `k` elements in all partitions."""
+        """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
         part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
         index_bytes = SparseEncoding(coding.index, "none").slot_bytes(part, k_part)
         return size * (index_bytes + SparseEncoding("none", coding.value).slot_bytes(part, k_part))
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that a group sends per step, without headers."""
+        """Return the bytes that each node or rank sends per step for k top-k elements.
+
+        Message headers are not counted.
+        """
         values = SparseEncoding("none", coding.value).bytes_per_element()
         return k * (size - 1) / size * (coding.bytes_per_element() + values)
 
     def set_count(self, k: int) -> None:
-        """Set k, the number of elements sent per step, and lay out the message buffers."""
+        """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = -(-k // self._size)
         size, n, k_part = self._size, self._n, self._k
         index_bytes = self._index_coding.slot_bytes(n, k_part)
@@ -82,7 +85,7 @@ class ExclusivePartitionCollective(SparseCollective):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, ReducedHeader]:
-        """All-gather the selected indices, then all-reduce the values there. Collective."""
+        """All-gather each node's top-k indices, then sum all gradients at them. Collective."""
         assert self._rank is not None
         size, n, k_part = self._size, self._n, self._k
         start, stop = self._bounds[(self._rank + step) % size]
@@ -118,11 +121,17 @@ class ExclusivePartitionCollective(SparseCollective):
         return outcome
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield each partition's selected indices and the summed values to subtract. Local."""
+        """Yield the summed sparse update as one (indices, values) pair per partition. Local.
+
+        The values are to be subtracted at those indices.
+        """
         for group, slot in enumerate(self._index_slots):
             indices = self._partition_start(group, step) + slot.decode(step, bucket)[1]
             yield indices, self._sum_slots[group].decode(step, bucket)[2]
 
     def _partition_start(self, group: int, step: int) -> int:
-        """Return the offset of the partition in which a group selects at this step."""
+        """Return where the part of the vector begins in which a node selects top-k at this step.
+
+        The parts rotate among the nodes (groups) from step to step.
+        """
         return self._bounds[(group + step) % self._size][0]

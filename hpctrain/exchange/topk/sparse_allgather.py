@@ -33,7 +33,10 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 @dataclass(frozen=True)
 class ReducedHeader:
-    """The message headers of all groups for one shard, combined; identical on all groups."""
+    """A summary of the headers of all nodes' top-k messages, such as whether all were finite.
+
+    It covers one gradient shard, and is identical on all nodes.
+    """
 
     finite: bool = True
     residual_sq: float = 0.0
@@ -43,13 +46,18 @@ class ReducedHeader:
 
     @classmethod
     def combine(cls, headers: Sequence[MessageHeader]) -> ReducedHeader:
-        """Combine the message headers of all groups into one summary. Local."""
+        """Combine the headers of all nodes' top-k messages into one summary. Local.
+
+        It holds whether all were finite, their total squared residual norm, and their mean k.
+        """
         finite, residual_sq = all(h.finite for h in headers), sum(h.residual_sq for h in headers)
         return cls(finite, residual_sq, sum(h.proposed_k for h in headers) / len(headers))
 
 
 class SparseCollective(ABC):
-    """Base class of the collectives that sum the top-k elements of one shard across groups.
+    """Base class of the algorithms that sum top-k sparsified gradients across nodes or ranks.
+
+    An instance handles one shard, a contiguous part of a gradient bucket.
 
     A group is a node or a rank that selects its own elements; one rank of each takes part.
 
@@ -70,21 +78,27 @@ class SparseCollective(ABC):
         self.set_count(0)
 
     def _partition_shard(self) -> None:  # noqa: B027 - optional
-        """Split the shard into one partition per group, if the collective needs that. Local."""
+        """Divide the gradient's index range among the participating nodes or ranks. Local.
+
+        The default does nothing, for algorithms that need no such partition.
+        """
 
     @staticmethod
     @abstractmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the size of the receive buffer for up to `k` elements per group."""
+        """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
 
     @staticmethod
     @abstractmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that a group sends per step, without headers and unused capacity."""
+        """Return the bytes that each node or rank sends per step for k top-k elements.
+
+        Message headers and unused buffer capacity are not counted.
+        """
 
     @abstractmethod
     def set_count(self, k: int) -> None:
-        """Set k, the number of elements sent per step; it must be the same in all groups."""
+        """Set k, the number of gradient elements sent per step; it must be equal on all nodes."""
 
     @abstractmethod
     def exchange(
@@ -96,7 +110,9 @@ class SparseCollective(ABC):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, ReducedHeader]:
-        """Select the top k, communicate them, and subtract them from the residual. Collective.
+        """Select the k largest gradient elements, and sum them across the nodes. Collective.
+
+        What was sent is subtracted from the error-feedback residual.
 
         It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
         this group proposes for the next step, and `phases` has one communicator per round.
@@ -104,13 +120,18 @@ class SparseCollective(ABC):
 
     @abstractmethod
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield the exchanged elements as (int64 indices in the shard, values) pairs. Local.
+        """Yield this step's received top-k gradient elements as (indices, values) pairs. Local.
+
+        The indices are int64, and count from the start of the shard.
 
         The values are to be subtracted at those indices. No index repeats within one pair.
         """
 
     def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
-        """Return the collective's own residual and its spans in the flat vector. Local.
+        """Return gradient values that this rank has received but not yet forwarded. Local.
+
+        They are the collective's own residual, and come with their ranges in the flat vector, for a
+        checkpoint. By default there are none.
 
         This is any residual outside the error feedback, as `undo` would leave it.
 
@@ -120,39 +141,54 @@ class SparseCollective(ABC):
         return np.empty(0, np.float32), ()
 
     def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
-        """Move the collective's own residual into `total_N` before a dense all-reduce. Local."""
+        """Move gradient values that were received but not yet forwarded into `total_N`. Local.
+
+        It is called before a dense all-reduce, so that they are sent with it. By default there are
+        none.
+        """
 
     def refuse(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
-        """Revert this step's changes to the collective's own residual. Local.
+        """Undo this step's changes to the gradient values held for later forwarding. Local.
+
+        It is called for a skipped step, and for parameters that received no gradient.
 
         Only the slices `parts` are reverted, or the entire shard if that is None.
         """
 
     def remember(self) -> None:  # noqa: B027 - optional
-        """Snapshot the collective's own residual for `undo`. Local."""
+        """Snapshot the gradient values held for later forwarding, so `undo` can restore them.
+
+        The default does nothing, for algorithms that hold no such values. Local.
+        """
 
     def undo(self) -> None:  # noqa: B027 - optional
-        """Roll the collective's own residual back to the snapshot taken by `remember`. Local."""
+        """Roll the gradient values held for later forwarding back to their snapshot. Local.
+
+        The snapshot is the one that `remember` took. By default there are no such values.
+        """
 
     def forget(self) -> None:  # noqa: B027 - optional
-        """Drop the snapshot of the collective's own residual. Local."""
+        """Drop the rollback snapshot of the gradient values held for later forwarding. Local."""
 
 
 class SparseAllgather(SparseCollective):
-    """Sparse collective in which every group all-gathers its top-k elements."""
+    """Sums top-k gradients by an all-gather: each node or rank sends its k elements to all."""
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the size of the receive buffer for up to `k` elements per group."""
+        """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
         return size * coding.slot_bytes(n, k)
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that a group sends per step, without headers."""
+        """Return the bytes that each node or rank sends per step to all-gather k top-k elements.
+
+        Message headers are not counted.
+        """
         return k * (size - 1) * coding.bytes_per_element()
 
     def set_count(self, k: int) -> None:
-        """Set k, the number of elements sent per step, and lay out the message buffers."""
+        """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = k
         nbytes = self._coding.slot_bytes(self._n, k)
         self._received = self._inbox[: self._size * nbytes]
@@ -169,7 +205,10 @@ class SparseAllgather(SparseCollective):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, ReducedHeader]:
-        """Select the top k, subtract them from the residual, and all-gather them. Collective."""
+        """Select the k largest gradient elements, and all-gather them among the nodes. Collective.
+
+        What was sent is subtracted from the error-feedback residual.
+        """
         yield from feedback.prefetch_topk(self._k)
         entries = feedback.select_topk(selector, self._k)
         header = MessageHeader(entries.finite, feedback.residual_sq, wanted)
@@ -182,7 +221,10 @@ class SparseAllgather(SparseCollective):
         return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._slots])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield each group's int64 indices in the shard and the values to subtract. Local."""
+        """Yield the all-gathered top-k elements as one (indices, values) pair per sender. Local.
+
+        The indices are int64 and count from the shard's start; the values are to be subtracted.
+        """
         for slot in self._slots:
             yield slot.decode(step, bucket)[1:]
 

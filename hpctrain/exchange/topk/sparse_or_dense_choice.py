@@ -31,7 +31,9 @@ _PROBE_BYTES = 1 << 17
 def measure_time_cost(
     comm: Communicator, kind: str, coding: SparseEncoding, compute_s: float = 0.0
 ) -> TimeCost:
-    """Measure the network, and model a step's seconds by its payload. Collective.
+    """Measure the network's latency and bandwidth, to predict step time from message size.
+
+    The returned cost model is used to tune the top-k density. Collective.
 
     The result is identical on all ranks.
 
@@ -69,7 +71,9 @@ _TIMED_STEPS = 5
 
 
 class BucketPolicy:
-    """Chooses k, and sparse or dense communication, for each bucket at each step.
+    """Decides at each step whether a gradient bucket is sent with top-k or all-reduced densely.
+
+    It also sets k, the number of elements that top-k sends.
 
     The choices are identical on all ranks. Construction is collective.
 
@@ -91,23 +95,35 @@ class BucketPolicy:
 
     @property
     def is_timing(self) -> bool:
-        """True if this step's buckets run sequentially, so that each can be timed."""
+        """True if this step communicates its gradient buckets one by one, in order to time each.
+
+        The timings decide between top-k and a dense all-reduce.
+        """
         return self._fallback is not None and self._fallback.is_timing
 
     @property
     def sums_in_gradients(self) -> bool:
-        """True if this step leaves dense sums in the memory that the next backward overwrites."""
+        """True if this step's dense all-reduce results lie in the shared gradient memory.
+
+        The next backward pass overwrites that memory, so the node's ranks must synchronize first.
+        """
         return self.is_dense != self._always_dense
 
     def begin_step(self, step: int) -> None:
-        """Set each bucket's k and its sparse or dense mode for this step. Local."""
+        """Decide for each gradient bucket whether this step uses top-k, and with which k. Local.
+
+        The other buckets are all-reduced densely.
+        """
         self._step = step
         warming = self._counts.begin_step(step)
         modes = self._fallback.is_dense if self._fallback else [False] * len(self._always_dense)
         self.is_dense = [warming or a or b for a, b in zip(self._always_dense, modes, strict=True)]
 
     def propose_k(self, feedback: AnyErrorFeedback) -> Generator[Handle, None, int]:
-        """Return the k that this group proposes for a shard, yielding GPU handles. Local."""
+        """Return how many elements of a gradient shard this node proposes to send next. Local.
+
+        This is a generator, which yields the handles of GPU copies to wait on.
+        """
         return self._counts.propose_k(feedback)
 
     def end_step(
@@ -117,7 +133,7 @@ class BucketPolicy:
         exchange_s: Mapping[int, float],
         apply_s: Sequence[float],
     ) -> None:
-        """Update k and the sparse or dense modes from the step that just ended. Collective.
+        """After a step, retune k and each bucket's choice of top-k or dense all-reduce. Collective.
 
         Args:
             proposed_k: (buckets, shards); the groups' mean proposals, identical on all ranks.
@@ -134,29 +150,43 @@ class BucketPolicy:
         self._step_start = now
 
     def metrics(self) -> dict[str, float]:
-        """Return the fraction of the training time spent on re-timing the other mode. Local."""
+        """Return the share of training time spent on comparing top-k with a dense all-reduce.
+
+        Only repeated trials of the method that is not in use count. Local.
+        """
         if self._fallback is None or not self._fallback.total_s:
             return {}
         return {"retry_share": self._fallback.retry_s / self._fallback.total_s}
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return the tuned k and the sparse or dense modes for a checkpoint. Local."""
+        """Return the gradient buckets' tuned top-k sizes for a checkpoint. Local.
+
+        It also records which buckets use a dense all-reduce instead.
+        """
         modes = self._fallback.state_counters() if self._fallback else {}
         return self._counts.state_counters() | modes
 
     def roll_back_k(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the tuned k from a snapshot, but keep the measured timings. Local."""
+        """Restore the tuned top-k sizes from a snapshot, when training steps are undone. Local.
+
+        The measured communication times are kept.
+        """
         self._counts.load_counters(counters)
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the tuned k and the sparse or dense modes from a checkpoint. Local."""
+        """Restore the gradient buckets' tuned top-k sizes from a checkpoint. Local.
+
+        It also restores which buckets use a dense all-reduce instead.
+        """
         self._counts.load_counters(counters)
         if self._fallback:
             self._fallback.load_counters(counters)
 
 
 class TopkCounts:
-    """Sets every shard's k from the density, its warm-up, or the tuner's proposals.
+    """Sets k, the number of elements that top-k sends, for every shard of the gradient.
+
+    It comes from the configured density, from its warm-up schedule, or from automatic tuning.
 
     Only all-reduced values are used, so the result is identical on all ranks.
 
@@ -178,7 +208,10 @@ class TopkCounts:
         """The density from which the current k were computed; None if they are tuned."""
 
     def begin_step(self, step: int) -> bool:
-        """Set each shard's k for this step; return True if the entire step is dense. Local."""
+        """Set how many elements top-k sends from each gradient shard in this step. Local.
+
+        Returns True if the entire step uses a dense all-reduce instead.
+        """
         if step < self._config.warmup_steps:
             density = self._warmup.density_at(step)
             if density == 1.0:
@@ -197,7 +230,10 @@ class TopkCounts:
         return False
 
     def propose_k(self, feedback: AnyErrorFeedback) -> Generator[Handle, None, int]:
-        """Return the tuner's k for a shard from a sample of it; 0 without tuning. Local."""
+        """Estimate the best number of top-k elements to send, from a sample of the gradient.
+
+        It covers one shard, and is 0 if automatic tuning is off. Local.
+        """
         if self._tuner is None:
             return 0
         region = slice(None, None, max(1, feedback.n // _MAX_SAMPLES))
@@ -205,7 +241,7 @@ class TopkCounts:
         return self._tuner.propose_k(np.abs(feedback.sample_accumulator(region)), feedback.n)
 
     def adopt_proposals(self, proposed_k: np.ndarray, compute_s: float) -> None:
-        """Use the groups' mean proposals as the k of the next step.
+        """Set the next step's top-k sizes to the mean of the sizes that the nodes proposed.
 
         Collective in the one step that measures the network, otherwise local.
 
@@ -227,14 +263,20 @@ class TopkCounts:
                     self._is_tuned, self._density = True, None
 
     def state_counters(self) -> dict[str, Counter]:
-        """Return the shards' tuned k as a string for a checkpoint; empty if not tuned. Local."""
+        """Return the tuned top-k size of each gradient shard, as a string for a checkpoint. Local.
+
+        The result is empty if the sizes have not been tuned.
+        """
         if not self._is_tuned:
             return {}
         rows = (",".join(str(s.k) for s in shards) for shards in self._shards.by_bucket)
         return {"counts": ";".join(rows)}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the tuned k from a checkpoint, if it has them for as many shards. Local."""
+        """Restore the tuned top-k size of each gradient shard from a checkpoint. Local.
+
+        They are ignored unless the checkpoint has the same number of shards.
+        """
         self._is_tuned, self._density = False, None
         text = str(counters.get("counts", ""))
         rows = [row.split(",") for row in text.split(";")]
@@ -246,7 +288,10 @@ class TopkCounts:
             self._is_tuned = True
 
     def _build_tuner(self, compute_s: float) -> DensityTuner:
-        """Create the density tuner. Collective if the cost is "seconds", which is measured."""
+        """Create the object that tunes the fraction of gradient elements that top-k sends.
+
+        Collective if the configured cost is "seconds", because the network is then measured.
+        """
         config, tune = self._config, self._config.tune
         assert tune is not None
         seconds = TimeCost(0.0, 0.0)

@@ -36,7 +36,11 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 
 class SparseReduceScatter(SparseCollective):
-    """Sparse collective that sends top-k elements to their owners and all-gathers the sums."""
+    """Sums top-k gradients with a sparse reduce-scatter followed by an all-gather.
+
+    Each index has an owner, the node or rank that sums its values. An owner forwards only its
+    largest sums, and keeps the others in a residual for later steps.
+    """
 
     def _partition_shard(self) -> None:
         self.partition = BlockCyclicPartition(self._n, self._size)
@@ -52,16 +56,19 @@ class SparseReduceScatter(SparseCollective):
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the size of the receive buffer for up to `k` elements from all owners."""
+        """Return the bytes of receive buffer needed to all-gather up to `k` summed elements."""
         return size * coding.slot_bytes(BlockCyclicPartition(n, size).part_length(0), -(-k // size))
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that a group sends per step, without headers and unused capacity."""
+        """Return the bytes that each node or rank sends per step for k top-k elements.
+
+        Message headers and unused buffer capacity are not counted.
+        """
         return 2 * k * (size - 1) / size * coding.bytes_per_element()
 
     def set_count(self, k: int) -> None:
-        """Set k, the number of elements sent per step, and lay out the message buffers."""
+        """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         size, n, coding = self._size, self._n, self._coding
         self._k, self._k_out = k, -(-k // size)
         nbytes = coding.slot_bytes(n, self._k_out)
@@ -85,7 +92,10 @@ class SparseReduceScatter(SparseCollective):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, ReducedHeader]:
-        """Send the top k to their owners, then all-gather each owner's largest sums. Collective."""
+        """Reduce-scatter the k largest gradient elements, then all-gather the largest sums.
+
+        Each element goes to its owner, the node or rank that sums that index. Collective.
+        """
         self._begin_step()
         yield from feedback.prefetch_topk(self._k)
         entries = feedback.select_topk(selector, self._k)
@@ -107,15 +117,19 @@ class SparseReduceScatter(SparseCollective):
         return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._results])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield each owner's int64 indices in the shard and the values to subtract. Local."""
+        """Yield the all-gathered gradient sums as one (indices, values) pair per sender. Local.
+
+        The indices are int64 and count from the shard's start; the values are to be subtracted.
+        """
         for part, slot in enumerate(self._results):
             _, positions, values = slot.decode(step, bucket)
             yield self.partition.to_global(part, positions), values
 
     def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
-        """Return the owner's residual, as `undo` would leave it, and its spans. Local.
+        """Return the gradient sums that this rank has received but not yet forwarded. Local.
 
-        It aliases live memory unless there are changes to undo.
+        They come with their ranges in the flat vector, for a checkpoint, and are as `undo` would
+        leave them. The array aliases live memory unless there are changes to undo.
         """
         pending_N = self.owner_residual_N
         if self._rank is None or not len(pending_N):
@@ -129,7 +143,10 @@ class SparseReduceScatter(SparseCollective):
         return pending_N, (span,)
 
     def release(self, total_N: np.ndarray) -> None:
-        """Move the owner's residual into `total_N` before a dense all-reduce. Local."""
+        """Move the gradient sums that were received but not yet forwarded into `total_N`. Local.
+
+        It is called before a dense all-reduce, so that they are sent with it.
+        """
         assert self._rank is not None
         self._begin_step()
         positions = np.flatnonzero(self.owner_residual_N)
@@ -138,7 +155,10 @@ class SparseReduceScatter(SparseCollective):
         self._add_to_residual(positions, -values)
 
     def refuse(self, parts: Sequence[slice] | None = None) -> None:
-        """Revert this step's changes to the owner's residual in `parts`, or everywhere. Local."""
+        """Undo this step's changes to the gradient sums that are held for later forwarding. Local.
+
+        This is for a skipped step, or, within the slices `parts`, for unused parameters.
+        """
         changes = self._undo_log[self._step_log_start :]
         if parts is None:
             _revert_changes(self.owner_residual_N, changes)
@@ -152,16 +172,25 @@ class SparseReduceScatter(SparseCollective):
                 self.owner_residual_N[positions[chosen]] = values[chosen]
 
     def remember(self) -> None:
-        """Start logging changes to the owner's residual, so that `undo` can revert them. Local."""
+        """Set a rollback point for the gradient sums that were received but not yet forwarded.
+
+        Later changes to them are logged, so that `undo` can revert discarded steps. Local.
+        """
         self._undo_log, self._has_snapshot = [], True
 
     def undo(self) -> None:
-        """Revert all changes to the owner's residual since `remember`. Local."""
+        """Roll the gradient sums that were received but not yet forwarded back to a saved point.
+
+        All changes since `remember` are reverted. Local.
+        """
         _revert_changes(self.owner_residual_N, self._undo_log)
         self._undo_log = []
 
     def forget(self) -> None:
-        """Stop keeping the undo log across steps, which makes the changes final. Local."""
+        """Drop the rollback point of the gradient sums that are held for later forwarding. Local.
+
+        The changes since `remember` become final.
+        """
         self._has_snapshot = False
 
     def _begin_step(self) -> None:
@@ -170,7 +199,10 @@ class SparseReduceScatter(SparseCollective):
         self._step_log_start = len(self._undo_log)
 
     def _add_to_residual(self, positions: np.ndarray, values: np.ndarray) -> None:
-        """Add values to the owner's residual at distinct positions, and log the old values."""
+        """Add values to the gradient sums that this rank holds for later forwarding.
+
+        The positions must be distinct. The old values are logged, so that they can be restored.
+        """
         before = self.owner_residual_N[positions]
         self._undo_log.append((positions, before))
         self.owner_residual_N[positions] = before + values
@@ -178,7 +210,10 @@ class SparseReduceScatter(SparseCollective):
     def _encode_for_owners(
         self, step: int, bucket: int, feedback: AnyErrorFeedback, picked: SparseEntries, next_k: int
     ) -> None:
-        """Encode each owner's message, and subtract the elements that fit from the residual."""
+        """Pack the top-k elements into one message for each node that sums a part of the indices.
+
+        The elements that fit in the messages are subtracted from the error-feedback residual.
+        """
         header = MessageHeader(picked.finite, feedback.residual_sq, next_k)
         if not picked.finite:
             picked = NO_ENTRIES
@@ -211,12 +246,14 @@ class BlockCyclicPartition:
         self.n, self.parts, self.block = n, parts, 1 << self._bits
 
     def part_length(self, part: int) -> int:
-        """Return the number of elements in a part."""
+        """Return how many of the vector's elements belong to the given part of the partition."""
         rounds, rest = divmod(self.n, self.block * self.parts)
         return rounds * self.block + min(max(rest - part * self.block, 0), self.block)
 
     def group_by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
-        """Return, for each part, the positions in `indices_K` of the indices that it owns.
+        """Sort vector indices by the part of the partition that they belong to.
+
+        Returns one array per part, with the positions of its indices in `indices_K`.
 
         The indices must ascend. Those of one block are then adjacent, so only blocks are reordered.
         """

@@ -39,7 +39,9 @@ _NORM_EVERY_STEPS = 10
 
 
 class TopkExchange(Exchange):
-    """Gradient exchange with top-k sparsification and error feedback.
+    """Sums gradients across ranks, sending only their largest elements (top-k sparsification).
+
+    The other elements are kept in a residual, and added to later gradients (error feedback).
 
     Construction is collective, and moves the model's gradients into the node's shared memory.
 
@@ -110,11 +112,14 @@ class TopkExchange(Exchange):
 
     @property
     def current(self) -> int:
-        """Index of the bucket being waited for, or -1."""
+        """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
         return max(self._pipeline.current, self._reducer.current if self._reducer else -1)
 
     def look_ahead(self) -> None:
-        """With AdamW, shift the parameters by half of this group's residual, times M. Collective.
+        """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
+
+        The shift lasts while the gradient is computed. With M nodes or ranks that select on their
+        own, it is half of this one's error-feedback residual, times M:
 
             w_m = w - M / 2 * residual_m
 
@@ -131,12 +136,15 @@ class TopkExchange(Exchange):
             params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._groups.count)
 
     def look_back(self) -> None:
-        """Restore the parameters that `look_ahead` shifted, bit for bit. Local."""
+        """Restore the weights, bit for bit, after their temporary shift by `look_ahead`. Local."""
         if self._saved_params_P is not None:
             self._flat.params_P.copy_(self._saved_params_P)
 
     def arm(self, lr: float = 1.0) -> None:
-        """Choose this step's densities, and make the next backward start the buckets. Local."""
+        """Make the next backward pass start the top-k communication of gradient buckets. Local.
+
+        This also chooses how many elements each bucket sends in this step.
+        """
         self._lr = lr if self.gives == "update" else 1.0
         self._policy.begin_step(self._step)
         self._pipeline.sequential = self._policy.is_timing
@@ -145,12 +153,15 @@ class TopkExchange(Exchange):
             self._bucket_hooks.arm()
 
     def disarm(self) -> None:
-        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
+        """Make the next backward pass only accumulate gradients, like DDP's `no_sync`. Local."""
         self._armed = False
         self._bucket_hooks.disarm()
 
     def finish(self) -> bool:
-        """Wait for all buckets; return True if all ranks' gradients were finite. Collective."""
+        """Wait until all gradient buckets are communicated; return True if finite. Collective.
+
+        The result is False if any rank's gradient contained inf or NaN.
+        """
         if not self._armed:
             raise RuntimeError("finish() without arm(lr): this step's lr is unknown")
         self._armed = False
@@ -168,7 +179,10 @@ class TopkExchange(Exchange):
         return self._report.finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Commit the residuals and apply the summed top-k result, or discard the step. Collective.
+        """Apply the summed top-k elements to the weights or the gradient. Collective.
+
+        What was not sent becomes the error-feedback residual. Without `keep`, the step is
+        discarded.
 
         The sent values of unused parameters still contained weight decay and momentum, so these
         parameters and their residuals are restored.
@@ -202,14 +216,20 @@ class TopkExchange(Exchange):
         return unreached
 
     def remember(self) -> None:
-        """Snapshot the residuals, the step and the tuned k for `undo`, without copies. Local."""
+        """Snapshot top-k's error-feedback state, so that `undo` can roll later steps back. Local.
+
+        The snapshot covers the residuals, the step number and the tuned k, and copies no vector.
+        """
         if self._rollback is None:
             self._rollback = self._step, self._policy.state_counters()
             for part in self._shards.residual_holders():
                 part.remember()
 
     def undo(self) -> None:
-        """Roll the residuals, the step and the tuned k back to the last `remember()`. Local."""
+        """Roll top-k's error-feedback state back to the snapshot that `remember` took. Local.
+
+        This restores the residuals, the step number and the tuned k after discarded steps.
+        """
         if self._rollback is None:
             return
         self._step, counters = self._rollback
@@ -221,13 +241,19 @@ class TopkExchange(Exchange):
             self.arm(self._lr)
 
     def forget(self) -> None:
-        """Drop the snapshot taken by `remember`. Local."""
+        """Drop the rollback snapshot of top-k's error-feedback state; later steps are final.
+
+        Local.
+        """
         self._rollback = None
         for part in self._shards.residual_holders():
             part.forget()
 
     def tally(self) -> dict[str, float]:
-        """Return the last step's metrics for metrics.jsonl, identical on all ranks. Local."""
+        """Return the last step's top-k metrics, such as the density, for metrics.jsonl. Local.
+
+        They are identical on all ranks.
+        """
         return self._metrics
 
     def close(self) -> None:
@@ -239,12 +265,17 @@ class TopkExchange(Exchange):
         self._shards.close()
 
     def state(self) -> State:
-        """Return the residuals and moments for a checkpoint, as `undo` would leave them."""
+        """Return top-k's error-feedback residuals and optimizer moments for a checkpoint.
+
+        If there is a rollback snapshot, they are returned as `undo` would leave them.
+        """
         step, counters = self._rollback or (self._step, self._policy.state_counters())
         return State(self._shards.state(), dict(counters) | {"step": step} | self._fingerprint)
 
     def load_state(self, state: State) -> None:
-        """Restore the residuals, the moments and the bucket policy from a checkpoint. Local.
+        """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
+
+        Each bucket's tuned k, and its choice of top-k or dense all-reduce, are restored too.
 
         Raises:
             ConfigError: the state was saved by another exchange or with another parameter order.
@@ -263,7 +294,10 @@ class TopkExchange(Exchange):
         self._policy.load_counters(state.counters)
 
     def _on_bucket_ready(self, bucket: int) -> None:
-        """Start a bucket's exchange, or its Horovod all-reduce, which `finish` then continues."""
+        """Start communicating a gradient bucket, once backward has computed all its gradients.
+
+        With Horovod, only the all-reduce within the node starts here; `finish` does the rest.
+        """
         if self._reducer:
             region = self._buckets[bucket]
             self._reducer.start(bucket, self._flat.grads_P[region.start : region.stop])
@@ -276,7 +310,10 @@ class TopkExchange(Exchange):
         self._pipeline.start(bucket, self._exchange_bucket(bucket))
 
     def _exchange_bucket(self, bucket: int) -> Iterator[Handle]:
-        """Accumulate, select and communicate one bucket, yielding handles. Collective."""
+        """Add error feedback to one gradient bucket, select its top k, and send them. Collective.
+
+        This is a generator, which yields the non-blocking requests that it must wait for.
+        """
         lr, region = self._lr, self._buckets[bucket]
         if self._divisor is not None:
             divisor = yield from self._divisor()
@@ -307,7 +344,9 @@ class TopkExchange(Exchange):
         self._shards.write_report(bucket, outcome, xi)
 
     def _apply_sums(self, target: UpdateTarget) -> list[float]:
-        """Apply every shard's dense or sparse sum, and return each bucket's seconds. Local.
+        """Write the updates summed over all ranks into the weights or the gradient. Local.
+
+        Returns the seconds that this took for each bucket.
 
         Subtracting an update costs one addition per sent element, not per parameter.
         """
@@ -338,12 +377,15 @@ class TopkExchange(Exchange):
 
 
 def _tracks_residual_norm(step: int) -> bool:
-    """Return True if this step measures the residual norm, which the next step's messages carry."""
+    """Return True if the error-feedback residual's norm is computed in this step, for logging.
+
+    The next step's messages carry the value to the other ranks.
+    """
     return (step + 2) % _NORM_EVERY_STEPS == 0
 
 
 class UpdateTarget:
-    """Writes exchanged values into a flat vector: the parameters or the gradient. Local.
+    """Writes the top-k values summed over all ranks into the flat weights or gradient. Local.
 
     Args:
         vector_P: A flat vector on any device.
@@ -358,7 +400,10 @@ class UpdateTarget:
         self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
 
     def apply_dense(self, start: int, stop: int, sum_N: np.ndarray) -> None:
-        """Apply a densely all-reduced sum to the elements [start, stop)."""
+        """Subtract an all-reduced update from the weights, or store it as their gradient.
+
+        It covers the elements [start, stop) of the flat vector.
+        """
         values = to_device(sum_N, self._vector_P.device)
         part = self._vector_P[start:stop]
         if self._subtracts:
@@ -367,12 +412,18 @@ class UpdateTarget:
             part.copy_(values)
 
     def zero_gradient_range(self, start: int, stop: int) -> None:
-        """Zero the gradient's range before sparse values are added; parameters are unchanged."""
+        """Zero a range of the flat gradient before sparse top-k values are added to it.
+
+        This does nothing if the values go to the weights instead.
+        """
         if not self._subtracts:
             self._vector_P[start:stop] = 0.0
 
     def apply_sparse(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
-        """Apply values at distinct indices that count from `start`; on a GPU, queue them."""
+        """Subtract sparse top-k values from the weights, or add them to the gradient.
+
+        The indices are distinct and count from `start`. On a GPU, the values wait for `flush`.
+        """
         if self._host_P is None:
             self._pending.append((indices_K + start, values_K))
         elif self._subtracts:
@@ -381,7 +432,7 @@ class UpdateTarget:
             self._host_P[start:][indices_K] += values_K
 
     def flush(self) -> None:
-        """Copy the queued sparse values to the GPU at once, and add them group by group.
+        """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
 
         A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
         """
