@@ -132,7 +132,7 @@ class TrainingClock:
         """Return an immutable copy of the current training progress. Local."""
         return ProgressSnapshot(self.step, self.samples, self.epoch, self.progress, self.done)
 
-    def advance(self, batch_global: int, batch_local: int) -> None:
+    def count_step(self, batch_global: int, batch_local: int) -> None:
         """Add one finished optimizer step and its batch to the step and sample counters. Local."""
         self.local_step += 1
         self.local_samples += batch_local
@@ -140,7 +140,7 @@ class TrainingClock:
             self.step += 1
             self.samples += batch_global
 
-    def update_from_totals(self, steps_done: float, samples_done: float, size: int) -> None:
+    def set_from_allreduced_counts(self, steps_done: float, samples_done: float, size: int) -> None:
         """Update the global step and sample counts from their sums over all ranks. Local.
 
         This applies only to asynchronous training, in which ranks take unequal numbers of steps.
@@ -206,17 +206,17 @@ class IntervalTrigger:
 
         Local.
         """
-        passed = self._count_periods(value)
+        passed = self._count_elapsed_periods(value)
         fires, self.fired = passed > self.fired, max(passed, self.fired)
         return fires
 
-    def resume(self, fired: int, value: float) -> None:
+    def restore_from_checkpoint(self, fired: int, value: float) -> None:
         """Restore how many periods have already fired, when resuming from a checkpoint. Local.
 
         `fired` is the saved count and `value` the counter's current value. The period may have been
         different before the restart; an action that was due then stays due.
         """
-        self.fired = min(fired, self._count_periods(value))
+        self.fired = min(fired, self._count_elapsed_periods(value))
 
-    def _count_periods(self, value: float) -> int:
+    def _count_elapsed_periods(self, value: float) -> int:
         return int(value / self._period + 1e-9) if self._period else 0

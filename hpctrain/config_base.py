@@ -25,7 +25,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_valida
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from hpctrain.errors import ConfigError
-from hpctrain.units import parse_node_seconds, parse_seconds
+from hpctrain.units import parse_duration_s, parse_node_hour_budget
 
 IMPORT_PATH_RE = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
 """Regular expression for a `kind` that names user code: "module:function", "module:Class.method".
@@ -48,26 +48,26 @@ class Table(BaseModel):
     )
 
 
-def _coerce_duration(value: object) -> object:
+def _coerce_to_seconds(value: object) -> object:
     """Convert a string or a TOML time to seconds; leave other values for pydantic to check. Local.
 
     Raises:
         ValueError: The string is not a duration.
     """
-    return parse_seconds(value) if isinstance(value, str | datetime.time) else value
+    return parse_duration_s(value) if isinstance(value, str | datetime.time) else value
 
 
-def _validate_budget(value: object) -> str:
+def _validate_node_hour_budget(value: object) -> str:
     """Check that a value is a budget such as "200 node-hours", and return it as a string. Local.
 
     Raises:
         ValueError: The value is not such a budget.
     """
-    parse_node_seconds(value)
+    parse_node_hour_budget(value)
     return str(value)
 
 
-DurationS = Annotated[float, BeforeValidator(_coerce_duration)]
+DurationS = Annotated[float, BeforeValidator(_coerce_to_seconds)]
 """A duration in seconds, written as a number or as "30m"."""
 MAX_THREADS = 4096
 
@@ -81,7 +81,7 @@ class Train(Table):
     """Number of training samples to process, over all ranks."""
     steps: int | None = Field(default=None, ge=1)
     """Number of optimizer steps to take."""
-    budget: Annotated[str, BeforeValidator(_validate_budget)] | None = None
+    budget: Annotated[str, BeforeValidator(_validate_node_hour_budget)] | None = None
     """Total allocation for all jobs of the run, such as "200 node-hours". The learning rate stays
     constant, then decays so that the decay ends as the budget runs out (docs/jobs.md).
     """
@@ -208,7 +208,7 @@ class KindConfig(Table):
 
         The path has the form "module:Class". Built-in classes keep their own default.
         """
-        if isinstance(values, dict) and _is_custom(cls):
+        if isinstance(values, dict) and _is_user_config_class(cls):
             return {"kind": f"{cls.__module__}:{cls.__qualname__}"} | values
         return values
 
@@ -236,7 +236,9 @@ _CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regulariser")
 """Sections whose `kind` may name a user-defined class. [batch] may too; it is listed above."""
 
 
-def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> Callable[..., Any]:
+def import_user_function(
+    table: str, kind: str, *positional: Any, **keywords: Any
+) -> Callable[..., Any]:
     """Import a user's function named in the configuration, and check its signature. Local.
 
     Modules are searched on Python's path and then in the working directory, unless that is a
@@ -252,8 +254,8 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
         ConfigError: The module or function is missing or belongs to the standard library
             (os:system), or the arguments do not match.
     """
-    setting = f'{_kind_key(table)} = "{kind}"'
-    function = _import_object(setting, kind)
+    setting = f'{_dotted_kind_key(table)} = "{kind}"'
+    function = _import_user_object(setting, kind)
     if not callable(function):
         raise ConfigError(f"{setting} is {function!r}, not a function")
     try:
@@ -269,7 +271,7 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
     return function  # type: ignore[no-any-return] # whatever the user's function is
 
 
-def _import_object(setting: str, kind: str) -> Any:
+def _import_user_object(setting: str, kind: str) -> Any:
     """Import a user's function or class from its "package.module:name" path. Local.
 
     Raises:
@@ -278,7 +280,7 @@ def _import_object(setting: str, kind: str) -> Any:
     module_name, _, name = kind.partition(":")
     _add_cwd_to_sys_path()
     if _is_stdlib_module(module_name):
-        raise _stdlib_error(setting)
+        raise _stdlib_forbidden_error(setting)
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
@@ -298,7 +300,7 @@ def _import_object(setting: str, kind: str) -> Any:
         target: Any = module
         for part in name.split("."):
             if target is not module and _is_stdlib_object(target):
-                raise _stdlib_error(setting)
+                raise _stdlib_forbidden_error(setting)
             target = getattr(target, part)
     except AttributeError as error:
         if module_name == "__main__":
@@ -317,12 +319,12 @@ def _import_object(setting: str, kind: str) -> Any:
     if (inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)) and _is_stdlib_module(
         unwrapped.__module__
     ):
-        raise _stdlib_error(setting)
+        raise _stdlib_forbidden_error(setting)
     return target
 
 
 @dataclass(frozen=True)
-class KindUnion:
+class TaggedConfigUnion:
     """Pydantic annotation for a union of configuration classes, discriminated by their `kind` key.
 
     A class's validator is built on first use, since a run needs only one member of each union. If a
@@ -344,7 +346,7 @@ class KindUnion:
         def validate(value: Any) -> Any:
             if isinstance(value, members):
                 return value
-            return self._select_class(value, members).model_validate(value)
+            return self._select_config_class(value, members).model_validate(value)
 
         return core_schema.no_info_plain_validator_function(
             validate,
@@ -357,21 +359,21 @@ class KindUnion:
     ) -> dict[str, Any]:
         """Return the union's JSON schema: one of the members, with any keys for a custom class."""
         all_members = schema["metadata"]["members"]
-        allows_custom = any(map(_is_custom, all_members))
+        allows_custom = any(map(_is_user_config_class, all_members))
         # A member for functions also covers the keys of user-defined classes.
-        has_function = any(map(_wraps_function, all_members))
-        members = [m for m in all_members if not (_is_custom(m) and has_function)]
-        union = core_schema.union_schema([_schema_with_ref(m) for m in members])
+        has_function = any(map(_names_user_function, all_members))
+        members = [m for m in all_members if not (_is_user_config_class(m) and has_function)]
+        union = core_schema.union_schema([_pydantic_schema_with_ref(m) for m in members])
         references = handler(union)["anyOf"]
         for member, reference in zip(members, references, strict=True):
-            if _is_custom(member) or (_wraps_function(member) and allows_custom):
+            if _is_user_config_class(member) or (_names_user_function(member) and allows_custom):
                 definition = handler.resolve_ref_schema(reference)
                 definition["additionalProperties"] = True
                 definition["properties"]["kind"] = {"type": "string", "pattern": IMPORT_PATH_RE}
                 definition["required"] = sorted({*definition.get("required", ()), "kind"})
         return {"oneOf": references}
 
-    def _select_class(self, value: Any, members: Sequence[type[Table]]) -> type[Table]:
+    def _select_config_class(self, value: Any, members: Sequence[type[Table]]) -> type[Table]:
         """Return the configuration class that the `kind` key of a section selects.
 
         Raises:
@@ -381,12 +383,12 @@ class KindUnion:
         kind = value.get("kind", self.default) if isinstance(value, dict) else None
         if kind is None:
             raise PydanticKnownError("union_tag_not_found", {"discriminator": "kind"})
-        fixed = (m for m in members if not _wraps_function(m) and not _is_custom(m))
+        fixed = (m for m in members if not _names_user_function(m) and not _is_user_config_class(m))
         builtin = {member.model_fields["kind"].default: member for member in fixed}
         if kind in builtin:
             return builtin[kind]
         if not isinstance(kind, str) or ":" not in kind:
-            word = "function" if any(map(_wraps_function, members)) else "Class"
+            word = "function" if any(map(_names_user_function, members)) else "Class"
             custom = [f"package.module:{word}"] if len(builtin) < len(members) else []
             context = {"discriminator": "kind", "tag": str(kind)}
             context["expected_tags"] = ", ".join(f"'{name}'" for name in [*builtin, *custom])
@@ -394,14 +396,14 @@ class KindUnion:
         if ".py:" in kind and re.fullmatch(IMPORT_PATH_RE, kind):
             message = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
             raise PydanticCustomError("own", "{why}", {"why": message})
-        function = next(filter(_wraps_function, members), None)
-        base = next(filter(_is_custom, members), None)
+        function = next(filter(_names_user_function, members), None)
+        base = next(filter(_is_user_config_class, members), None)
         if base is None:
             assert function is not None
             return function
-        return self._load_custom_class(value, kind, base, function)
+        return self._import_user_config_class(value, kind, base, function)
 
-    def _load_custom_class(
+    def _import_user_config_class(
         self, value: Mapping[str, Any], kind: str, base: type[Table], function: type[Table] | None
     ) -> type[Table]:
         """Import the user-defined config class that a section's `kind` names as "module:Class".
@@ -411,19 +413,19 @@ class KindUnion:
         """
         setting = f'{self.table}.kind = "{kind}"'
         try:
-            target = _import_object(setting, kind)
+            target = _import_user_object(setting, kind)
         except ConfigError as error:
             if function and function.model_fields.keys() >= value.keys():
                 return function  # the import fails again, and is reported, when training starts
             raise PydanticCustomError("own", "{why}", {"why": str(error)}) from None
         if function and not (inspect.isclass(target) and issubclass(target, Table)):
             return function
-        if problem := _diagnose_custom_class(target, base):
+        if problem := _explain_invalid_config_class(target, base):
             raise PydanticCustomError("own", "{why}", {"why": f"{setting} {problem}"})
         return target  # type: ignore[no-any-return] # a subclass of `base`
 
 
-def _schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
+def _pydantic_schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
     """Return a config class's pydantic core schema, with a `ref` entry added.
 
     The generated JSON schema defines the class under that reference.
@@ -436,7 +438,7 @@ def _schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
     return schema | ref  # type: ignore[no-any-return]
 
 
-def _diagnose_custom_class(target: Any, base: type[Table]) -> str:
+def _explain_invalid_config_class(target: Any, base: type[Table]) -> str:
     """Explain why an imported object cannot serve as a user-defined config class.
 
     It must be a concrete subclass of `base` without its own `kind` field. Returns "" if it is.
@@ -448,14 +450,14 @@ def _diagnose_custom_class(target: Any, base: type[Table]) -> str:
             f"is {actual}; write a class that derives from {package}.{base.__name__}, with the "
             "section's keys as its fields"
         )
-    if not _is_custom(target):
+    if not _is_user_config_class(target):
         return "has a field `kind`: remove it; the class is identified by its import path"
     if missing := sorted(getattr(target, "__abstractmethods__", ())):
         return f"lacks the method {', '.join(missing)}, which builds the implementation"
     return ""
 
 
-def _is_custom(table: type[Table]) -> bool:
+def _is_user_config_class(table: type[Table]) -> bool:
     """Return True if a config class is user-defined, or is the base that users derive from.
 
     Unlike built-in classes, these have "" as the default of their `kind` field.
@@ -463,7 +465,7 @@ def _is_custom(table: type[Table]) -> bool:
     return bool(table.model_fields["kind"].default == "")
 
 
-def _wraps_function(table: type[Table]) -> bool:
+def _names_user_function(table: type[Table]) -> bool:
     """Return True if a config class stands for a user's function, named as "module:function".
 
     Such a class has no default for its `kind` field, which holds the import path.
@@ -471,7 +473,7 @@ def _wraps_function(table: type[Table]) -> bool:
     return table.model_fields["kind"].is_required()
 
 
-def find_custom_class(kind: object) -> type[Table] | None:
+def find_user_config_class(kind: object) -> type[Table] | None:
     """Look up a user-defined config class by its "module:Class" path, without importing. Local.
 
     Returns None if the module is not imported yet or has no such config class.
@@ -494,26 +496,26 @@ def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str
         A string with the key, the function and its file, for each such function.
     """
     _add_cwd_to_sys_path()
-    for key in map(_kind_key, (*_CALL_SIGNATURES, *_CUSTOM_CLASS_SECTIONS)):
-        for kind in _find_values(tree, key.split(".")):
+    for key in map(_dotted_kind_key, (*_CALL_SIGNATURES, *_CUSTOM_CLASS_SECTIONS)):
+        for kind in _values_at_key_path(tree, key.split(".")):
             if isinstance(kind, str) and re.fullmatch(IMPORT_PATH_RE, kind):
                 location = _locate_module(kind.partition(":")[0])
                 if location is None or location.parent not in (near.resolve(), Path.cwd()):
                     yield f'{key} = "{kind}"' + (f" ({location})" if location else "")
 
 
-def _find_values(tree: Any, path: Sequence[str]) -> Iterator[Any]:
+def _values_at_key_path(tree: Any, path: Sequence[str]) -> Iterator[Any]:
     """Yield the values at a key path of the configuration, descending into lists of sections."""
     if not path:
         yield tree
     elif isinstance(tree, list):
         for section in tree:
-            yield from _find_values(section, path)
+            yield from _values_at_key_path(section, path)
     elif isinstance(tree, Mapping):
-        yield from _find_values(tree.get(path[0]), path[1:])
+        yield from _values_at_key_path(tree.get(path[0]), path[1:])
 
 
-def _kind_key(table: str) -> str:
+def _dotted_kind_key(table: str) -> str:
     """Return the dotted configuration key that selects a section's implementation.
 
     The section name "model" gives "model.kind"; a key that already has a dot is returned unchanged.
@@ -557,7 +559,7 @@ def _is_stdlib_object(owner: Any) -> bool:
     return _is_stdlib_module((owner if inspect.isclass(owner) else type(owner)).__module__)
 
 
-def _stdlib_error(setting: str) -> ConfigError:
+def _stdlib_forbidden_error(setting: str) -> ConfigError:
     """Build the error for a configuration that names code from Python's standard library.
 
     Such code, `os:system` for example, is not allowed as a user-defined function or class.

@@ -33,7 +33,7 @@ _CONTROL_ESCAPES = (
 )
 
 
-def escape_controls(text: str) -> str:
+def escape_control_chars(text: str) -> str:
     """Make untrusted text safe to print on a terminal. Local.
 
     ANSI colors are removed. Other control characters and bidirectional overrides are shown as
@@ -69,7 +69,7 @@ class DataError(HpctrainError):
     exit_code = EXIT_DATA
 
 
-class WorkerLost(DataError):
+class DataWorkerLostError(DataError):
     """A data-loading worker process was killed. The run can resume from its last checkpoint."""
 
     exit_code = EXIT_PROCESS_LOST
@@ -103,7 +103,7 @@ class NewerFormatError(HpctrainError):
     exit_code = EXIT_DATA
 
 
-def check_format(version: object, supported: int, path: Path) -> None:
+def check_format_version(version: object, supported: int, path: Path) -> None:
     """Raise an error if a file's format version is too new for this hpctrain. Local.
 
     Args:
@@ -117,7 +117,7 @@ def check_format(version: object, supported: int, path: Path) -> None:
     """
     if version is None or (isinstance(version, int) and version <= supported):
         return
-    writer = _read_writer_version(path)
+    writer = _read_recorded_hpctrain_version(path)
     raise NewerFormatError(
         f"{path}: written by a newer hpctrain{f', {writer}' if writer else ''} (format {version}; "
         f"this one reads up to {supported}). Nothing was changed; use the hpctrain that wrote it, "
@@ -125,7 +125,7 @@ def check_format(version: object, supported: int, path: Path) -> None:
     )
 
 
-def _read_writer_version(path: Path) -> str | None:
+def _read_recorded_hpctrain_version(path: Path) -> str | None:
     """Return the version of hpctrain that wrote the file `path`, or None if it is unknown. Local.
 
     The version is read from the env.json of the training output folder that contains the file.
@@ -141,4 +141,4 @@ def _read_writer_version(path: Path) -> str | None:
 
 def warn_user(text: str) -> None:
     """Print a message for the user to stderr, prefixed with "hpctrain: ". Local."""
-    print(escape_controls(f"hpctrain: {text}"), file=sys.stderr, flush=True)
+    print(escape_control_chars(f"hpctrain: {text}"), file=sys.stderr, flush=True)

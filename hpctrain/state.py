@@ -22,7 +22,7 @@ replicated: identical on all ranks.
 replica: identical on the ranks of one replica, and written by the first of them.
 per_rank: different on every rank.
 shard: contiguous slices of one flat vector, in rank order.
-pieces: arbitrary ranges of a flat vector; see `PieceLayout`.
+pieces: arbitrary ranges of a flat vector; see `FlatVectorLayout`.
 """
 
 Resize = Literal["keep", "sum", "mean", "reset"]
@@ -94,7 +94,7 @@ class StridedRange:
 
 
 @dataclass(frozen=True)
-class PieceLayout:
+class FlatVectorLayout:
     """Describes which index ranges of a large flat vector this rank's checkpointed tensor holds.
 
     The vector is spread over a group of ranks that compress their gradient together, and is
@@ -126,7 +126,7 @@ class Placed:
     tensor: torch.Tensor
     placement: Placement = "replicated"
     resize: Resize = "keep"
-    pieces: PieceLayout | None = None
+    pieces: FlatVectorLayout | None = None
     """The tensor's ranges in the flat vector; set only for placement "pieces"."""
     owner: int | None = None
     """The rank that writes the tensor; set only for placement "replica"."""
@@ -216,6 +216,6 @@ class Stateful(Protocol):
         """
 
 
-def strip_wrappers(name: str) -> str:
+def strip_wrapper_prefixes(name: str) -> str:
     """Remove what torch.compile and activation checkpointing add to a tensor's name. Local."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

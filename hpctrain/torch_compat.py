@@ -45,7 +45,7 @@ def queue_backward_callback(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-def backward_roots(frame: FrameType) -> tuple[Tensor, ...] | None:
+def backward_root_tensors(frame: FrameType) -> tuple[Tensor, ...] | None:
     """Return the tensors that `backward()` was called on (usually the loss), from a stack frame.
 
     Returns None unless `frame` belongs to the function by which torch enters the autograd engine.
@@ -59,13 +59,13 @@ def is_sum_reduction(node: Any) -> bool:
     return getattr(node, "_saved_reduction", None) == 2  # at::Reduction::Sum
 
 
-def node_output_shape(node: Any) -> tuple[int, ...]:
+def autograd_node_output_shape(node: Any) -> tuple[int, ...]:
     """Return the shape of an autograd node's forward output, or () if torch does not expose it."""
     metadata = getattr(node, "_input_metadata", None)
     return tuple(metadata[0].shape) if metadata else ()
 
 
-def inside_func_transform() -> bool:
+def in_torch_func_transform() -> bool:
     """Return True inside a transform of `torch.func`, such as `vmap` or `grad`."""
     return torch._C._functorch.peek_interpreter_stack() is not None
 
@@ -98,7 +98,7 @@ def check_batchnorm_input(layer: BatchNormBase, inputs: Tensor) -> None:
     layer._check_input_dim(inputs)
 
 
-def share_buffers(source: nn.Module, target: nn.Module) -> None:
+def share_module_buffers(source: nn.Module, target: nn.Module) -> None:
     """Make the module `target` share the buffers of `source`, including those registered later."""
     target._buffers = source._buffers
     target._non_persistent_buffers_set = source._non_persistent_buffers_set
@@ -107,22 +107,22 @@ def share_buffers(source: nn.Module, target: nn.Module) -> None:
 # Tensors, compiler and devices
 
 
-def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
+def sparse_indices_and_values(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of a sparse COO tensor without coalescing it."""
     return tensor._indices(), tensor._values()
 
 
-def local_tensor(tensor: Tensor) -> Tensor:
+def dtensor_local_shard(tensor: Tensor) -> Tensor:
     """Return this rank's shard of a DTensor without an autograd node; other tensors unchanged."""
     return getattr(tensor, "_local_tensor", tensor)
 
 
-def compiler_is_loaded() -> bool:
+def is_dynamo_imported() -> bool:
     """Return True if `torch.compile` may have been used. Loading the compiler takes seconds."""
     return "torch._dynamo" in sys.modules
 
 
-def raise_recompile_limit(limit: int) -> None:
+def increase_recompile_limit(limit: int) -> None:
     """Let `torch.compile` keep at least `limit` specialisations of one function."""
     import torch._dynamo
 
@@ -149,7 +149,7 @@ GRAD_SCALER_FILE = "grad_scaler.py"
 """The file of the frame that is on the stack while `GradScaler.step` calls an optimizer."""
 
 
-def has_step_hooks(optimizer: object) -> bool:
+def supports_step_hooks(optimizer: object) -> bool:
     """Return True if step hooks can be registered on the optimizer.
 
     That is the case once `torch.optim.Optimizer.__init__` has run on it.
@@ -170,7 +170,7 @@ def has_lr_scheduler(optimizer: Any) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
-def mark_stepped(optimizer: Any) -> None:
+def mark_optimizer_stepped(optimizer: Any) -> None:
     """Mark the optimizer as having stepped, to silence a warning of learning-rate schedulers.
 
     They otherwise warn that `lr_scheduler.step()` was called before `optimizer.step()`.
@@ -196,7 +196,7 @@ remaining_indices = attrgetter("_sampler_iter")
 """Returns the iterator over the index batches that a loader's iterator has yet to draw."""
 
 
-def set_worker_info(**fields: Any) -> None:
+def set_dataloader_worker_info(**fields: Any) -> None:
     """Make `torch.utils.data.get_worker_info()` return these fields in this process."""
     worker._worker_info = worker.WorkerInfo(**fields)
 
@@ -222,7 +222,7 @@ def is_ignored_by_ddp(parameter: Tensor) -> bool:
     return hasattr(parameter, "_ddp_ignored")
 
 
-def rebuilt_ddp_buckets(ddp: Any) -> list[Any] | None:
+def get_ddp_buckets_if_rebuilt(ddp: Any) -> list[Any] | None:
     """Return DDP's gradient buckets in their final layout, or None if that is not known yet.
 
     DDP rebuilds its buckets once, after its first step.

@@ -26,10 +26,10 @@ def choose_size_unit(n_bytes: float) -> tuple[str, int]:
 
     Returns the largest decimal unit that does not exceed `n_bytes`, and its size in bytes.
     """
-    return _choose_unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
+    return _choose_byte_unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
 
 
-def format_size(n_bytes: float) -> str:
+def format_bytes(n_bytes: float) -> str:
     """Format a byte count in decimal units, such as "12.3 MB". Local, pure."""
     unit, size = choose_size_unit(n_bytes)
     return _format_with_unit(unit, n_bytes / size)
@@ -37,7 +37,7 @@ def format_size(n_bytes: float) -> str:
 
 def format_memory(n_bytes: float) -> str:
     """Format an amount of memory or disk space in binary units, such as "8 MiB". Local, pure."""
-    unit, size = _choose_unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
+    unit, size = _choose_byte_unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
     return _format_with_unit(unit, n_bytes / size)
 
 
@@ -56,7 +56,7 @@ def format_hms(duration_s: float, *, days: bool = False) -> str:
     return f"{n_days}-{text}" if n_days else text
 
 
-def parse_seconds(value: object) -> float:
+def parse_duration_s(value: object) -> float:
     """Convert a number, "90s", "30m", "4h", "2d" or "HH:MM:SS" to seconds. Local, pure.
 
     Raises:
@@ -92,7 +92,7 @@ def parse_duration_arg(argument: str, value: str | float | None) -> float | None
         return None
     call = argument.replace("...", repr(value))
     try:
-        duration_s = parse_seconds(value)
+        duration_s = parse_duration_s(value)
     except ValueError as error:
         raise UsageError(f"{call}: {error}") from None
     if not duration_s > 0:
@@ -100,7 +100,7 @@ def parse_duration_arg(argument: str, value: str | float | None) -> float | None
     return duration_s
 
 
-def parse_node_seconds(text: object) -> float:
+def parse_node_hour_budget(text: object) -> float:
     """Convert a budget such as "200 node-hours" to node-seconds. Local, pure.
 
     Raises:
@@ -137,12 +137,12 @@ def parse_duration_option(option: str, text: str | float) -> float:
         UsageError: The value is not a duration. The message names `option`.
     """
     try:
-        return parse_seconds(text)
+        return parse_duration_s(text)
     except ValueError as error:
         raise UsageError(f"{option} {text}: {error}") from None
 
 
-def _choose_unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:
+def _choose_byte_unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:
     power = max((p for p in range(len(names)) if n_bytes >= step**p), default=0)
     return names[power], step**power
 

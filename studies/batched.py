@@ -54,7 +54,7 @@ class Replicas:
     """
 
     def __init__(self, run: Run, task: Task, count: int) -> None:
-        RngState(run.seed, 0).seed_model()
+        RngState(run.seed, 0).seed_for_model_init()
         self.flat = FlatModel(run.model.build(task.data.spec))
         rows = self.flat.params_P[None]
         self.params_RP = rows if count == 1 else rows.repeat(count, 1)
@@ -125,7 +125,7 @@ def train(
     order = GlobalBatchSampler(len(targets), run.seed, 0, 1)
     noise = None
     for step in range(steps):
-        indices = torch.from_numpy(order.next_indices(batch).indices.astype(np.int64)).view(
+        indices = torch.from_numpy(order.next_batch_indices(batch).indices.astype(np.int64)).view(
             count, -1
         )
         lr = run.lr.lr_at(step * batch, steps * batch, len(targets), batch)

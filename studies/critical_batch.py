@@ -38,7 +38,11 @@ from benchmarks.machine import describe_machine
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.sampler import GlobalBatchSampler
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -359,8 +363,8 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
     lr = loaded.run.lr.lr_at(0, 1, N, batch, delay=delay)
 
     def train(comm: Communicator) -> tuple[Array, float]:
-        with open_trainer(
-            loaded, ProcessGroupInfo(comm), StartOptions(out=Path(parent) / "run")
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(out=Path(parent) / "run")
         ) as trainer:
             trainer.train()
             return trainer.ctx.flat.params_P.numpy().copy(), trainer.evaluator.results["loss"]
@@ -370,7 +374,7 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
     order = GlobalBatchSampler(N, 0, 0, 1)
     errors_D, sums, losses = -problem.solution.copy(), [], []
     for step in range(steps):
-        rows = problem.rows[order.next_indices(batch).indices]
+        rows = problem.rows[order.next_batch_indices(batch).indices]
         sums.append(rows.T @ (rows @ errors_D) / batch)
         if step >= delay:
             errors_D -= lr * sums[step - delay]

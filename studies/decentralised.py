@@ -37,7 +37,7 @@ from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from studies.sharpness import examine
@@ -224,7 +224,7 @@ def by_hpctrain(tree: dict[str, Any]) -> dict[str, Any]:
         open(os.devnull, "w") as nowhere,
         contextlib.redirect_stdout(nowhere),
     ):
-        options = StartOptions(out=Path(parent) / "run")
+        options = TrainCommandOptions(out=Path(parent) / "run")
         run_threads(
             REPLICAS,
             lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),

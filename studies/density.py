@@ -26,10 +26,10 @@ import numpy as np
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.exchange.topk.density_cost_model import (
-    BitCost,
-    PacketCost,
-    expected_descent,
-    find_best_k,
+    BitsCostModel,
+    PacketCostModel,
+    best_topk_count,
+    guaranteed_loss_decrease,
     payload_bits,
 )
 from studies.logistic import L2, Logistic, read_w8a
@@ -44,9 +44,9 @@ TARGETS = [0.2, 0.1, 0.05]
 LIMIT = 1.05
 CHECK = 5
 COSTS = {
-    "bits": BitCost(1.0, 0.0),
-    "bits + 512": BitCost(1.0, 512.0),
-    "packets": PacketCost(8.0 * 576, 8.0 * 64, 8 * 512),
+    "bits": BitsCostModel(1.0, 0.0),
+    "bits + 512": BitsCostModel(1.0, 512.0),
+    "packets": PacketCostModel(8.0 * 576, 8.0 * 64, 8 * 512),
 }
 """Bits alone; with a header of 64 bytes; packets of 512 bytes that cost 576, a message 64 more."""
 COUNTS = sorted({*range(1, 32), *range(32, 128, 2), *range(128, 301, 4), 99, 198, 297})
@@ -62,7 +62,7 @@ Rule = Callable[[np.ndarray], int]
 
 
 def tuned(compressor: Any, cost: Any) -> Rule:
-    return lambda magnitudes: find_best_k(magnitudes, len(magnitudes), compressor, cost)
+    return lambda magnitudes: best_topk_count(magnitudes, len(magnitudes), compressor, cost)
 
 
 def compress(compressor: str, a: np.ndarray, counts: np.ndarray, rng: Any) -> np.ndarray:
@@ -181,7 +181,7 @@ def patient(power: float, cost: Any) -> Rule:
 
     def rule(magnitudes: np.ndarray) -> int:
         counts = np.arange(1.0, len(magnitudes) + 1)
-        gain = expected_descent("top", np.sort(magnitudes)[::-1], counts) ** power
+        gain = guaranteed_loss_decrease("top", np.sort(magnitudes)[::-1], counts) ** power
         return 1 + int(np.argmax(gain / cost.cost(payload_bits("top", counts, len(magnitudes)))))
 
     return rule
@@ -217,7 +217,7 @@ def seconds_of_a_proposal() -> dict[str, float]:
         took = []
         for _ in range(9):
             start = time.perf_counter()
-            find_best_k(sample, 10_000_000, compressor, BitCost(1.0, 1e6))  # type: ignore[arg-type]
+            best_topk_count(sample, 10_000_000, compressor, BitsCostModel(1.0, 1e6))  # type: ignore[arg-type]
             took.append(time.perf_counter() - start)
         result[compressor] = round(float(np.median(took)), 5)
     return result

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.sources.libsvm_parser import read_examples
+from hpctrain.data.sources.libsvm_parser import parse_libsvm_file
 
 L2 = 1e-4
 
@@ -51,7 +51,7 @@ class Logistic:
 def read_w8a(folder: Path, nodes: int) -> list[Any]:
     from scipy.sparse import csr_matrix
 
-    examples = read_examples(folder / "libsvm" / "w8a.bz2", first_index=1, n_features=None)
+    examples = parse_libsvm_file(folder / "libsvm" / "w8a.bz2", first_index=1, n_features=None)
     rows, signs = examples.rows, np.sign(examples.labels)
     values = rows.values * np.repeat(signs, rows.nnz_per_row())
     shape = len(signs), examples.n_features

@@ -40,7 +40,7 @@ from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.regularise import Noise
 from hpctrain.transport.threads import run_threads
 
@@ -126,8 +126,10 @@ def quantised(g_NP: Tensor, bits: int) -> Draw:
         read = np.empty_like(padded)
         for sent, received in zip(padded, read, strict=True):
             quantiser.encode(sent, message, random)
-            for block in quantiser.chunk_blocks():
-                quantiser.decode_block(message, block, received[quantiser.element_slice(block)])
+            for block in quantiser.cache_sized_chunk_ranges():
+                quantiser.decode_block(
+                    message, block, received[quantiser.chunks_to_element_slice(block)]
+                )
         return torch.from_numpy(read[:, : quantiser.n])
 
     return draw
@@ -152,7 +154,7 @@ def independent(draw: Draw, draws: int) -> tuple[float, float, float]:
 def compare(draw: Draw) -> Row:
     """Prediction from some draws, measurement on others."""
     sum_v, sum_sq, norm_sq = independent(draw, OTHER_DRAWS)
-    result = [diversity_from_matrix(draw()).b_s for _ in range(DRAWS)]
+    result = [gradient_diversity_of_matrix(draw()).b_s for _ in range(DRAWS)]
     predicted = N * (sum_sq + sum_v) / (norm_sq + sum_v)
     measured = statistics.fmean(result)
     return {
@@ -186,7 +188,7 @@ def study(images: Tensor, labels: Tensor, steps: int) -> Row:
     for mechanism, value, draw in cases(flat, images[chosen], labels[chosen], exact):
         rows.append({"mechanism": mechanism, "value": value} | compare(draw))
         print(steps, rows[-1], file=sys.stderr, flush=True)
-    return {"steps": steps, "b_s": diversity_from_matrix(exact).b_s, "rows": rows}
+    return {"steps": steps, "b_s": gradient_diversity_of_matrix(exact).b_s, "rows": rows}
 
 
 def table(record: Row) -> str:

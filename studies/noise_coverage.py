@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.noise.confidence_interval import N_BLOCKS, windowed_ratio_intervals
+from hpctrain.noise.confidence_interval import N_BLOCKS, windowed_ratio_confidence
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.running_average import NoiseAverage
 
@@ -81,7 +81,7 @@ def simulate() -> dict[str, Any]:
             hits["within_2x"] += result.resolved and 0.5 <= result.b_s / (1 + path[-1]) <= 2
             if drift == "none":
                 s2_n, mu2_n = np.array([sums.moments() for sums in steps]).T
-                full = windowed_ratio_intervals(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
+                full = windowed_ratio_confidence(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
                 hits["fieller"] += bool(full.low[0] <= path[-1] <= full.high[0])
                 low, high = jackknife(s2_n, mu2_n)
                 hits["jackknife"] += low <= path[-1] <= high

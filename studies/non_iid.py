@@ -32,7 +32,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import NonFinite
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 Tree = dict[str, Any]
@@ -158,7 +158,7 @@ def train(case: Case) -> Tree:
     loaded, began = load_config_from_dict(case.tree()), time.process_time()
     result: Tree = asdict(case) | {"configuration": case.tree()}
     with tempfile.TemporaryDirectory() as name:
-        options = StartOptions(out=Path(name) / "run")
+        options = TrainCommandOptions(out=Path(name) / "run")
         try:
             run_threads(
                 case.replicas, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options)

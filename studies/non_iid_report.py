@@ -26,7 +26,7 @@ from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.spec import DataSets
-from hpctrain.trainer.build_exchange_and_sync import reserve_probe_set
+from hpctrain.trainer.build_exchange_and_sync import split_off_comparison_samples
 from hpctrain.transport.threads import run_threads
 from studies.non_iid import (
     ALL,
@@ -124,7 +124,7 @@ def summarise_leaders(runs: Runs, case: Case) -> Summary:
 def shard_of(case: Case, rank: int) -> tuple[int, float]:
     """A rank's samples, and the share that its most frequent class has of them."""
     run = load_config_from_dict(case.tree()).run
-    train, _ = reserve_probe_set(run, load(case.length))
+    train, _ = split_off_comparison_samples(run, load(case.length))
     labels = train.labels()
     assert labels is not None
     shards = partition_dataset(run.data, train, case.replicas, case.seed)

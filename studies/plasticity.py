@@ -126,7 +126,7 @@ class Penalised:
         self.lr = choice.lr
 
     def step(self, step: int, samples: int) -> None:
-        self.regularisers.adjust_gradient(step, samples)
+        self.regularisers.add_regulariser_gradients(step, samples)
         self.optimiser.step(self.lr)
 
 
@@ -150,7 +150,7 @@ def probe(flat: FlatModel, inputs: Tensor, targets: Tensor) -> Run:
 
 def learn(choice: Choice, seed: int, images: Tensor, labels: Tensor) -> Run:
     """All tasks of one training on (N, features) images: a list per measure."""
-    RngState(seed, 0).seed_model()
+    RngState(seed, 0).seed_for_model_init()
     flat = FlatModel(Mlp(widths=WIDTHS).build(Spec("classification", (784,), "float32", 10)))
     penalised = Penalised(choice, flat)
     random = torch.Generator().manual_seed(seed)

@@ -43,7 +43,7 @@ from torch import nn
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.data import Idx
-from hpctrain.data.array_dataset import ArraySamples
+from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
@@ -131,7 +131,7 @@ class FashionMlp:
 
     def b_s(self, w: FlatModel) -> float:
         # Of the distinct samples: copies change neither mean nor covariance.
-        samples = ArraySamples(self.x_ND.numpy(), self.y_N.numpy())
+        samples = InMemoryArrayDataset(self.x_ND.numpy(), self.y_N.numpy())
 
         def body(comm: Communicator) -> float:
             return measure_diversity(w, self.spec, samples, comm).b_s
@@ -261,7 +261,9 @@ def closed_form() -> dict[str, Any]:
         for seed in range(DRAWS):
             problem = LeastSquares(copies, 1000 + seed)
             rows = np.arange(N) % problem.distinct
-            samples = ArraySamples(problem.x_ND[rows].astype(np.float32), problem.y_N[rows, None])
+            samples = InMemoryArrayDataset(
+                problem.x_ND[rows].astype(np.float32), problem.y_N[rows, None]
+            )
             linear = nn.Linear(FEATURES, 1, bias=False)
             nn.init.zeros_(linear.weight)
             flat = FlatModel(linear.double())

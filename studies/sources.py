@@ -33,7 +33,7 @@ from benchmarks.machine import describe_machine
 from hpctrain.config.loader import LoadedConfig, load_config_from_dict
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ def train(study: str, system: str, seed: int) -> Tree:
     """Run one training and return its results."""
     ranks, loaded = STUDIES[study][0], configuration(study, system, seed)
     with tempfile.TemporaryDirectory() as name:
-        options = StartOptions(out=Path(name) / "run")
+        options = TrainCommandOptions(out=Path(name) / "run")
         run_threads(
             ranks,
             lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),

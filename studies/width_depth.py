@@ -37,7 +37,7 @@ from torch.func import grad, vmap
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -186,7 +186,7 @@ def on_the_way(
             race.step()
             done += 1
         layers = [layer[place].detach() for layer in race.layers]
-        result.append(diversity_from_matrix(per_sample(shape, layers, data)).b_s)
+        result.append(gradient_diversity_of_matrix(per_sample(shape, layers, data)).b_s)
     return result
 
 

@@ -375,8 +375,8 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         )
         patch.setattr(
             BackwardCoordinator,
-            "_on_backward_end",
-            hooked(gpu, BackwardCoordinator._on_backward_end),
+            "_reduce_after_backward",
+            hooked(gpu, BackwardCoordinator._reduce_after_backward),
         )
         torch.__future__.set_overwrite_module_params_on_conversion(True)
         try:

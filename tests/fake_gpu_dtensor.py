@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShards
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule
 from tests.fake_gpu import FakeGpu, OnGpu, hooked, move
 
 
@@ -42,4 +42,6 @@ def with_dtensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DTensor, "to_local", returning_on_gpu(DTensor.to_local))
     monkeypatch.setattr(DTensor, "full_tensor", returning_on_gpu(DTensor.full_tensor))
     monkeypatch.setattr(DTensor, "from_local", staticmethod(from_gpu))
-    monkeypatch.setattr(LocalShards, "grads_from_model", hooked(gpu, LocalShards.grads_from_model))
+    monkeypatch.setattr(
+        LocalShardModule, "take_grads_from_fsdp", hooked(gpu, LocalShardModule.take_grads_from_fsdp)
+    )

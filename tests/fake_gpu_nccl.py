@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.transport import nccl_reducer, threads
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
 class Group:
@@ -44,7 +44,9 @@ class Group:
 class Work:
     """Handle of a simulated collective that is in flight."""
 
-    def __init__(self, handle: Handle, into: Tensor, result: np.ndarray, divisor: int = 1) -> None:
+    def __init__(
+        self, handle: AsyncOpHandle, into: Tensor, result: np.ndarray, divisor: int = 1
+    ) -> None:
         self._handle, self._into, self._result, self._divisor = handle, into, result, divisor
         self._done = False
 
@@ -153,5 +155,5 @@ def with_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nccl_reducer, "dist", distributed)
     monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter)
     monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather)
-    monkeypatch.setattr(nccl_reducer, "_create_store", lambda comm, timeout_s: comm)
+    monkeypatch.setattr(nccl_reducer, "_create_tcp_store", lambda comm, timeout_s: comm)
     monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)

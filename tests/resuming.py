@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.custom_loop.base_loop_handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED
 
 
@@ -47,7 +47,10 @@ class Script:
 
     def result(self):
         tensors = [*self.model.parameters(), *self.model.buffers()]
-        return [(t.to_local() if hasattr(t, "to_local") else t).tolist() for t in tensors]
+        return [
+            (t.to_local_indices() if hasattr(t, "to_local_indices") else t).tolist()
+            for t in tensors
+        ]
 
 
 def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
@@ -61,7 +64,7 @@ def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
     given = {"loader": loader, "out": out, "comm": comm, **script.given}
     try:
         with hpctrain.track(script.model, script.optimizer, **given) as track:
-            tracking = get_script_context(comm).resume_manager
+            tracking = get_training_services(comm).resume_manager
             for epoch in track.epochs(epochs):
                 script.begin_epoch(epoch)
                 for (inputs,) in loader:

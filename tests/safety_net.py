@@ -36,7 +36,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Leader, Nesterov
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadCommunicator, run_threads
@@ -163,7 +163,7 @@ def train_configured(case: str, ranks: int, device: str, folder: Path, steps: in
     """Train a configured run up to `steps`, resuming from the folder's checkpoint."""
     train = {"steps": steps, "device": device, "share_gpus": device == "cuda"}
     config = load_config_from_dict(BASE | CASES[case] | {"train": train})
-    options = StartOptions(out=folder, resume="auto")
+    options = TrainCommandOptions(out=folder, resume="auto")
     run_threads(
         ranks,
         lambda comm: run_training(ProcessGroupInfo(comm), config, options),

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 
@@ -21,7 +21,7 @@ class Trained:
     """A run that is over; its folder is for reading."""
 
     folder: Path
-    outcomes: list[RunOutcome]
+    outcomes: list[TrainingResult]
 
     def saved(self) -> list[int]:
         """The steps of which there are checkpoints."""
@@ -51,7 +51,9 @@ def trained(tree: dict[str, Any], node_of: list[int]) -> Trained:
         loaded, folder = load_config_from_dict(tree), _SCRATCH / str(len(_RUNS)) / "run"
         outcomes = run_threads(
             len(node_of),
-            lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder)),
+            lambda comm: run_training(
+                ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder)
+            ),
             node_of=node_of,
         )
         _RUNS[key] = Trained(folder, outcomes)

@@ -31,8 +31,8 @@ from hpctrain.launch.install.command_runner import (  # noqa: E402
     CommandRunner,
     SetupError,
     Stopwatch,
-    check_compiler,
-    clean_environment,
+    check_cxx17_compiler,
+    clean_build_environment,
     exit_on_signals,
     hold_file_lock,
     print_progress,
@@ -111,9 +111,9 @@ def base_python() -> Path:
     return Path(getattr(sys, "_base_executable", None) or sys.executable)
 
 
-def compute_stage_hashes(site: mpi_detection.SiteMpi | None) -> dict[str, str]:
+def compute_stage_hashes(site: mpi_detection.SystemMpiInstallation | None) -> dict[str, str]:
     """Return the hash of each setup stage's inputs, in the order of the stages."""
-    mpi = site.fingerprint() if site else (LOCK / "openmpi.txt").read_text()
+    mpi = site.installation_id() if site else (LOCK / "openmpi.txt").read_text()
     python = [str(VENV), str(base_python().resolve()), sys.version]
     environment = short_hash("", *python, mpi)
     torch = short_hash(environment, LOCK / "torch.txt")
@@ -183,18 +183,20 @@ def make_environment(commands: CommandRunner) -> None:
     # Write the stamp file first: it marks the folder as one that the next setup may remove.
     VENV.mkdir(exist_ok=True)
     Stamps().set_stamp("changing", "yes")
-    commands.run("making .venv", [base_python(), "-m", "venv", VENV.resolve()])  # no link for venv
+    commands.run_and_log(
+        "making .venv", [base_python(), "-m", "venv", VENV.resolve()]
+    )  # no link for venv
 
 
-def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: CommandRunner) -> None:
+def match_mpi4py(site: mpi_detection.SystemMpiInstallation | None, commands: CommandRunner) -> None:
     """Make sure that mpi4py loads the MPI that mpicxx links, recompiling it if necessary.
 
     Raises:
         SetupError: it does not, even when compiled here.
     """
     mpicxx = site.mpicxx if site else BIN / "mpicxx"
-    expected = mpi_detection.query_mpicxx_library(mpicxx, commands.env)
-    if mpi_detection.query_mpi4py_library(BIN / "python", commands.env) == expected:
+    expected = mpi_detection.query_mpicxx_mpi_version(mpicxx, commands.env)
+    if mpi_detection.query_mpi4py_mpi_version(BIN / "python", commands.env) == expected:
         return
     print_progress(f"setup: compiling mpi4py for {expected}; takes a few minutes")
     pinned = next(
@@ -203,12 +205,12 @@ def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: CommandRunner) ->
         if line.startswith("mpi4py==")
     )
     pip = [str(BIN / "python"), "-m", "pip", "install", "-q", "--no-cache-dir"]
-    commands.run(
+    commands.run_and_log(
         "compiling mpi4py",
         [*pip, "--force-reinstall", "--no-deps", "--no-binary", "mpi4py", pinned],
         extra={"MPI4PY_BUILD_MPICC": str(mpicxx.with_name("mpicc"))},
     )
-    loaded = mpi_detection.query_mpi4py_library(BIN / "python", commands.env)
+    loaded = mpi_detection.query_mpi4py_mpi_version(BIN / "python", commands.env)
     if loaded != expected:
         raise SetupError(
             f"{mpicxx} builds for {expected}, but mpi4py loads {loaded or 'no MPI library'}.\n"
@@ -223,28 +225,28 @@ def add_horovod(stamps: Stamps, commands: CommandRunner) -> None:
     if not failure:
         launch: list[str | Path] = [TOOLS / "launch", "2", "--", BIN / "python", "-W", "ignore"]
         try:
-            commands.run(
+            commands.run_and_log(
                 "a run of two ranks with Horovod", [*launch, "-c", HOROVOD_SMOKE_TEST], limit_s=120
             )
         except SetupError as error:
             failure = error.summary
             remove: list[str | Path] = [BIN / "python", "-m", "pip", "uninstall", "-q", "-y"]
-            commands.run("removing Horovod", [*remove, "horovod"])
+            commands.run_and_log("removing Horovod", [*remove, "horovod"])
     stamps.set_stamp(NO_HOROVOD, failure or None)
 
 
 def run_stages(
-    site: mpi_detection.SiteMpi | None,
+    site: mpi_detection.SystemMpiInstallation | None,
     keys: dict[str, str],
     stages: Sequence[str],
     locks: list[int],
 ) -> None:
     """Run those of the requested setup stages that are not up to date."""
     clock = Stopwatch()
-    env = clean_environment(BIN)
-    check_compiler(env)
+    env = clean_build_environment(BIN)
+    check_cxx17_compiler(env)
     if site:
-        mpi_detection.query_mpicxx_library(site.mpicxx, env)
+        mpi_detection.query_mpicxx_mpi_version(site.mpicxx, env)
     for old in ROOT.glob(".venv.old-*"):
         shutil.rmtree(old, ignore_errors=True)
     log = ROOT / ".venv.log"
@@ -272,7 +274,7 @@ def run_stages(
         print_progress("setup: torch")
         with stamps.mark_in_progress():
             # hpctrain is built with this setuptools, which not every torch requires.
-            commands.run(
+            commands.run_and_log(
                 "installing torch", [*pip, "setuptools", "-r", LOCK / "torch.txt", *pinned]
             )
         stamps.set_stamp("torch", keys["torch"])
@@ -283,15 +285,17 @@ def run_stages(
         )
         with stamps.mark_in_progress():
             editable = [*pip, "--no-build-isolation", "-e", ROOT, *venv_mpi, *pinned]
-            commands.run("installing hpctrain", editable)
+            commands.run_and_log("installing hpctrain", editable)
             match_mpi4py(site, commands)
         stamps.set_stamp("hpctrain", keys["hpctrain"])
 
     if missing("packages"):
         print_progress(f"setup: packages for tests ({clock})")
         with stamps.mark_in_progress():
-            commands.run("installing packages", [*pip, "-r", LOCK / "dev.txt", *venv_mpi, *pinned])
-        commands.run("compiling packages", [BIN / "python", "-c", COMPILE_BYTECODE])
+            commands.run_and_log(
+                "installing packages", [*pip, "-r", LOCK / "dev.txt", *venv_mpi, *pinned]
+            )
+        commands.run_and_log("compiling packages", [BIN / "python", "-c", COMPILE_BYTECODE])
         stamps.set_stamp("packages", keys["packages"])
 
     if missing("horovod"):
@@ -306,7 +310,7 @@ def main(arguments: Sequence[str]) -> int:
     """Bring .venv up to date and return the exit code; fast if there is nothing to do."""
     if len(arguments) > 1 or not {*arguments} <= {"train", "--ready"}:
         raise SetupError(f"{' '.join(arguments)}: unknown; usage: tools/setup [train | --ready]")
-    site, note = mpi_detection.find_site_mpi(VENV, os.environ.get("PATH", os.defpath))
+    site, note = mpi_detection.find_system_mpi(VENV, os.environ.get("PATH", os.defpath))
     keys = compute_stage_hashes(site)
     stages = TRAINING_STAGES if "train" in arguments else tuple(keys)
 

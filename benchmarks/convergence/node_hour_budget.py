@@ -20,14 +20,14 @@ from unittest import mock
 import numpy as np
 
 from benchmarks.machine import describe_machine
-from hpctrain.batch.batch_size_controller import NextBatch
+from hpctrain.batch.batch_size_controller import NextBatchSizeDecision
 from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 HOUR_S = 3600.0
@@ -54,7 +54,7 @@ class SimulatedCluster:
         self._sample_s = BUDGET_H * HOUR_S / 32 / 1500
         self.used_s, self.jobs = 0.0, 0
 
-    def train(self, folder: Path, tree: dict[str, Any]) -> RunOutcome:
+    def train(self, folder: Path, tree: dict[str, Any]) -> TrainingResult:
         """Start jobs until the run is complete."""
         while True:
             self.jobs += 1
@@ -67,9 +67,11 @@ class SimulatedCluster:
             with (
                 mock.patch.object(NodeHourMeter, "total_node_seconds", return_value=self.used_s),
                 mock.patch.object(
-                    NodeHourBudget, "update_schedule", self._step(NodeHourBudget.update_schedule)
+                    NodeHourBudget,
+                    "update_lr_schedule",
+                    self._step(NodeHourBudget.update_lr_schedule),
                 ),
-                mock.patch.object(stop_request.StopRequest, "poll", self._poll),
+                mock.patch.object(stop_request.StopRequestWatcher, "poll_stop_reason", self._poll),
             ):
                 try:
                     outcome = launch_run(folder, tree)
@@ -81,7 +83,9 @@ class SimulatedCluster:
                 return outcome
 
     def _step(self, decide: Any) -> Any:
-        def step(budget: NodeHourBudget, following: NextBatch, clock: TrainingClock) -> Any:
+        def step(
+            budget: NodeHourBudget, following: NextBatchSizeDecision, clock: TrainingClock
+        ) -> Any:
             clock.seconds = (self.used_s - self._began_s) / budget.nodes
             decision = decide(budget, following, clock)
             took_s = 32 * self._sample_s * self._speed * float(np.exp(self._rng.normal(0, 0.05)))
@@ -98,9 +102,12 @@ class SimulatedCluster:
         return stop_request.USR1
 
 
-def launch_run(folder: Path, tree: dict[str, Any]) -> RunOutcome:
+def launch_run(folder: Path, tree: dict[str, Any]) -> TrainingResult:
     """Launch or resume a run on one rank."""
-    loaded, options = load_config_from_dict(TREE | tree), StartOptions(out=folder, resume="auto")
+    loaded, options = (
+        load_config_from_dict(TREE | tree),
+        TrainCommandOptions(out=folder, resume="auto"),
+    )
     return run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[0]
 
 

@@ -14,7 +14,11 @@ from hpctrain.batch import StepTimes
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -33,14 +37,16 @@ def train_on_threads(
         loaded: The configuration.
         ranks: Number of threads, which take turns computing.
         times: Step times to give to the batch size policy in place of the threads' own.
-        make_stop: Creates the object that replaces a rank's `StopRequest`.
+        make_stop: Creates the object that replaces a rank's `StopRequestWatcher`.
         read_results: Reads the results from the run directory.
         node_of: The simulated node of each rank.
     """
     began, diverged = time.process_time(), False
 
     def run_rank(comm: Communicator) -> None:
-        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(out=folder)
+        ) as trainer:
             trainer.ctx.run_manager.stop = make_stop(trainer)
             if times is not None:
                 trainer.ctx.batch_controller.override_step_times(times)

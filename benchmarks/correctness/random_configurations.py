@@ -43,7 +43,11 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.threads import RankError, run_threads
 
 MODULE = "benchmarks.correctness.random_configurations"
@@ -303,9 +307,9 @@ def train_trial(
             polls += 1
             return stop_request.STOP_FILE if polls == stop_at else stop_request.NONE
 
-        options = StartOptions(out=out, resume="auto")
-        with open_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
-            with mock.patch.object(trainer.ctx.run_manager.stop, "poll", poll):
+        options = TrainCommandOptions(out=out, resume="auto")
+        with build_or_resume_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
+            with mock.patch.object(trainer.ctx.run_manager.stop, "poll_stop_reason", poll):
                 complete = trainer.train() is None
             trainer.ctx.logger.close()
             state = {n: p.tensor.clone() for n, p in trainer.ctx.flat.state().tensors.items()}

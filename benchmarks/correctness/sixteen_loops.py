@@ -32,7 +32,7 @@ import hpctrain
 from benchmarks.correctness.loops import images, others, text
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.exchange.topk import Topk
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.sync.average import Average
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -195,7 +195,7 @@ def find_faults(loop: Loop, mode: str, ranks: int, folder: Path) -> list[str]:
     rows = (folder / "whole" / "metrics.jsonl").read_text().splitlines()
     if not any(line["kind"] == "step" and line["loss"] for line in map(json.loads, rows)):
         problems.append("no metrics")
-    problems += [f"warning: {text}" for _, text in read_warnings(folder / "parts")]
+    problems += [f"warning: {text}" for _, text in read_resume_warnings(folder / "parts")]
     return problems
 
 

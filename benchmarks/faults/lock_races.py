@@ -38,12 +38,12 @@ from hpctrain import errors
 from hpctrain.errors import EXIT_CANNOT_WRITE, EXIT_COMPLETE, EXIT_STOPPED, EXIT_USAGE
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.lock import lock_owner, open_run
-from hpctrain.runs.lock.lease import LeaseTiming
-from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.lock.lease import FolderLockTimeouts
+from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.runs.metrics.jsonl import JsonlWriter, read_jsonl
 from hpctrain.runs.status import read_status
 
-PACE = LeaseTiming(heartbeat_s=0.08, valid_s=0.5, expiry_s=1.5, wait_s=1.0, poll_s=0.02)
+PACE = FolderLockTimeouts(heartbeat_s=0.08, valid_s=0.5, expiry_s=1.5, wait_s=1.0, poll_s=0.02)
 STEPS, SAVE_EVERY, STEP_S = 60, 10, 0.02
 DELAYED_FRACTION, MAX_DELAY_S = 0.1, 0.08
 """The fraction of file operations that are delayed, and the longest delay."""
@@ -112,13 +112,13 @@ def train(run: Path, step_log: int, name: str) -> int:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
     write = os.write
     inject_io_delays(random.Random(name))
-    with open_run.open_locked_run("x", run, "auto", SingleRankComm()) as place:  # type: ignore[arg-type]
+    with open_run.open_and_lock_run_folder("x", run, "auto", SingleRankComm()) as place:  # type: ignore[arg-type]
         folder, checkpoint = place.folder, place.checkpoint
         step = checkpoint.step if checkpoint else 0
         place.check_writable()
-        writer = BackgroundWriter(place.check_lease)
+        writer = BackgroundFileWriter(place.check_lease)
         folder.submit = writer.submit
-        folder.start_attempt("", {})
+        folder.write_startup_files("", {})
         open_metrics = partial(JsonlWriter, submit=writer.submit, check_lease=place.check_lease)
         with writer, open_metrics(folder.metrics, step=step) as record:
 
@@ -127,7 +127,7 @@ def train(run: Path, step_log: int, name: str) -> int:
                 staging = folder.checkpoints / f"{final_name}.tmp-{folder.attempt}"
                 staging.mkdir()
                 files = {}
-                rank_file = staging / f"{manifest.rank_stem(0)}.json"
+                rank_file = staging / f"{manifest.rank_file_stem(0)}.json"
                 for file in (staging / manifest.STATE_FILE, rank_file):
                     file.write_text("{}")
                     files[file.name] = manifest.hash_file(file)
@@ -135,7 +135,7 @@ def train(run: Path, step_log: int, name: str) -> int:
                 writer.submit(record.flush_to_disk)
                 writer.wait_for_tasks()
                 place.check_writable()
-                manifest.publish_checkpoint(staging, step, folder.attempt)
+                manifest.finalize_checkpoint_folder(staging, step, folder.attempt)
 
             while step < STEPS and not stop:
                 time.sleep(STEP_S)
@@ -153,7 +153,11 @@ def train(run: Path, step_log: int, name: str) -> int:
 
 
 def fork_training(
-    folder: Path, name: str, node: int, variables: Mapping[str, str], pace: LeaseTiming = PACE
+    folder: Path,
+    name: str,
+    node: int,
+    variables: Mapping[str, str],
+    pace: FolderLockTimeouts = PACE,
 ) -> int:
     """Fork a process that simulates a training, and return its process id."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # until its handler is installed

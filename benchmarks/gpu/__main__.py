@@ -43,7 +43,7 @@ from benchmarks.gpu import speed
 from benchmarks.gpu.bench import GpuBenchmark
 from benchmarks.gpu.correctness import check_configured_runs, check_custom_loops
 from benchmarks.machine import describe_machine
-from hpctrain.doctor.tested_platforms import INVITATION, format_platform_row
+from hpctrain.doctor.tested_platforms import INVITATION, format_markdown_table_row
 
 
 def benchmark_all_gpus(bench: GpuBenchmark) -> None:
@@ -93,7 +93,7 @@ def main() -> None:
         bench.record_result(name, value, f"{value:.3g}")
     if not bench.tiny:
         gpus, ranks = f"{bench.n_gpus} {gpu}", str(max(2, bench.n_gpus))
-        row = format_platform_row(machine["cpu"], gpus, "mpirun, Open MPI", ranks)
+        row = format_markdown_table_row(machine["cpu"], gpus, "mpirun, Open MPI", ranks)
         print(f"\n{INVITATION}\n{row}")
     if bench.failures:
         sys.exit(f"failed or wrong: {', '.join(bench.failures)}")

@@ -17,7 +17,7 @@ from pathlib import Path
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
 
 BASE: Tree = {
@@ -101,7 +101,9 @@ def main() -> None:
                 out = args.folder / f"{name} {number}"
                 with contextlib.redirect_stdout(io.StringIO()):
                     outcome = run_training(
-                        world, load_config_from_dict(tree), StartOptions(out=out, resume="auto")
+                        world,
+                        load_config_from_dict(tree),
+                        TrainCommandOptions(out=out, resume="auto"),
                     )
             losses.append(outcome.results["loss"])
         if world.comm.rank == 0:

@@ -29,7 +29,7 @@ from torch.utils._pytree import tree_leaves
 from benchmarks.gpu.models import VOCABULARY
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
 
 SHORT, LONG = 4, 8
@@ -87,7 +87,7 @@ def count_hpctrain_ops(steps: int) -> Counter[str]:
         run_training(
             ProcessGroupInfo(mpi.start()),
             load_config_from_dict(tree),
-            StartOptions(out=Path(folder) / "run"),
+            TrainCommandOptions(out=Path(folder) / "run"),
         )
     return count.counts
 

@@ -28,7 +28,7 @@ from benchmarks.gpu.models import VOCABULARY, write_images
 from hpctrain.compress.topk_select_gpu import select_topk_on_device
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
 
 COPY, PRODUCT = "copy, read and written, GB/s", "bfloat16 matrix product, TFLOP/s"
@@ -169,7 +169,7 @@ def _measure_time_and_memory(bench: GpuBenchmark, timer: Callable[[], float]) ->
 def _time_hpctrain_ms(tree: Tree, out: Path) -> float:
     with contextlib.redirect_stdout(io.StringIO()):
         run_training(
-            ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), StartOptions(out=out)
+            ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), TrainCommandOptions(out=out)
         )
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
     return _median_step_ms([(row["time_s"], row["step"]) for row in lines if row["kind"] == "step"])

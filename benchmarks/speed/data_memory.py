@@ -55,7 +55,7 @@ def read_pss_bytes() -> int:
 
 def measure_rank_memory(source: str, nbytes: int, folder: Path, report: Path) -> None:
     """Load and read the entire data set, and write every rank's PSS to `report`. Collective."""
-    from hpctrain.data.loader import Loader
+    from hpctrain.data.loader import PrefetchingLoader
     from hpctrain.data.sampler import GlobalBatchSampler
     from hpctrain.transport import mpi
 
@@ -65,7 +65,7 @@ def measure_rank_memory(source: str, nbytes: int, folder: Path, report: Path) ->
     load_s = time.perf_counter() - began
     began = time.perf_counter()
     # Sample as rank 0 of 1, so that this rank reads every sample, as it would over many epochs.
-    with Loader(data.train, GlobalBatchSampler(len(data.train), 0, 0, 1)) as loader:
+    with PrefetchingLoader(data.train, GlobalBatchSampler(len(data.train), 0, 0, 1)) as loader:
         for _ in range(-(-len(data.train) // BATCH)):
             loader.next_batch(BATCH)
         read_s = time.perf_counter() - began

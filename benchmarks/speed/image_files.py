@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, Dataset
 from benchmarks.speed.harness import make_parser, write_results
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
 
 FILES, STORED, SIDE, BATCH = 512, 288, 224, 64
@@ -102,7 +102,9 @@ def hpctrain_throughput(folder: Path, run: Path, workers: int, epochs: int) -> f
         "record": {"every_steps": 1, "progress": "none"},
         "checkpoint": {"at_end": False},
     }
-    run_training(ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), StartOptions(out=run))
+    run_training(
+        ProcessGroupInfo(mpi.start()), load_config_from_dict(tree), TrainCommandOptions(out=run)
+    )
     lines = [json.loads(text) for text in (run / "metrics.jsonl").read_text().splitlines()]
     steps = [line for line in lines if line["kind"] == "step" and line["epoch"] > 1]
     first, last = steps[0], steps[-1]

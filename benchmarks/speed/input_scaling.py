@@ -28,7 +28,7 @@ from hpctrain.data import ImageFolder
 from hpctrain.runs.checkpoint import restore, snapshot
 from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 CpuTimes = dict[str, float]
@@ -52,7 +52,7 @@ def train(out: Path, ranks: int = 1, **sections: Any) -> None:
         lambda comm: run_training(
             ProcessGroupInfo(comm),
             load_config_from_dict(tree),
-            StartOptions(out=out, resume="auto"),
+            TrainCommandOptions(out=out, resume="auto"),
         ),
         node_of=[rank // 4 for rank in range(ranks)],
     )
@@ -82,10 +82,13 @@ def time_many_tensors(work_dir: Path, size: int) -> CpuTimes:
     folder = work_dir / "step-00000001"
     write = cpu_seconds(
         lambda: snapshot.write_snapshot(
-            snapshot.SnapshotMemory(0, 1).take_snapshot(1, parts), folder
+            snapshot.CheckpointHostBuffers(0, 1).take_snapshot(1, parts), folder
         )
     )
-    return {"write": write, "read": cpu_seconds(lambda: restore.load_states(folder, 0, 1))}
+    return {
+        "write": write,
+        "read": cpu_seconds(lambda: restore.load_checkpoint_states(folder, 0, 1)),
+    }
 
 
 def time_many_images(work_dir: Path, size: int) -> CpuTimes:

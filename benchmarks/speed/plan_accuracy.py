@@ -37,32 +37,32 @@ train = {{steps = 1000, threads = 1, device = "cpu"}}
 
 def plan_and_train(config: Path, nodes: int) -> None:
     """Plan and then time every method; rank 0 prints the predicted and measured step times."""
-    from hpctrain.analysis.plan.communication_trace import CallTrace
-    from hpctrain.analysis.plan.network_cost_model import fit_network
+    from hpctrain.analysis.plan.communication_trace import CommunicationTrace
+    from hpctrain.analysis.plan.network_cost_model import fit_network_cost_model
     from hpctrain.analysis.plan.scaling_planner import METHODS as SETTINGS
     from hpctrain.analysis.plan.scaling_planner import (
-        PlanRequest,
-        iter_forecasts,
-        make_trial_config,
-        run_trial_steps,
+        ForecastOptions,
+        iter_scaling_forecasts,
+        make_profiling_config,
+        profile_training_steps,
     )
     from hpctrain.config.loader import load_config
-    from hpctrain.doctor.network_bandwidth import measure_bandwidth
+    from hpctrain.doctor.network_bandwidth import measure_allreduce_bandwidth
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 
     def body(world: ProcessGroupInfo) -> None:
         comm = world.comm
-        network = fit_network(measure_bandwidth(comm), nodes)
-        question = PlanRequest([nodes], 1)
-        predictions = iter_forecasts(config, [], question, network, print, comm.barrier)
+        network = fit_network_cost_model(measure_allreduce_bandwidth(comm), nodes)
+        question = ForecastOptions([nodes], 1)
+        predictions = iter_scaling_forecasts(config, [], question, network, print, comm.barrier)
         planned = {item.method: item.step_s for item in predictions}
         seconds: dict[str, list[float]] = {method: [] for method in METHODS}
         for _ in range(ROUNDS):
             for method in METHODS:
                 comm.barrier()
-                run = make_trial_config(load_config(config, SETTINGS[method]), 128)
-                steps, _, _ = run_trial_steps(run, comm, CallTrace())
+                run = make_profiling_config(load_config(config, SETTINGS[method]), 128)
+                steps, _, _ = profile_training_steps(run, comm, CommunicationTrace())
                 seconds[method].append((steps[-1].ended_s - steps[0].began_s) / len(steps))
         if comm.rank == 0:
             link = network.inter and vars(network.inter)

@@ -23,7 +23,7 @@ import torch
 from benchmarks.figures import create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
-from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk_select import TopkSelector
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def time_selectors(n: int, density: float, repeats: int) -> dict[str, float]:
     k = int(n * density)
     fresh_N = heavy_tailed_vector(n, 0)
     grad_N = fresh_N.copy()
-    feedback = ErrorFeedback(LocalUpdateRule(), grad_N, [], np.zeros(n, np.float32))
+    feedback = ErrorFeedback(PreTopkUpdateRule(), grad_N, [], np.zeros(n, np.float32))
     feedback.residual_N[:] = heavy_tailed_vector(n, 1)
     residual_N = feedback.residual_N.copy()
     residual, grad = torch.from_numpy(residual_N), torch.from_numpy(grad_N)
@@ -104,7 +104,7 @@ def count_exact_selections(steps: int) -> dict[str, int]:
     """Count a training's top-k selections, and those with exactly min(k, non-zeros) elements."""
     from hpctrain.config.loader import load_config
     from hpctrain.trainer.entrypoint import run_training
-    from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+    from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
     from hpctrain.transport.threads import run_threads
 
     counts = {"steps": steps, "picks": 0, "exact": 0}
@@ -121,7 +121,7 @@ def count_exact_selections(steps: int) -> dict[str, int]:
     TopkSelector.select_topk = counted  # type: ignore[method-assign]
     try:
         with tempfile.TemporaryDirectory() as folder:
-            options = StartOptions(out=Path(folder) / "run")
+            options = TrainCommandOptions(out=Path(folder) / "run")
             run_threads(
                 2,
                 lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),

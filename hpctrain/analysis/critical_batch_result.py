@@ -48,7 +48,7 @@ class LossTolerance:
             )
         return cls(value / 100.0, True) if text.endswith("%") else cls(value)
 
-    def allows(self, loss: float, baseline: float) -> bool:
+    def accepts_loss(self, loss: float, baseline: float) -> bool:
         """Return True if `loss` is finite and within the tolerance of the baseline. Local."""
         margin = self.value * abs(baseline) if self.relative else self.value
         return math.isfinite(loss) and loss <= baseline + margin
@@ -58,7 +58,7 @@ class LossTolerance:
 
 
 @dataclass(frozen=True)
-class CalibrationRequest:
+class CriticalBatchOptions:
     """The options of the search for the critical batch size, the largest that trains as well.
 
     The search trains briefly from a checkpoint with multiples of the batch size; each such trial is
@@ -83,11 +83,11 @@ class CalibrationRequest:
             raise UsageError(f"--samples {self.samples}: give the samples of a branch, 1 or more")
 
     @property
-    def multiples(self) -> list[int]:
+    def batch_multiples(self) -> list[int]:
         """The batch size multiples to try: 1, 2, 4, ... up to `max_multiple`."""
         return [2**power for power in range(self.max_multiple.bit_length())]
 
-    def samples_per_branch(self, batch: int, samples_per_epoch: int, left: float) -> int:
+    def samples_per_trial(self, batch: int, samples_per_epoch: int, left: float) -> int:
         """Return how many samples to train on at each batch size that is tried. Local, pure.
 
         Unless given explicitly, this is a whole number of blocks of the largest batch size.
@@ -117,7 +117,7 @@ class CalibrationRequest:
 
 
 @dataclass(frozen=True)
-class BranchResult:
+class BatchTrialResult:
     """The losses of one trial in the search for the critical batch size.
 
     A trial is a short training from a checkpoint at one batch size.
@@ -135,7 +135,7 @@ class BranchResult:
     held_out_loss: float | None
     """Validation loss at the end of the branch; None if it diverged."""
 
-    def format_row(self, baseline: BranchResult) -> str:
+    def format_table_row(self, baseline: BatchTrialResult) -> str:
         """Format this trial's batch size, learning rate, steps and losses as a table row. Local.
 
         The row also shows by how much the loss exceeds that of `baseline`, the trial at the
@@ -151,7 +151,7 @@ TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'h
 
 
 @dataclass(frozen=True)
-class CalibrationResult:
+class CriticalBatchResult:
     """The result of the search for the largest batch size that trains as well as the original.
 
     It is identical on all ranks.
@@ -165,7 +165,7 @@ class CalibrationResult:
     """Number of samples that each branch trained on."""
     lr: LrScaling
     tolerance: str
-    branches: list[BranchResult]
+    branches: list[BatchTrialResult]
     """The branches, with doubling batch sizes; the last may exceed the tolerance."""
     too_large: int | None
     """The first batch size that exceeded the tolerance; None if none did."""
@@ -246,7 +246,9 @@ class CalibrationResult:
         return lines
 
 
-def block_mean_losses(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[float]:
+def mean_loss_per_sample_block(
+    loss_T: np.ndarray, samples_T: np.ndarray, block: int
+) -> list[float]:
     """Average per-step losses over consecutive blocks of equally many samples. Local, pure.
 
     This makes loss curves of different batch sizes comparable. Returns [] if there are no steps.
@@ -263,7 +265,7 @@ def block_mean_losses(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> 
     return means
 
 
-def exponential_average(means: list[float]) -> float:
+def exponential_moving_average(means: list[float]) -> float:
     """Return the exponential moving average (weight 1/2) of the values. Local, pure."""
     average = means[0]
     for mean in means[1:]:

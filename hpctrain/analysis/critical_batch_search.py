@@ -31,16 +31,20 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.analysis import critical_batch_result as calibration
-from hpctrain.batch.lr_schedule import adascale_gain
+from hpctrain.batch.lr_schedule import adascale_lr_factor
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.file_formats import check_run_formats
-from hpctrain.runs.lock.open_run import resolve_checkpoint
+from hpctrain.runs.file_formats import check_run_format_versions
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
 from hpctrain.runs.status import is_running, read_status
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 
 
@@ -48,9 +52,9 @@ def find_critical_batch(
     world: ProcessGroupInfo,
     loaded: LoadedConfig,
     checkpoint: Path,
-    request: calibration.CalibrationRequest,
+    request: calibration.CriticalBatchOptions,
     log: Callable[[str], None],
-) -> calibration.CalibrationResult | None:
+) -> calibration.CriticalBatchResult | None:
     """Measure a run's critical batch size and write calibration.json to its folder. Collective.
 
     Nothing else in the folder is changed.
@@ -72,42 +76,42 @@ def find_critical_batch(
         WriteError: The result cannot be written.
     """
     log = log if world.comm.rank == 0 else lambda line: None
-    ckpt = resolve_checkpoint(checkpoint, world.comm)
+    ckpt = find_and_broadcast_checkpoint(checkpoint, world.comm)
     folder = ckpt.path.parent.parent
     if world.comm.rank == 0:
-        check_not_running(folder)
-        check_run_formats(folder)
-    config = _calibration_config(loaded, world.comm.size)
-    branches: list[calibration.BranchResult] = []
+        check_run_is_stopped(folder)
+        check_run_format_versions(folder)
+    config = _make_batch_trial_config(loaded, world.comm.size)
+    branches: list[calibration.BatchTrialResult] = []
     noise: NoiseEstimate | None = None
-    with open_trainer(config, world, StartOptions(dry_run=True)) as trainer:
+    with build_or_resume_trainer(config, world, TrainCommandOptions(dry_run=True)) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         _restore_checkpoint(trainer, ckpt)
-        batch, _ = _batch_size_and_gain(trainer)
-        samples = choose_branch_samples(request, batch, trainer)
+        batch, _ = _batch_size_and_lr_gain(trainer)
+        samples = choose_trial_sample_count(request, batch, trainer)
         rule = request.lr or default_lr_scaling(trainer)
         log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
         log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
         log(calibration.TABLE_HEADER)
-        for multiple in request.multiples:
+        for multiple in request.batch_multiples:
             factor = lr_scale_factor(rule, multiple, batch / trainer.ctx.replicas.n_replicas, noise)
             block = request.max_multiple * batch
-            branch = train_branch(trainer, ckpt, multiple, factor, samples, block)
+            branch = run_batch_size_trial(trainer, ckpt, multiple, factor, samples, block)
             if branch is None:
                 log("stopped on request; nothing is written")
                 return None
-            noise = trainer.ctx.measurement.estimate_noise() if multiple == 1 else noise
+            noise = trainer.ctx.measurement.estimate_noise_scale() if multiple == 1 else noise
             branches.append(branch)
-            log(branch.format_row(branches[0]))
-            if not request.tolerance.allows(branch.loss, branches[0].loss):
+            log(branch.format_table_row(branches[0]))
+            if not request.tolerance.accepts_loss(branch.loss, branches[0].loss):
                 break
     if math.isinf(branches[0].loss):
         raise NonFinite(
             f"{folder}: from step {ckpt.step} the run's own batch of {batch} samples gives a "
             "loss or gradient that is inf or NaN; take an earlier checkpoint"
         )
-    within = request.tolerance.allows(branches[-1].loss, branches[0].loss)
-    result = calibration.CalibrationResult(
+    within = request.tolerance.accepts_loss(branches[-1].loss, branches[0].loss)
+    result = calibration.CriticalBatchResult(
         run=str(folder),
         step=ckpt.step,
         ranks=world.comm.size,
@@ -125,7 +129,7 @@ def find_critical_batch(
     return result
 
 
-def check_not_running(folder: Path) -> None:
+def check_run_is_stopped(folder: Path) -> None:
     """Raise if a job is still training in `folder`, since it may delete checkpoints. Local, rank 0.
 
     Raises:
@@ -139,8 +143,8 @@ def check_not_running(folder: Path) -> None:
         )
 
 
-def choose_branch_samples(
-    request: calibration.CalibrationRequest, batch: int, trainer: Trainer
+def choose_trial_sample_count(
+    request: calibration.CriticalBatchOptions, batch: int, trainer: Trainer
 ) -> int:
     """Return how many samples each trial of the critical batch size search trains on. Local.
 
@@ -157,7 +161,7 @@ def choose_branch_samples(
     # The other schedules end with the run.
     if trainer.ctx.config.lr.schedule not in ("constant", "step"):
         left = clock.total_samples - clock.samples
-    return request.samples_per_branch(batch, clock.samples_per_epoch, left)
+    return request.samples_per_trial(batch, clock.samples_per_epoch, left)
 
 
 def default_lr_scaling(trainer: Trainer) -> calibration.LrScaling:
@@ -186,19 +190,19 @@ def lr_scale_factor(
                 "--lr adascale: the run's B_S is not known, or not resolved; measure it with --set "
                 "batch.measure=on, or give linear, sqrt or none"
             )
-        return multiple * adascale_gain(multiple * batch, batch, noise.b_s - 1.0)
+        return multiple * adascale_lr_factor(multiple * batch, batch, noise.b_s - 1.0)
     power = {"linear": 1.0, "sqrt": 0.5}.get(rule, 0.0)
     return float(multiple**power)
 
 
-def train_branch(
+def run_batch_size_trial(
     trainer: Trainer,
     checkpoint: manifest.VerifiedCheckpoint,
     multiple: int,
     factor: float,
     samples: int,
     block: int,
-) -> calibration.BranchResult | None:
+) -> calibration.BatchTrialResult | None:
     """Train briefly from a checkpoint with a multiple of its batch size, and return the losses.
 
     Collective.
@@ -215,7 +219,7 @@ def train_branch(
         None if a stop was requested.
     """
     _restore_checkpoint(trainer, checkpoint)
-    batch_global, gain = _batch_size_and_gain(trainer)
+    batch_global, gain = _batch_size_and_lr_gain(trainer)
     sums_T2: list[tuple[float, float]] = []
     lrs: list[float] = []
     remaining, diverged = samples, False
@@ -225,34 +229,34 @@ def train_branch(
             batch = trainer.ctx.loader.next_batch(multiple * batch_global, remaining)
             unscaled = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
             lrs.append(trainer.learning_rate(unscaled, gain * factor))
-            update = trainer.step_runner.run(batch, lrs[-1], began)
-            local = trainer.ctx.control_plane.local_sums
+            update = trainer.step_runner.run_step(batch, lrs[-1], began)
+            local = trainer.ctx.control_plane.local_step_sums
             remaining -= batch.batch_global
             sums_T2.append((local.loss, local.samples))
             if update.stop_reason:
                 return None
     except NonFinite:
         diverged = True
-    if trainer.ctx.control_plane.drain().stop_reason:
+    if trainer.ctx.control_plane.wait_for_allreduces().stop_reason:
         return None
     trainer.ctx.sync_rules.finish_pending()
     trainer.ctx.measurement.finish_pending()
     loss_T, samples_T = _allreduce_losses(sums_T2, trainer.ctx.comm)
     finite = not diverged and bool(np.isfinite(loss_T).all())
     if finite:
-        trainer.evaluator.run()
-    blocks = calibration.block_mean_losses(loss_T, samples_T, block)
-    return calibration.BranchResult(
+        trainer.evaluator.run_validation()
+    blocks = calibration.mean_loss_per_sample_block(loss_T, samples_T, block)
+    return calibration.BatchTrialResult(
         batch_global=multiple * batch_global,
         lr=lrs[0],
         losses=(loss_T / samples_T).tolist(),
         block_losses=blocks,
-        loss=calibration.exponential_average(blocks) if finite else math.inf,
+        loss=calibration.exponential_moving_average(blocks) if finite else math.inf,
         held_out_loss=trainer.evaluator.results["loss"] if finite else None,
     )
 
 
-def _calibration_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
+def _make_batch_trial_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
     """Adapt a training configuration for trying out larger batch sizes from a checkpoint.
 
     The micro-batch size is fixed, so that memory does not grow, and the progress display is off.
@@ -271,16 +275,16 @@ def _calibration_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
 
 def _restore_checkpoint(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> None:
     """Restore the training state from the checkpoint, exactly as a resume does. Collective."""
-    trainer.ctx.control_plane.reset()
-    trainer.ctx.rng.seed_rank(0)
+    trainer.ctx.control_plane.discard_unlogged_sums()
+    trainer.ctx.rng.seed_per_rank(0)
     comm = trainer.ctx.comm
-    states = restore.load_states(ckpt.path, comm.rank, comm.size, trainer.state_dict())
+    states = restore.load_checkpoint_states(ckpt.path, comm.rank, comm.size, trainer.state_dict())
     trainer.load_state_dict(states)
     if ckpt.size != trainer.ctx.comm.size:
-        trainer.ctx.rng.seed_rank(trainer.ctx.clock.samples)
+        trainer.ctx.rng.seed_per_rank(trainer.ctx.clock.samples)
 
 
-def _batch_size_and_gain(trainer: Trainer) -> tuple[int, float]:
+def _batch_size_and_lr_gain(trainer: Trainer) -> tuple[int, float]:
     """Return the checkpoint's global batch size and its learning-rate multiplier."""
     counters = trainer.ctx.batch_controller.state().counters
     batch = int(counters.get("batch_global") or trainer.ctx.config.batch.batch_global)

@@ -8,13 +8,17 @@ from pathlib import Path
 import torch
 
 from hpctrain.config.loader import LoadedConfig
-from hpctrain.config.resume_check import with_original_classes
+from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint import restore
-from hpctrain.runs.lock.open_run import find_parent_run, resolve_checkpoint
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
 from hpctrain.trainer.custom_metrics import CustomMetrics
-from hpctrain.trainer.evaluator import validate
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.evaluator import compute_validation_metrics
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 
 
 @dataclass(frozen=True)
@@ -44,16 +48,18 @@ def evaluate_checkpoint(
         ConfigError: The checkpoint is of another model.
         DataError: The checkpoint is corrupt, or data is missing.
     """
-    ckpt = resolve_checkpoint(checkpoint, world.comm)
-    if folder := find_parent_run(ckpt.path):
-        loaded = replace(loaded, run=with_original_classes(loaded.run, folder))
-    with open_trainer(loaded, world, StartOptions(dry_run=True)) as trainer:
+    ckpt = find_and_broadcast_checkpoint(checkpoint, world.comm)
+    if folder := find_enclosing_run_folder(ckpt.path):
+        loaded = replace(loaded, run=with_saved_class_labels(loaded.run, folder))
+    with build_or_resume_trainer(loaded, world, TrainCommandOptions(dry_run=True)) as trainer:
         try:
-            trainer.ctx.flat.load_state(restore.load_model(ckpt.path))
+            trainer.ctx.flat.load_state(restore.load_model_from_checkpoint(ckpt.path))
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
             custom = CustomMetrics(trainer.ctx)
             ctx = trainer.ctx
-            results = validate(ctx, ctx.comm, custom.add_batch) | custom.compute(ctx.comm)
+            results = compute_validation_metrics(
+                ctx, ctx.comm, custom.store_batch_outputs
+            ) | custom.gather_and_compute(ctx.comm)
         return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

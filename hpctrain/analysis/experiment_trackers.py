@@ -21,12 +21,12 @@ from typing import Any, Literal
 from hpctrain.config.loader import load_config
 from hpctrain.errors import BackendError, ConfigError, DataError, HpctrainError, UsageError
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
-from hpctrain.runs.file_formats import FORMATS, check_file_format
-from hpctrain.runs.metrics.jsonl import Line, parse_line, read_jsonl
-from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.file_formats import FORMATS, check_file_format_version
+from hpctrain.runs.metrics.jsonl import Line, parse_json_line, read_jsonl
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.run_folder import make_write_error
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import read_status
 
 TrackerName = Literal["mlflow", "wandb"]
@@ -182,11 +182,11 @@ def connect_tracker(to: TrackerName, url: str, project: str) -> ExperimentTracke
     Raises:
         BackendError: the client is missing, or refuses.
     """
-    with _translate_errors(to):
+    with _wrap_tracker_errors(to):
         return TRACKERS[to](url, project)
 
 
-def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple[int, str]:
+def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple[int, str]:
     """Upload a training run's new metrics to MLflow or Weights & Biases. Local.
 
     After a failure, the next call continues where this one stopped.
@@ -205,9 +205,11 @@ def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple
     if not metrics.is_file():
         raise UsageError(f"{run}: no run with a metrics.jsonl")
     for path in (metrics, file):
-        check_file_format(path, path.name)
+        check_file_format_version(path, path.name)
     sent = _read_upload_state(file) if file.exists() else {}
-    progress: dict[str, Any] = {} if _is_copied_run(run, to, sent.get(to, {})) else sent.get(to, {})
+    progress: dict[str, Any] = (
+        {} if _is_copied_run_folder(run, to, sent.get(to, {})) else sent.get(to, {})
+    )
 
     def save_progress(**changes: object) -> None:
         progress.update(changes)
@@ -222,7 +224,7 @@ def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple
     points = list(iter_new_metrics(metrics, after))
     if status is None or status.state not in _ENDED:
         points = points[:-1]  # an evaluation of that step may follow
-    with _translate_errors(to):
+    with _wrap_tracker_errors(to):
         run_id = tracker.start_run(run.resolve().name, settings, progress.get("id"))
         try:
             if run_id != progress.get("id"):
@@ -246,7 +248,7 @@ def publish_run(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple
     return len(points), run_id
 
 
-def publish_until_done(
+def upload_until_run_ends(
     run: Path,
     to: TrackerName,
     make: Callable[[], ExperimentTracker],
@@ -267,7 +269,7 @@ def publish_until_done(
         try:
             tracker = make()
             if ended or not tracker.replaces_history:
-                log(f"{publish_run(run, to, tracker)[0]} steps sent")
+                log(f"{upload_run_metrics(run, to, tracker)[0]} steps sent")
             elif not worked:
                 log(f"{to} is offline: the whole run is written when it is over")
             failed, worked = 0, True
@@ -282,7 +284,7 @@ def publish_until_done(
 
 
 @contextmanager
-def _translate_errors(to: TrackerName) -> Iterator[None]:
+def _wrap_tracker_errors(to: TrackerName) -> Iterator[None]:
     """Convert a tracker client's exceptions to `BackendError`.
 
     Only the last sentence of the message is kept, since that is where the remedy stands.
@@ -304,7 +306,7 @@ def _translate_errors(to: TrackerName) -> Iterator[None]:
 def _read_upload_state(file: Path) -> dict[str, Any]:
     """Read from published.json how far a run's metrics have been uploaded to each tracker."""
     with suppress(ValueError, RecursionError, AttributeError):
-        state = json.loads(read_bounded(file))
+        state = json.loads(read_with_size_limit(file))
         parts = [part for name, part in state.items() if name != "format"]
         if all(isinstance(part, dict) and isinstance(part.get("step"), int) for part in parts):
             return dict(state)
@@ -314,7 +316,7 @@ def _read_upload_state(file: Path) -> dict[str, Any]:
     )
 
 
-def _is_copied_run(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> bool:
+def _is_copied_run_folder(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> bool:
     """Return True if this run folder is a copy of another whose metrics were already uploaded.
 
     The copy then needs its own run in the experiment tracker, since the original still uses that
@@ -322,7 +324,7 @@ def _is_copied_run(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> b
     """
     try:
         origin = Path(progress["run"])
-        origin_id = json.loads(read_bounded(origin / STATE_FILE))[to]["id"]
+        origin_id = json.loads(read_with_size_limit(origin / STATE_FILE))[to]["id"]
     except (KeyError, OSError, ValueError, TypeError):
         return False
     return origin != run.resolve() and origin_id == progress["id"]
@@ -334,7 +336,7 @@ def read_flat_config(run: Path) -> dict[str, str]:
     Returns {} for a run of the user's own training loop, which has no such file.
     """
     try:
-        entries = load_config(run / "config.toml").iter_values_with_origins()
+        entries = load_config(run / "config.toml").iter_values_with_sources()
         return {key: text for key, text, _ in entries}
     except ConfigError:
         return {}
@@ -342,7 +344,9 @@ def read_flat_config(run: Path) -> dict[str, str]:
 
 def iter_new_metrics(path: Path, after: int) -> Iterator[StepMetrics]:
     """Yield the merged training and evaluation metrics of each step after `after`, in order."""
-    lines = [line for line in _read_rows_after(path, after) if line.get("kind") in _PREFIXES]
+    lines = [
+        line for line in _read_metrics_after_step(path, after) if line.get("kind") in _PREFIXES
+    ]
     for step, group in groupby(lines, key=lambda line: int(line.get("step") or 0)):
         numbers: dict[str, float] = {}
         at = 0.0
@@ -353,19 +357,19 @@ def iter_new_metrics(path: Path, after: int) -> Iterator[StepMetrics]:
             yield StepMetrics(step, at, numbers)
 
 
-def _read_rows_after(path: Path, after: int) -> Sequence[Line]:
+def _read_metrics_after_step(path: Path, after: int) -> Sequence[Line]:
     """Return the metrics rows after a step, reading only the file's tail if possible."""
     tail: list[Line] = []
     if after >= 0:
-        for number, (_, raw) in enumerate(read_reversed(path)):
-            line = sanitize_line(parse_line(raw))
+        for number, (_, raw) in enumerate(read_lines_reversed(path)):
+            line = drop_mistyped_fields(parse_json_line(raw))
             if line and line.get("step", 0) <= after:
                 return tail[::-1]
             if number > _MAX_TAIL_LINES:
                 break
             if line:
                 tail.append(line)
-    rows = (sanitize_line(line) for line in read_jsonl(path))
+    rows = (drop_mistyped_fields(line) for line in read_jsonl(path))
     return [line for line in rows if line and line.get("step", 0) > after]
 
 

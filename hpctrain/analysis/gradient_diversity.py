@@ -17,17 +17,17 @@ from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity
 from hpctrain.noise.full_dataset_diversity import measure_diversity, measure_effective_rank
-from hpctrain.noise.gradient_diversity import GradientDiversity, GradientMoments
+from hpctrain.noise.gradient_diversity import GradientDiversity, PerSampleGradientStats
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.lock.open_run import resolve_checkpoint
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
 from hpctrain.trainer.device_setup import choose_device, set_thread_count
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load_data
 
 
 @dataclass(frozen=True)
-class DiversityReport:
+class GradientDiversityReport:
     """A measurement of how much a model's per-sample gradients differ (gradient diversity).
 
     It is taken at a checkpoint or at initialization, and indicates how large a batch is useful.
@@ -57,22 +57,24 @@ class DiversityReport:
             "batch_global": self.batch_global,
             "samples": total.samples,
             "population": total.population,
-            **_moments_to_dict(total),
+            **_gradient_stats_to_dict(total),
             "grad_erank": _finite_or_none(self.effective_rank),
             "grad_erank_samples": self.rank_samples,
-            "layers": [{"name": name, **_moments_to_dict(layer)} for name, layer in total.layers],
+            "layers": [
+                {"name": name, **_gradient_stats_to_dict(layer)} for name, layer in total.layers
+            ],
         }
         return json.dumps(content, indent=1)
 
 
-def measure_run_diversity(
+def measure_gradient_diversity(
     loaded: LoadedConfig,
     world: ProcessGroupInfo,
     *,
     checkpoint: Path | None = None,
     samples: int | None = None,
     rank_samples: int = 0,
-) -> DiversityReport:
+) -> GradientDiversityReport:
     """Measure how much a model's per-sample gradients differ on its training set. Collective.
 
     The result is identical on all ranks.
@@ -91,7 +93,7 @@ def measure_run_diversity(
         NonFinite: A gradient is inf or NaN.
     """
     run, comm = loaded.run, world.comm
-    ckpt = None if checkpoint is None else resolve_checkpoint(checkpoint, comm)
+    ckpt = None if checkpoint is None else find_and_broadcast_checkpoint(checkpoint, comm)
     device = choose_device(run.train.device, comm, share=run.train.share_gpus)
     set_thread_count(run.train.threads, comm)
     data = load_data(run, comm)
@@ -110,7 +112,7 @@ def measure_run_diversity(
     if n_rank >= 2:
         rank = measure_effective_rank(flat, spec, data.train, comm, count=n_rank, seed=seed)
     data.close()
-    return DiversityReport(
+    return GradientDiversityReport(
         source=loaded.source,
         checkpoint=str(ckpt.path) if ckpt else None,
         step=ckpt.step if ckpt else 0,
@@ -124,12 +126,12 @@ def measure_run_diversity(
 
 def _load_weights(flat: FlatModel, ckpt: manifest.VerifiedCheckpoint) -> None:
     try:
-        flat.load_state(restore.load_component(ckpt.path, "model"))
+        flat.load_state(restore.load_unsharded_component(ckpt.path, "model"))
     except ConfigError as error:
         raise ConfigError(f"{ckpt.path}: {error}") from None
 
 
-def _moments_to_dict(moments: GradientMoments) -> dict[str, Any]:
+def _gradient_stats_to_dict(moments: PerSampleGradientStats) -> dict[str, Any]:
     return {
         "sum_sq": moments.sum_sq,
         "sum_norm_sq": moments.sum_norm_sq,

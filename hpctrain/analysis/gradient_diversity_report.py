@@ -9,11 +9,13 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from hpctrain.analysis.gradient_diversity import DiversityReport
+from hpctrain.analysis.gradient_diversity import GradientDiversityReport
 from hpctrain.noise.gradient_diversity import GradientDiversity
 
 
-def print_diversity_report(report: DiversityReport, console: Console, *, layers: bool) -> None:
+def print_diversity_report(
+    report: GradientDiversityReport, console: Console, *, layers: bool
+) -> None:
     """Print the gradient diversity statistics and their interpretation. Local.
 
     Args:
@@ -25,14 +27,14 @@ def print_diversity_report(report: DiversityReport, console: Console, *, layers:
     origin = f"{ckpt} (step {report.step:,})" if ckpt else "initial values"
     console.print(f"gradient diversity of {report.source}, {report.ranks}")
     console.print(f"parameters: {origin}")
-    console.print(_summary_table(report))
+    console.print(_build_summary_table(report))
     if layers:
-        console.print(_layer_table(report.diversity))
-    for paragraph in interpret_diversity(report.diversity, report.batch_global):
+        console.print(_build_per_layer_table(report.diversity))
+    for paragraph in explain_gradient_diversity(report.diversity, report.batch_global):
         console.print(textwrap.fill(paragraph, console.width))
 
 
-def interpret_diversity(total: GradientDiversity, batch_global: int) -> list[str]:
+def explain_gradient_diversity(total: GradientDiversity, batch_global: int) -> list[str]:
     """Return paragraphs that explain what a gradient diversity implies for the batch size.
 
     Local, pure.
@@ -63,7 +65,7 @@ def interpret_diversity(total: GradientDiversity, batch_global: int) -> list[str
     ]
 
 
-def _summary_table(report: DiversityReport) -> Table:
+def _build_summary_table(report: GradientDiversityReport) -> Table:
     total = report.diversity
     table = Table(box=SIMPLE_HEAD, show_header=False, pad_edge=False)
     table.add_column("what", no_wrap=True)
@@ -85,7 +87,7 @@ def _summary_table(report: DiversityReport) -> Table:
     return table
 
 
-def _layer_table(total: GradientDiversity) -> Table:
+def _build_per_layer_table(total: GradientDiversity) -> Table:
     table = Table(box=SIMPLE_HEAD, pad_edge=False)
     table.add_column("parameter")
     for heading in ("B_S alone", "share of s2", "share of mu2"):

@@ -7,7 +7,11 @@ from dataclasses import replace
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.trainer import memory_report
 from hpctrain.trainer.train_step import accumulate_gradients
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -32,10 +36,10 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
     local = replace(loaded, run=run.model_copy(update=sections))
 
     def measure(comm: Communicator) -> list[str]:
-        options = StartOptions(dry_run=True)
+        options = TrainCommandOptions(dry_run=True)
         with (
             memory_report.explain_out_of_memory(comm),
-            open_trainer(local, ProcessGroupInfo(comm), options) as trainer,
+            build_or_resume_trainer(local, ProcessGroupInfo(comm), options) as trainer,
         ):
             ctx = trainer.ctx
             accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))

@@ -1,7 +1,7 @@
 """Batch size policies, which adapt the global batch size, and the learning rate schedule.
 
 The batch size changes in `batch_size_controller.py`: before each step,
-`BatchController.next_batch` queries the configured policy, and the trainer
+`BatchController.next_batch_size` queries the configured policy, and the trainer
 uses the batch size that it returns.
 
 The policies, one file per `batch.kind`:

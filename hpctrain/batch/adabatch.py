@@ -44,10 +44,10 @@ class AdaBatchPolicy:
         config = self._config
         period = config.every_epochs * seen.samples_per_epoch
         growths = min(int(seen.samples / period + 1e-9), self._max_growths)
-        batch, gain = self._batch_size_after(growths), config.lr_factor**growths
+        batch, gain = self._batch_size_after_increases(growths), config.lr_factor**growths
         if growths == self.n_growths:
             return Decision(batch, gain)
-        previous, self.n_growths = self._batch_size_after(self.n_growths), growths
+        previous, self.n_growths = self._batch_size_after_increases(self.n_growths), growths
         reason = f"{previous} -> {batch}: growth {growths}, every {config.every_epochs:g} epochs"
         return Decision(batch, gain, reason, {"action": "grow", "growths": growths})
 
@@ -59,6 +59,6 @@ class AdaBatchPolicy:
         """Restore the number of batch size increases from a checkpoint. Local."""
         self.n_growths = int(state.counters.get("growths") or 0)
 
-    def _batch_size_after(self, growths: int) -> int:
+    def _batch_size_after_increases(self, growths: int) -> int:
         """Return the batch size after the given number of increases, clamped to the bounds."""
         return self._config.within(self._config.batch_global * self._config.factor**growths)

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from hpctrain.batch.plateau import PlateauTest
 from hpctrain.batch.policy import Seen
-from hpctrain.batch.retreat import GrowthRollback
+from hpctrain.batch.retreat import BatchIncreaseRollback
 from hpctrain.state import State
 
 
-class BatchOverride(NamedTuple):
+class BatchSizeOverride(NamedTuple):
     """A batch size that is imposed to undo or test an increase that may have harmed training.
 
     It takes precedence over the batch size that the gradient noise and the step times suggest.
@@ -33,12 +33,12 @@ class BatchOverride(NamedTuple):
 class BatchGrowthGuard:
     """Monitors training after batch size increases and overrides harmful ones. Local."""
 
-    rollback: GrowthRollback = field(default_factory=GrowthRollback)
+    rollback: BatchIncreaseRollback = field(default_factory=BatchIncreaseRollback)
     plateau: PlateauTest = field(default_factory=PlateauTest)
 
-    def propose_override(
+    def propose_batch_size_override(
         self, batch: int, seen: Seen, since: int, high: float, noise: str, sizes: Sequence[int]
-    ) -> BatchOverride | None:
+    ) -> BatchSizeOverride | None:
         """Return a batch size to impose if a recent increase seems to harm training, else None.
 
         The increase is rolled back if the loss rose or the gradient noise scale collapsed. If the
@@ -54,31 +54,35 @@ class BatchGrowthGuard:
         """
         rollback, tested = self.rollback, self.plateau.tested
         if tested is not None and tested in sizes:
-            return self._continue_test(tested, batch, seen, since)
+            return self._continue_plateau_test(tested, batch, seen, since)
         if rollback.recently_rolled_back(since):
-            return BatchOverride(batch, "recovering after a recent rollback", "keep")
+            return BatchSizeOverride(batch, "recovering after a recent rollback", "keep")
         dropped = rollback.noise_scale_dropped(high)
         if dropped or rollback.loss_increased(seen.losses, since):
             reason = f"{noise} fell far since the increase" if dropped else "the loss rose"
-            return BatchOverride(rollback.undo_last_growth(batch, seen.samples), reason, "retreat")
+            return BatchSizeOverride(
+                rollback.undo_last_batch_increase(batch, seen.samples), reason, "retreat"
+            )
         can_halve = bool(rollback.growths) and batch // 2 in sizes
-        if can_halve and self.plateau.detect_plateau(seen.losses, since, seen.samples):
-            half = self.plateau.start_test(batch, seen.losses, seen.samples)
-            return BatchOverride(half, "the loss has plateaued; testing half the batch", "test")
+        if can_halve and self.plateau.detect_loss_plateau(seen.losses, since, seen.samples):
+            half = self.plateau.start_half_batch_trial(batch, seen.losses, seen.samples)
+            return BatchSizeOverride(half, "the loss has plateaued; testing half the batch", "test")
         return None
 
-    def _continue_test(self, tested: int, batch: int, seen: Seen, since: int) -> BatchOverride:
+    def _continue_plateau_test(
+        self, tested: int, batch: int, seen: Seen, since: int
+    ) -> BatchSizeOverride:
         """Continue the trial of half the batch size that a loss plateau started.
 
         The halved size is used until the trial ends. It is then kept if the loss fell, and undone
         otherwise.
         """
-        if not self.plateau.is_test_finished(seen.losses, since):
-            return BatchOverride(batch, f"testing for a loss below that at {tested}", "keep")
-        if not self.plateau.finish_test(seen.losses):
-            return BatchOverride(tested, "the loss did not fall in the test", "keep")
+        if not self.plateau.is_half_batch_trial_done(seen.losses, since):
+            return BatchSizeOverride(batch, f"testing for a loss below that at {tested}", "keep")
+        if not self.plateau.finish_half_batch_trial(seen.losses):
+            return BatchSizeOverride(tested, "the loss did not fall in the test", "keep")
         self.rollback.block_batch_size(tested, batch, seen.samples)
-        return BatchOverride(batch, "the loss fell in the test", "shrink")
+        return BatchSizeOverride(batch, "the loss fell in the test", "shrink")
 
     def state(self) -> State:
         """Return the history of batch size increases and any running trial, to checkpoint."""

@@ -1,6 +1,6 @@
 """The batch size controller: queries the policy and sets the next step's global batch size.
 
-This is where the batch size changes during a run (`BatchController.next_batch`). A policy that
+This is where the batch size changes during a run (`BatchController.next_batch_size`). A policy that
 needs no measurements is queried before every step; the others every `batch.check_every` steps and
 at the end of each epoch. The policy's inputs are bitwise identical on all ranks, so all ranks
 decide alike. The batch size and the learning rate factor hold until the next query. Both are
@@ -19,17 +19,17 @@ import numpy as np
 import torch
 
 from hpctrain.batch import BatchConfig, Decision, Seen, StepTimes
-from hpctrain.batch.lr_schedule import LrConfig, adascale_gain
+from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.clock import TrainingClock
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.epoch_diversity import EpochDiversity
-from hpctrain.noise.noise_monitor import NoiseMonitor
+from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.state import Placed, State
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 
 _BATCH_TOLERANCE = 0.1
 """Relative difference up to which the mean batch size of the timed steps counts as the decided one.
@@ -38,7 +38,7 @@ When several steps are reduced at once, an epoch's short last batch lowers their
 
 
 @dataclass(frozen=True)
-class NextBatch:
+class NextBatchSizeDecision:
     """The batch size decision for the next step, and whether to log or announce it."""
 
     decision: Decision
@@ -77,7 +77,7 @@ class BatchController:
         ranks: int,
         replicas: int,
         flat: FlatModel,
-        measurement: NoiseMonitor,
+        measurement: GradientNoiseMonitor,
         exact_diversity: Callable[[], float],
     ) -> None:
         config.require_ranks(ranks)
@@ -92,7 +92,7 @@ class BatchController:
         self._decision_outdated = False
         """True if the restored decision was made under a different configuration."""
         self._time_model = StepTimeEstimator()
-        self._previous_sums = SumStats()
+        self._previous_sums = SummedStepStats()
         self._losses: deque[tuple[int, float]] = deque(maxlen=LOSS_HISTORY_LENGTH)
         self._fixed_times: StepTimes | None = None
         self._diversity = None
@@ -102,7 +102,7 @@ class BatchController:
         """Number of completed epochs."""
         self._epoch_b_s: float | None = None
 
-    def next_batch(self, clock: TrainingClock) -> NextBatch:
+    def next_batch_size(self, clock: TrainingClock) -> NextBatchSizeDecision:
         """Return the batch size and learning rate factor for the next step.
 
         Queries the policy if a decision is due, and otherwise repeats the last one. Collective if
@@ -111,21 +111,23 @@ class BatchController:
         epochs = clock.samples // clock.samples_per_epoch
         ended, self._epochs = epochs > self._epochs, epochs
         if ended:
-            self._finish_epoch(epochs - 1)
-        measured = bool(self._config.needs) or self._needs_noise
+            self._compute_epoch_diversity(epochs - 1)
+        measured = bool(self._config.needs) or self._needs_gradient_noise
         not_due = measured and not ended and clock.step % self._config.check_every
         if self._decision and not_due and not self._decision_outdated:
-            return NextBatch(self._decision)
+            return NextBatchSizeDecision(self._decision)
         inputs = self._build_policy_inputs(clock)
         if measured and self._replicas == 1:
-            inputs = self._broadcast_noise(inputs)
+            inputs = self._broadcast_noise_estimate(inputs)
         decision = self._policy.decide(inputs)
         gain = decision.gain * self._adascale_lr_gain(decision.batch_global, inputs.noise)
         decision = replace(decision, gain=gain)
         previous, self._decision, self._decision_outdated = self._decision, decision, False
         resized = previous is not None and previous.batch_global != decision.batch_global
-        decision = add_change_reason(decision, previous, inputs.splits)
-        return NextBatch(decision, should_log=bool(decision.reason), batch_size_changed=resized)
+        decision = add_batch_change_reason(decision, previous, inputs.splits)
+        return NextBatchSizeDecision(
+            decision, should_log=bool(decision.reason), batch_size_changed=resized
+        )
 
     def accumulate_epoch_diversity(self, sums: GroupSums | None) -> None:
         """Add this step's gradient statistics to the epoch's diversity estimate. Local.
@@ -134,14 +136,18 @@ class BatchController:
         assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
         """
         latest = self._measurement.latest
-        if self._diversity is None or latest is None or not self._measures_epoch(self._epochs):
+        if (
+            self._diversity is None
+            or latest is None
+            or not self._needs_epoch_diversity(self._epochs)
+        ):
             return
         samples, mean_grad_P = self._measurement.samples, self._flat.grads_P
         mean_sq = sums.mean_sq if sums else float(mean_grad_P.double().square().sum())
         s2, _ = latest.moments()
         self._diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
 
-    def record_reduced_stats(self, step: int, sums: SumStats) -> None:
+    def record_loss_and_step_times(self, step: int, sums: SummedStepStats) -> None:
         """Record the loss and step times that were all-reduced after `step` steps. Local."""
         previous, self._previous_sums = self._previous_sums, sums
         timed = sums.steps_timed - previous.steps_timed
@@ -158,7 +164,7 @@ class BatchController:
         # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
         step_s += sums.sync_s / sums.steps_timed
         compute_s = (sums.compute_s - previous.compute_s) / timed
-        self._time_model.record_step(round(samples), step_s, compute_s)
+        self._time_model.record_step_time(round(samples), step_s, compute_s)
 
     def override_step_times(self, times: StepTimes) -> None:
         """Make batch size decisions use these fixed step times, not the measured ones. Local.
@@ -171,7 +177,7 @@ class BatchController:
         """Return the state of the batch size adaptation to save in a checkpoint.
 
         It holds the current batch size, the policy that chose it, and the measurements that the
-        policy uses. Call it after `NoiseMonitor.finish_pending`. Local.
+        policy uses. Call it after `GradientNoiseMonitor.finish_pending`. Local.
         """
         parts = {"policy": self._policy.state(), "times": self._time_model.state()}
         if self._diversity is not None:
@@ -210,7 +216,7 @@ class BatchController:
         self._decision_outdated = counters.get("settings", self._config_hash) != self._config_hash
 
     @property
-    def _needs_noise(self) -> bool:
+    def _needs_gradient_noise(self) -> bool:
         """True if the batch size policy or AdaScale needs an estimate of the gradient noise."""
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
@@ -223,7 +229,7 @@ class BatchController:
             epoch=clock.epoch,
             samples_per_epoch=clock.samples_per_epoch,
             ranks=self._ranks,
-            noise=self._measurement.estimate_noise() if self._needs_noise else None,
+            noise=self._measurement.estimate_noise_scale() if self._needs_gradient_noise else None,
             latest=self._measurement.latest,
             times=self._fixed_times or self._time_model.step_times,
             epoch_diversity=self._epoch_b_s,
@@ -231,7 +237,7 @@ class BatchController:
             splits=self._measurement.form == "pieces",
         )
 
-    def _broadcast_noise(self, inputs: Seen) -> Seen:
+    def _broadcast_noise_estimate(self, inputs: Seen) -> Seen:
         """Broadcast rank 0's gradient noise estimate, so all ranks choose the same batch size.
 
         Collective.
@@ -263,20 +269,20 @@ class BatchController:
         assert self._lr.reference_batch is not None
         b_s = 1.0 if noise is None else noise.b_s if noise.resolved else noise.low
         batch = batch_global / self._replicas
-        return adascale_gain(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
+        return adascale_lr_factor(batch, self._lr.reference_batch, max(b_s - 1.0, 0.0))
 
-    def _measures_epoch(self, epoch: int) -> bool:
+    def _needs_epoch_diversity(self, epoch: int) -> bool:
         """Return True if the batch size policy needs the gradient diversity of this epoch."""
         batch = self._decision.batch_global if self._decision else self._config.batch_global
         return self._config.measures(epoch, batch)
 
-    def _finish_epoch(self, epoch: int) -> None:
+    def _compute_epoch_diversity(self, epoch: int) -> None:
         """Compute a finished epoch's gradient diversity, if the batch size depends on it.
 
         Collective.
         """
         self._epoch_b_s = None
-        if not self._measures_epoch(epoch):
+        if not self._needs_epoch_diversity(epoch):
             return
         if self._diversity is not None:
             if self._diversity.samples:
@@ -286,7 +292,9 @@ class BatchController:
             (self._epoch_b_s,) = self._broadcast_scalars(self._exact_diversity())
 
 
-def add_change_reason(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
+def add_batch_change_reason(
+    decision: Decision, previous: Decision | None, splits: bool
+) -> Decision:
     """Fill in the explanation of a decision that changes the batch size or the learning rate.
 
     Local, pure.

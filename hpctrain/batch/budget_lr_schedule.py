@@ -35,7 +35,7 @@ _REPLAN_FRACTION = 0.1
 
 
 @dataclass(frozen=True)
-class LrSegment:
+class LrDecaySegment:
     """One linear segment of the learning rate decay. The field names are checkpoint keys."""
 
     samples: int = 0
@@ -53,7 +53,7 @@ class LrSegment:
         return final + (self.height - final) * left
 
 
-class BudgetSchedule:
+class NodeHourBudgetLrSchedule:
     """Plans the learning rate decay so that it ends when the node-hour budget is spent. Local.
 
     Args:
@@ -64,7 +64,7 @@ class BudgetSchedule:
 
     def __init__(self, budget_s: float, decay_fraction: float, final_fraction: float) -> None:
         self.budget_s, self.final_fraction = budget_s, final_fraction
-        self.segment = LrSegment()
+        self.segment = LrDecaySegment()
         self._decay_s = decay_fraction * budget_s
         self._sample_s = 0.0
         """Latest measured cost of one sample in node-seconds; 0 before the first measurement."""
@@ -78,7 +78,7 @@ class BudgetSchedule:
         """
         self._used_s = 0.0
 
-    def counters(self) -> dict[str, Counter]:
+    def checkpoint_counters(self) -> dict[str, Counter]:
         """Return the planned learning rate decay and the measured speed, to checkpoint.
 
         All keys start with "budget.".
@@ -87,7 +87,7 @@ class BudgetSchedule:
         values |= {"evaluation_s": self._evaluation_s, **asdict(self.segment)}
         return {f"budget.{name}": value for name, value in values.items()}
 
-    def load_counters(self, counters: Mapping[str, Counter]) -> bool:
+    def load_checkpoint_counters(self, counters: Mapping[str, Counter]) -> bool:
         """Restore the planned learning rate decay from checkpoint counters, if they contain one.
 
         Returns:
@@ -101,17 +101,19 @@ class BudgetSchedule:
 
         self._sample_s, self._evaluation_s = number("sample_s"), number("evaluation_s")
         end = None if counters["budget.end"] is None else int(number("end"))
-        self.segment = LrSegment(int(number("samples")), number("height"), end)
+        self.segment = LrDecaySegment(int(number("samples")), number("height"), end)
         return number("whole_s") >= self.budget_s
 
-    def mark_evaluation(self, samples: int) -> None:
+    def mark_evaluation_start(self, samples: int) -> None:
         """Record that an evaluation starts, so that its time does not count as training time.
 
         The measured training speed determines how many samples the node-hour budget still pays for.
         """
         self._eval_started_at = samples
 
-    def update_plan(self, samples: int, batch: int, used_s: float) -> LrSegment | None:
+    def update_lr_decay_plan(
+        self, samples: int, batch: int, used_s: float
+    ) -> LrDecaySegment | None:
         """Update the speed estimate before a step, and replan the learning rate decay if due.
 
         Args:
@@ -141,15 +143,17 @@ class BudgetSchedule:
         self._window_start = (used_s, samples) if replan else (mark_s, mark)
         if left_s > self._decay_s:
             if starts and decaying:  # resumed with a larger budget
-                self.segment = LrSegment(samples)
+                self.segment = LrDecaySegment(samples)
                 return self.segment
             return None
         if not self._sample_s or (decaying and not (replan or starts)):
             return None
-        self.segment = self._plan_decay(samples, batch, left_s, starts=starts)
+        self.segment = self._plan_lr_decay(samples, batch, left_s, starts=starts)
         return self.segment
 
-    def _plan_decay(self, samples: int, batch: int, left_s: float, *, starts: bool) -> LrSegment:
+    def _plan_lr_decay(
+        self, samples: int, batch: int, left_s: float, *, starts: bool
+    ) -> LrDecaySegment:
         """Plan a linear learning rate decay that ends when `left_s` node-seconds are used up."""
         height = self.segment.lr_factor_at(samples, self.final_fraction)
         if starts:  # the run may have resumed with a larger budget
@@ -157,4 +161,4 @@ class BudgetSchedule:
         left_s = max(left_s, MIN_DECAY_FRACTION * self.budget_s * (height - self.final_fraction))
         # Subtract half a batch, so that the run stops at the step that ends closest to the target.
         remaining = max(left_s / self._sample_s - batch / 2, 1.0)
-        return LrSegment(samples, height, samples + round(remaining))
+        return LrDecaySegment(samples, height, samples + round(remaining))

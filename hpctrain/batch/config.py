@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from hpctrain.batch.lr_schedule import LrConfig
-from hpctrain.config_base import IMPORT_PATH_RE, KindConfig, KindUnion, Train
+from hpctrain.config_base import IMPORT_PATH_RE, KindConfig, TaggedConfigUnion, Train
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -326,9 +326,9 @@ class NormTest(AdaptiveTable):
 
         Local.
         """
-        from hpctrain.batch.norm_test_policy import NormTestPolicy
+        from hpctrain.batch.norm_test_policy import NormTestBatchSizePolicy
 
-        return NormTestPolicy(self)
+        return NormTestBatchSizePolicy(self)
 
 
 class Cosine(AdaptiveTable):
@@ -350,9 +350,9 @@ class Cosine(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that adapts the batch size to gradient cosine similarity. Local."""
-        from hpctrain.batch.gradient_cosine_policy import CosinePolicy
+        from hpctrain.batch.gradient_cosine_policy import GradientCosineBatchPolicy
 
-        return CosinePolicy(self)
+        return GradientCosineBatchPolicy(self)
 
 
 class Goodput(AdaptiveTable):
@@ -382,9 +382,9 @@ class Goodput(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that picks the batch size with the most progress per second. Local."""
-        from hpctrain.batch.goodput import GoodputPolicy
+        from hpctrain.batch.goodput import GoodputBatchSizePolicy
 
-        return GoodputPolicy(self)
+        return GoodputBatchSizePolicy(self)
 
 
 class Replay(BatchTable):
@@ -426,9 +426,9 @@ class Replay(BatchTable):
         Raises:
             ConfigError: the plan cannot be read, or starts with another batch size.
         """
-        from hpctrain.batch.replay_policy import build_replay_policy
+        from hpctrain.batch.replay_policy import build_batch_size_replay
 
-        return build_replay_policy(self)
+        return build_batch_size_replay(self)
 
 
 class CustomBatch(AdaptiveTable):
@@ -463,13 +463,13 @@ class CustomBatch(AdaptiveTable):
         Raises:
             ConfigError: the function cannot be loaded or called, or does not return a policy.
         """
-        from hpctrain.batch.custom_policy import build_custom_policy
+        from hpctrain.batch.custom_policy import build_custom_batch_policy
 
-        return build_custom_policy(self)
+        return build_custom_batch_policy(self)
 
 
 BatchConfig = Annotated[
     Fixed | AdaBatch | DiveBatch | NormTest | Cosine | Goodput | Replay | CustomBatch | BatchTable,
-    KindUnion("batch", default="fixed"),
+    TaggedConfigUnion("batch", default="fixed"),
 ]
 """Type of the `[batch]` configuration section: the union of all policies, selected by `kind`."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import BatchPolicy, Decision, Seen
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable, CustomBatch
 
 
-def build_custom_policy(config: CustomBatch) -> BatchPolicy:
+def build_custom_batch_policy(config: CustomBatch) -> BatchPolicy:
     """Create a user-defined batch size policy, limited to the configured batch size bounds. Local.
 
     It calls the factory function that `batch.kind` names.
@@ -23,17 +23,19 @@ def build_custom_policy(config: CustomBatch) -> BatchPolicy:
         ConfigError: the module or function is missing, the arguments do not match, or the function
             does not return a policy.
     """
-    policy = load_function("batch", config.kind, config, **config.args)(config, **config.args)
+    policy = import_user_function("batch", config.kind, config, **config.args)(
+        config, **config.args
+    )
     missing = [name for name in ("decide", "state", "load_state") if not hasattr(policy, name)]
     if missing:
         raise ConfigError(
             f'batch.kind = "{config.kind}" returned {type(policy).__name__} without '
             f"{', '.join(missing)}; it must return a hpctrain.batch.BatchPolicy"
         )
-    return ClampedPolicy(policy, config)
+    return ClampedBatchSizePolicy(policy, config)
 
 
-class ClampedPolicy:
+class ClampedBatchSizePolicy:
     """Wraps a batch size policy and clamps its decisions to `batch_min` and `batch_max`.
 
     Args:

@@ -57,7 +57,7 @@ rules a report covers 16 steps, so one may predate the trial and one may straddl
 """
 
 
-class GoodputPolicy(PeriodicBatchPolicy):
+class GoodputBatchSizePolicy(PeriodicBatchPolicy):
     """Chooses the batch size with the most training progress per second (goodput, as in Pollux).
 
     It estimates the goodput from the measured gradient noise and step times.
@@ -79,13 +79,13 @@ class GoodputPolicy(PeriodicBatchPolicy):
         """Batch size before the running timing trial; None if no trial is running."""
         self.guard = BatchGrowthGuard()
 
-    def is_check_due(self, seen: Seen) -> bool:
+    def is_batch_size_check_due(self, seen: Seen) -> bool:
         """Return True if the batch size should be reconsidered at this step. Local.
 
         That is every `check_every` steps, and as soon as the gradient noise estimate first becomes
         reliable.
         """
-        return (seen.resolved and not self.noise_resolved) or super().is_check_due(seen)
+        return (seen.resolved and not self.noise_resolved) or super().is_batch_size_check_due(seen)
 
     def decide(self, seen: Seen) -> Decision:
         """Return the next step's global batch size. Local.
@@ -104,15 +104,17 @@ class GoodputPolicy(PeriodicBatchPolicy):
         imposes is used instead.
         """
         noise, times = seen.noise, seen.times
-        facts: DecisionFacts = {**scaling.noise_log_fields(noise), "action": "keep"}
+        facts: DecisionFacts = {**scaling.gradient_noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)
         if times is None:
             return self.keep_batch_size("the times of a step are not known yet", facts)
-        low, point, high = self._scaled_noise_interval(noise)
+        low, point, high = self._calibrated_noise_interval(noise)
         since = seen.step - (self.last_change_step or 0)
         guard, interval = self.guard, scaling.format_noise_interval(noise)
-        override = guard.propose_override(self.batch_size, seen, since, high, interval, self._sizes)
+        override = guard.propose_batch_size_override(
+            self.batch_size, seen, since, high, interval, self._sizes
+        )
         if override is not None:
             facts["action"] = override.action
             if override.batch == self.batch_size:
@@ -125,24 +127,24 @@ class GoodputPolicy(PeriodicBatchPolicy):
         if self.pre_trial_batch and times.from_one_size and reports < _MAX_TRIAL_REPORTS:
             return self.keep_batch_size("the trial is still running", facts)
         base, self.pre_trial_batch = self.pre_trial_batch or self.batch_size, None
-        sizes = [b for b in self._sizes if guard.rollback.is_batch_allowed(b, seen.samples)]
+        sizes = [b for b in self._sizes if guard.rollback.is_batch_size_allowed(b, seen.samples)]
         floor = self._config.efficiency_floor
         target, gain, reason = scaling.select_batch_size(
             base, (low, point, high), times, sizes, floor=floor, min_gain=self._config.min_gain
         )
         untimed = times.from_one_size and self.trial_world_size != seen.ranks
-        can_double = 2 * base in sizes and 2 * base <= scaling.max_efficient_batch(low, floor)
+        can_double = 2 * base in sizes and 2 * base <= scaling.max_efficient_batch_size(low, floor)
         trial = target == base and untimed and can_double
         if trial:
             self.trial_world_size, self.pre_trial_batch = seen.ranks, base
             target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
         facts |= scaling.step_time_log_fields(point, times)
-        facts |= {"cap": self._limiting_bound(base, point, times), "gain": gain}
+        facts |= {"cap": self._limiting_batch_size_bound(base, point, times), "gain": gain}
         reason = f"{reason} ({interval}, half of a step is fixed at {times.b_half:.0f})"
         if target == self.batch_size:
             return self.keep_batch_size(reason, facts)
         facts["action"] = "trial" if trial else "grow" if target > self.batch_size else "shrink"
-        guard.rollback.record_change(self.batch_size, target, low, seen.samples)
+        guard.rollback.record_batch_size_change(self.batch_size, target, low, seen.samples)
         return self.change_batch_size(target, reason, facts)
 
     def state(self) -> State:
@@ -172,7 +174,7 @@ class GoodputPolicy(PeriodicBatchPolicy):
         base = int(state.counters.get("base") or 0)
         self.pre_trial_batch = base if base in self._sizes else None
 
-    def _scaled_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
+    def _calibrated_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
         """Return the (low, point, high) estimates of B_S, the gradient noise scale plus 1.
 
         The noise scale is multiplied by the configured calibration factor, `noise_scale_factor`.
@@ -180,16 +182,20 @@ class GoodputPolicy(PeriodicBatchPolicy):
         point = noise.b_s if noise.resolved else noise.low
         factor = self._config.noise_scale_factor
         estimates = (noise.low, point, noise.high)
-        low, point, high = (scaling.rescale_noise_scale(b_s, factor) for b_s in estimates)
+        low, point, high = (
+            scaling.calibrate_gradient_noise_scale(b_s, factor) for b_s in estimates
+        )
         return low, point, high
 
-    def _limiting_bound(self, size: int, b_s: float, times: StepTimes) -> str | None:
+    def _limiting_batch_size_bound(self, size: int, b_s: float, times: StepTimes) -> str | None:
         """Return the name of the bound that keeps the batch size from its optimum, or None."""
-        floor = scaling.max_efficient_batch(b_s, self._config.efficiency_floor)
+        floor = scaling.max_efficient_batch_size(b_s, self._config.efficiency_floor)
         above = {
             "efficiency_floor": floor,
             "batch_max": self._config.batch_max,
             "4 times": 4 * size,
         }
         below = {"batch_min": self._config.smallest, "half": size / 2}
-        return scaling.find_violated_bound(scaling.optimal_batch_size(b_s, times), above, below)
+        return scaling.find_violated_batch_bound(
+            scaling.optimal_batch_size(b_s, times), above, below
+        )

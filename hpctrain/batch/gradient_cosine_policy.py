@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, Seen
-from hpctrain.batch.scaling_efficiency import noise_log_fields
+from hpctrain.batch.scaling_efficiency import gradient_noise_log_fields
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import Cosine
 
 
-class CosinePolicy(PeriodicBatchPolicy):
+class GradientCosineBatchPolicy(PeriodicBatchPolicy):
     """Adapts the batch size so that the gradients of a batch's two halves stay similar (SimiGrad).
 
     Their cosine similarity is held at a target value.
@@ -45,7 +45,7 @@ class CosinePolicy(PeriodicBatchPolicy):
         Their cosine similarity is compared with the configured target.
         """
         noise, config = seen.noise, self._config
-        facts: DecisionFacts = {**noise_log_fields(noise), "action": "keep"}
+        facts: DecisionFacts = {**gradient_noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)
         half_sq = noise.mu2 + 2.0 * noise.s2 / self.batch_size

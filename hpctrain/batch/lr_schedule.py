@@ -50,14 +50,14 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from hpctrain.config_base import IMPORT_PATH_RE, Table, Train, load_function
+from hpctrain.config_base import IMPORT_PATH_RE, Table, Train, import_user_function
 from hpctrain.errors import ConfigError
 
 _ONECYCLE_WARMUP, _ONECYCLE_INITIAL = 0.3, 1.0 / 25.0
 _EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
 
 
-def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
+def adascale_lr_factor(batch: float, reference: float, b_simple: float) -> float:
     """Return AdaScale's correction to a linearly scaled learning rate. Local, pure.
 
     The factor is (b_simple + reference) / (b_simple + batch). Without noise that is reference /
@@ -73,7 +73,7 @@ def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
     return 1.0 + (reference - batch) / (b_simple + batch)  # exact for a large b_simple
 
 
-def call_custom_schedule(schedule: str, epoch: float, epochs: float) -> float:
+def call_custom_lr_schedule(schedule: str, epoch: float, epochs: float) -> float:
     """Call a user-defined learning rate schedule and return its validated factor. Local.
 
     Args:
@@ -85,7 +85,7 @@ def call_custom_schedule(schedule: str, epoch: float, epochs: float) -> float:
         ConfigError: the function is missing, takes other arguments, or does not return a finite,
             non-negative number.
     """
-    factor = load_function("lr.schedule", schedule, epoch, epochs)(epoch, epochs)
+    factor = import_user_function("lr.schedule", schedule, epoch, epochs)(epoch, epochs)
     if not isinstance(factor, int | float) or not 0.0 <= factor < math.inf:
         raise ConfigError(
             f'lr.schedule = "{schedule}" returned {factor!r} for epoch {epoch:g} of {epochs:g}; it '
@@ -174,7 +174,7 @@ class LrConfig(Table):
             raise ValueError(f"milestones must increase; got {self.milestones}")
         return self
 
-    def check_budget_schedule(self, train: Train) -> None:
+    def check_schedule_fits_budget(self, train: Train) -> None:
         """Check that a run limited by node-hours uses a warm-up-stable-decay schedule. Local.
 
         Only that learning rate schedule ("wsd") does not need to know the length of the run in
@@ -212,9 +212,9 @@ class LrConfig(Table):
             batch_update: Samples that one update averages over, if fewer than `batch_global`
                 (`[[sync]]`). The scaling rule uses this number.
             delay: Steps between computing a gradient and applying it.
-            gain: Multiplies the result: `Decision.gain`, which includes `adascale_gain` for
+            gain: Multiplies the result: `Decision.gain`, which includes `adascale_lr_factor` for
                 kind = "adascale".
-            budget_factor: The budget's decay factor (`LrSegment`), which replaces the schedule's.
+            budget_factor: The budget's decay factor (`LrDecaySegment`), which replaces the schedule's.
         """
         warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
         ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
@@ -237,7 +237,7 @@ class LrConfig(Table):
             decay_factor = self.gamma**passed
         elif ":" in self.schedule:
             epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
-            decay_factor = call_custom_schedule(self.schedule, *epochs)
+            decay_factor = call_custom_lr_schedule(self.schedule, *epochs)
         if budget_factor is not None:
             decay_factor = budget_factor
         batch_update = batch_update or batch_global

@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, Seen
-from hpctrain.batch.scaling_efficiency import noise_log_fields
+from hpctrain.batch.scaling_efficiency import gradient_noise_log_fields
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import NormTest
 
 
-class NormTestPolicy(PeriodicBatchPolicy):
+class NormTestBatchSizePolicy(PeriodicBatchPolicy):
     """Batch size policy that keeps the gradient noise below a fraction of the gradient norm.
 
     Args:
@@ -48,8 +48,8 @@ class NormTestPolicy(PeriodicBatchPolicy):
         This is the norm test: the noise in a step's gradient must be at most `eta` times that
         gradient's norm.
         """
-        facts: DecisionFacts = {**noise_log_fields(seen.noise), "action": "keep"}
-        measured = self._variance_and_norm(seen)
+        facts: DecisionFacts = {**gradient_noise_log_fields(seen.noise), "action": "keep"}
+        measured = self._grad_variance_and_norm(seen)
         if measured is None:
             return self.keep_batch_size("no step with two groups of samples was measured", facts)
         s2, mean_sq = measured
@@ -67,7 +67,7 @@ class NormTestPolicy(PeriodicBatchPolicy):
         facts["action"] = "grow" if batch > self.batch_size else "shrink"
         return self.change_batch_size(batch, reason, facts)
 
-    def _variance_and_norm(self, seen: Seen) -> tuple[float, float] | None:
+    def _grad_variance_and_norm(self, seen: Seen) -> tuple[float, float] | None:
         """Return the per-sample gradient variance and the batch gradient's squared norm.
 
         The pair (s2, |g_B|²) comes from running averages or from the last step, as `variant`

@@ -39,7 +39,7 @@ class PeriodicBatchPolicy(ABC):
         Local.
         """
 
-    def is_check_due(self, seen: Seen) -> bool:
+    def is_batch_size_check_due(self, seen: Seen) -> bool:
         """Return True if the batch size was last reconsidered `check_every` steps ago or more.
 
         Local.
@@ -48,7 +48,7 @@ class PeriodicBatchPolicy(ABC):
 
     def decide(self, seen: Seen) -> Decision:
         """Return the next step's batch size, choosing it anew every `check_every` steps. Local."""
-        if not self.is_check_due(seen):
+        if not self.is_batch_size_check_due(seen):
             return Decision(self.batch_size)
         decision = self.choose_batch_size(seen)
         self.last_check_step = seen.step

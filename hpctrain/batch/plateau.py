@@ -53,7 +53,7 @@ class PlateauTest:
     until: int = 0
     """Number of samples that must have been processed before the next test may start."""
 
-    def detect_plateau(self, losses: LossHistory, since: int, samples: int) -> bool:
+    def detect_loss_plateau(self, losses: LossHistory, since: int, samples: int) -> bool:
         """Return True if the training loss has stopped falling at the current batch size.
 
         It is False until enough samples have passed since the last trial of half the batch size.
@@ -75,7 +75,7 @@ class PlateauTest:
         error_sq = residual_variance / sum((x - mean_step) ** 2 for x in steps)
         return bool(line.slope > -2.0 * error_sq**0.5)
 
-    def start_test(self, batch: int, losses: LossHistory, samples: int) -> int:
+    def start_half_batch_trial(self, batch: int, losses: LossHistory, samples: int) -> int:
         """Start a trial of half the batch size, and return that size.
 
         The current mean training loss is recorded as the baseline that the trial must beat.
@@ -85,7 +85,7 @@ class PlateauTest:
         self.tested, self.until = batch, _BACKOFF_FACTOR * samples
         return batch // 2
 
-    def is_test_finished(self, losses: LossHistory, since: int) -> bool:
+    def is_half_batch_trial_done(self, losses: LossHistory, since: int) -> bool:
         """Return True if the trial of half the batch size has run long enough to be judged.
 
         It started `since` steps ago, and needs a minimum number of steps and of recorded losses.
@@ -93,7 +93,7 @@ class PlateauTest:
         n_losses = sum(step > losses[-1][0] - since for step, _ in losses)
         return since >= TEST_STEPS and n_losses >= TEST_LOSSES
 
-    def finish_test(self, losses: LossHistory) -> bool:
+    def finish_half_batch_trial(self, losses: LossHistory) -> bool:
         """End the trial of half the batch size; return True if the loss fell significantly."""
         values = [loss for _, loss in losses[-TEST_LOSSES:]]
         self.tested = None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from hpctrain.batch.policy import Decision, Seen
-from hpctrain.errors import ConfigError, check_format
+from hpctrain.errors import ConfigError, check_format_version
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ PLAN_FORMAT_VERSION = 1
 """Newest format version of the batch plan that can be read."""
 
 
-def build_replay_policy(config: Replay) -> ReplayPolicy:
+def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
     """Create a policy that repeats the batch sizes which an earlier run recorded. Local.
 
     They are read from that run's batch_plan.jsonl, the batch plan.
@@ -37,16 +37,16 @@ def build_replay_policy(config: Replay) -> ReplayPolicy:
     Raises:
         ConfigError: the plan cannot be read, or starts with another batch size.
     """
-    path, lines = Path(config.plan).expanduser(), load_configured_plan(config)
+    path, lines = Path(config.plan).expanduser(), load_recorded_batch_sizes(config)
     if lines[0].batch_global != config.batch_global:
         raise ConfigError(
             f"{path} starts with batch_global = {lines[0].batch_global}, and [batch] with "
             f"{config.batch_global}; set batch.batch_global = {lines[0].batch_global}"
         )
-    return ReplayPolicy(lines)
+    return BatchSizeReplayPolicy(lines)
 
 
-def load_configured_plan(config: Replay) -> list[PlanEntry]:
+def load_recorded_batch_sizes(config: Replay) -> list[RecordedBatchDecision]:
     """Read the batch sizes that an earlier run recorded in its batch_plan.jsonl. Local.
 
     The config key `batch.plan` names that file, or the run directory that contains it.
@@ -55,10 +55,10 @@ def load_configured_plan(config: Replay) -> list[PlanEntry]:
         ConfigError: the file cannot be read or is not a valid plan.
     """
     path = Path(config.plan).expanduser()
-    return read_plan(path / PLAN_FILENAME if path.is_dir() else path)
+    return read_batch_plan_file(path / PLAN_FILENAME if path.is_dir() else path)
 
 
-class PlanEntry(BaseModel):
+class RecordedBatchDecision(BaseModel):
     """One recorded batch size decision: a line of a run's batch_plan.jsonl.
 
     Keys that are not needed to repeat the decision are ignored.
@@ -80,7 +80,7 @@ class PlanEntry(BaseModel):
     """Sample count at which the budget's decay completes and the run ends; None without decay."""
 
 
-def read_plan(path: Path) -> list[PlanEntry]:
+def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
     """Parse batch_plan.jsonl, the file in which a run records its batch size decisions. Local.
 
     It checks that the sample counts at which the decisions take effect start at 0 and increase.
@@ -97,8 +97,13 @@ def read_plan(path: Path) -> list[PlanEntry]:
         raise ConfigError(
             f"batch.plan: {path} cannot be read: {error}. Give a run's {PLAN_FILENAME} or folder"
         ) from None
-    check_format(_read_format_version(texts[-1]) if texts else None, PLAN_FORMAT_VERSION, path)
-    lines = [_parse_entry(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)]
+    check_format_version(
+        _read_format_version(texts[-1]) if texts else None, PLAN_FORMAT_VERSION, path
+    )
+    lines = [
+        _parse_batch_plan_line(text, f"{path}:{number}")
+        for number, text in enumerate(texts, start=1)
+    ]
     if not lines or lines[0].samples != 0:
         start = f"at sample {lines[0].samples}" if lines else "nowhere"
         raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
@@ -111,14 +116,14 @@ def read_plan(path: Path) -> list[PlanEntry]:
     return lines
 
 
-class ReplayPolicy:
+class BatchSizeReplayPolicy:
     """Repeats the batch sizes and learning rate factors that an earlier run recorded.
 
     Args:
-        lines: The plan's entries, as `read_plan` returns them.
+        lines: The plan's entries, as `read_batch_plan_file` returns them.
     """
 
-    def __init__(self, lines: list[PlanEntry]) -> None:
+    def __init__(self, lines: list[RecordedBatchDecision]) -> None:
         self._lines = lines
         self._starts = [line.samples for line in lines]
         self.n_replayed = 0
@@ -165,13 +170,13 @@ def _read_format_version(text: str) -> object:
         return None  # parsing the line reports the error, with the line number
 
 
-def _parse_entry(text: str, where: str) -> PlanEntry:
+def _parse_batch_plan_line(text: str, where: str) -> RecordedBatchDecision:
     """Parse one JSON line of batch_plan.jsonl into a recorded batch size decision.
 
     `where` is the file name and line number, for the error message.
     """
     try:
-        return PlanEntry.model_validate_json(text)
+        return RecordedBatchDecision.model_validate_json(text)
     except ValidationError as error:
         first = error.errors()[0]
         key = "".join(f"{part}: " for part in first["loc"])

@@ -36,7 +36,7 @@ _MIN_LOSSES = 5
 
 
 @dataclass
-class GrowthRollback:
+class BatchIncreaseRollback:
     """Tracks batch size increases, detects harmful ones and blocks them for a while. Local."""
 
     growths: list[tuple[int, float]] = field(default_factory=list)
@@ -48,7 +48,7 @@ class GrowthRollback:
     rolled_back: bool = False
     """True if the last change of the batch size was a rollback."""
 
-    def record_change(self, before: int, after: int, low: float, samples: int) -> None:
+    def record_batch_size_change(self, before: int, after: int, low: float, samples: int) -> None:
         """Record a batch size change, so that an increase can be undone if it harms training.
 
         It is not called for rollbacks. `low` is the lower confidence bound of B_S, the gradient
@@ -93,7 +93,7 @@ class GrowthRollback:
         """
         return self.rolled_back and since < RECOVERY_STEPS
 
-    def undo_last_growth(self, batch: int, samples: int) -> int:
+    def undo_last_batch_increase(self, batch: int, samples: int) -> int:
         """Undo the last batch size increase, and return the batch size from before it.
 
         The harmful size, `batch`, is blocked for a while.
@@ -111,7 +111,7 @@ class GrowthRollback:
         self.blocked_batch, self.blocked_until = batch, BACKOFF_FACTOR * samples
         self.growths = [growth for growth in self.growths if growth[0] < fallback]
 
-    def is_batch_allowed(self, batch: int, samples: int) -> bool:
+    def is_batch_size_allowed(self, batch: int, samples: int) -> bool:
         """Return True unless this batch size is still forbidden because it harmed training.
 
         `samples` is the number of samples processed so far, in which the waiting time is counted.

@@ -56,7 +56,7 @@ def optimal_batch_size(b_s: float, times: StepTimes) -> float:
     return math.sqrt(times.b_half * max(b_s - 1.0, 0.0))
 
 
-def goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float:
+def relative_goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float:
     """Return the relative gain in training progress per second from changing the batch size.
 
     It compares the goodput at the batch size `target` with that at `batch`. Local, pure.
@@ -64,7 +64,7 @@ def goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float
     return compute_goodput(target, b_s, times) / compute_goodput(batch, b_s, times) - 1.0
 
 
-def max_efficient_batch(b_s: float, floor: float) -> float:
+def max_efficient_batch_size(b_s: float, floor: float) -> float:
     """Return the largest batch size that still makes enough training progress per sample.
 
     That progress relative to batch size 1, the statistical efficiency, must be at least `floor`.
@@ -74,7 +74,7 @@ def max_efficient_batch(b_s: float, floor: float) -> float:
     return (1.0 / floor - 1.0) * b_s + 1.0
 
 
-def rescale_noise_scale(b_s: float, factor: float) -> float:
+def calibrate_gradient_noise_scale(b_s: float, factor: float) -> float:
     """Multiply a measured gradient noise scale by a calibration factor. Local, pure.
 
     Both `b_s` and the result are values of B_S, which is the noise scale plus 1.
@@ -95,7 +95,7 @@ def candidate_batch_sizes(config: AdaptiveTable) -> list[int]:
     return sizes
 
 
-def find_violated_bound(best: float, above: Bounds, below: Bounds) -> str | None:
+def find_violated_batch_bound(best: float, above: Bounds, below: Bounds) -> str | None:
     """Return the name of the tightest batch size limit that the size `best` violates, or None.
 
     `above` and `below` hold the upper and the lower limits by name.
@@ -109,7 +109,7 @@ def find_violated_bound(best: float, above: Bounds, below: Bounds) -> str | None
     return name if best < below[name] else None
 
 
-def noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
+def gradient_noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
     """Return the gradient noise estimate as fields to log with a batch size decision.
 
     They are written to batch_plan.jsonl; unknown values are None.
@@ -186,17 +186,19 @@ def select_batch_size(
     """
     low, point, high = b_s
     smaller = [size for size in sizes if size < batch]
-    if smaller and batch > max_efficient_batch(high, floor):
+    if smaller and batch > max_efficient_batch_size(high, floor):
         share = format_percent(statistical_efficiency(batch, point))
         reason = f"efficiency is {share} at {batch}, less than {format_percent(floor)}"
-        return smaller[-1], goodput_gain(smaller[-1], batch, point, times), reason
-    limit = max(max_efficient_batch(point, floor), batch)
+        return smaller[-1], relative_goodput_gain(smaller[-1], batch, point, times), reason
+    limit = max(max_efficient_batch_size(point, floor), batch)
     nearby = [r for r in sizes if batch / 2 <= r <= 4 * batch and r <= limit]
     target = max(nearby, key=lambda size: compute_goodput(size, point, times), default=batch)
     if target == batch:
         return batch, 0.0, "no nearby batch size is better"
     candidates = [r for r in sizes if batch < r <= target] or [target]
-    gains = {r: goodput_gain(r, batch, low if r > batch else high, times) for r in candidates}
+    gains = {
+        r: relative_goodput_gain(r, batch, low if r > batch else high, times) for r in candidates
+    }
     worthwhile = [size for size in candidates if gains[size] > min_gain]
     if worthwhile:
         best = worthwhile[-1]

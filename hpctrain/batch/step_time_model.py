@@ -43,7 +43,7 @@ MIN_WEIGHT_FACTOR = 1e-6
 
 
 @dataclass
-class _BatchTimings:
+class _StepTimesAtBatchSize:
     """The most recent step times measured at one batch size."""
 
     last_step: int = 0
@@ -67,10 +67,12 @@ class StepTimeEstimator:
     """
 
     def __init__(self) -> None:
-        self._sizes: dict[int, _BatchTimings] = {}
+        self._sizes: dict[int, _StepTimesAtBatchSize] = {}
         self._n_steps = 0
 
-    def record_step(self, batch_global: int, step_s: float, compute_s: float) -> StepTimes | None:
+    def record_step_time(
+        self, batch_global: int, step_s: float, compute_s: float
+    ) -> StepTimes | None:
         """Record the duration of one step and return the updated step time model. Local.
 
         Args:
@@ -84,7 +86,7 @@ class StepTimeEstimator:
         if batch_global < 1 or not (0.0 < compute_s < math.inf and 0.0 < step_s < math.inf):
             return self.step_times
         self._n_steps += 1
-        size = self._sizes.pop(batch_global, None) or _BatchTimings()
+        size = self._sizes.pop(batch_global, None) or _StepTimesAtBatchSize()
         size.last_step = self._n_steps
         size.timings.append((step_s, compute_s))
         self._sizes[batch_global] = size
@@ -128,10 +130,10 @@ class StepTimeEstimator:
             return
         for batch, latest, step_s, compute_s in state.tensors["steps"].tensor.tolist():
             if not math.isnan(batch):
-                size = self._sizes.setdefault(int(batch), _BatchTimings(int(latest)))
+                size = self._sizes.setdefault(int(batch), _StepTimesAtBatchSize(int(latest)))
                 size.timings.append((step_s, compute_s))
 
-    def _fit_weight(self, size: _BatchTimings) -> float:
+    def _least_squares_weight(self, size: _StepTimesAtBatchSize) -> float:
         """Return the weight of one batch size's timings in the least-squares fit of step time.
 
         It is the number of timed steps, decayed by how long ago that batch size was last used.
@@ -139,9 +141,9 @@ class StepTimeEstimator:
         faded: float = 0.5 ** ((self._n_steps - size.last_step) / HALF_LIFE_STEPS)
         return len(size.timings) * max(faded, MIN_WEIGHT_FACTOR)
 
-    def _fit_least_squares(self, timed: dict[int, _BatchTimings]) -> StepTimes | None:
+    def _fit_least_squares(self, timed: dict[int, _StepTimesAtBatchSize]) -> StepTimes | None:
         """Fit the step time by weighted least squares; None unless both terms are positive."""
-        weights = {batch: self._fit_weight(size) for batch, size in timed.items()}
+        weights = {batch: self._least_squares_weight(size) for batch, size in timed.items()}
         total = sum(weights.values())
         mean_b = sum(w * b for b, w in weights.items()) / total
         mean_s = sum(w * timed[b].median_step_s for b, w in weights.items()) / total

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from hpctrain.custom_loop.base_loop_handle import get_script_context, resolve_communicator
-from hpctrain.custom_loop.model_registration import TrackedModel, find_ddp_wrapper
-from hpctrain.custom_loop.track import get_or_create_handle
+from hpctrain.custom_loop.base_loop_handle import communicator_or_world, get_training_services
+from hpctrain.custom_loop.model_registration import CheckpointedModel, find_ddp_wrapper
+from hpctrain.custom_loop.track import get_or_create_loop_handle
 from hpctrain.errors import BackendError
 from hpctrain.models.state_serialization import deserialize
 from hpctrain.state import CONTENT, State
@@ -38,7 +38,7 @@ def import_framework(package: str, *names: str) -> Any:
     raise BackendError(f"{package} is not installed: pip install {package}")
 
 
-def unpack_state_dict(part: State) -> dict[str, Any]:
+def deserialize_state_dict(part: State) -> dict[str, Any]:
     """Rebuild an object's `state_dict()` from the JSON text and tensors in a checkpoint. Local."""
     count = sum(name.isdigit() for name in part.tensors)
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
@@ -46,7 +46,7 @@ def unpack_state_dict(part: State) -> dict[str, Any]:
     return state
 
 
-class FrameworkTracker:
+class FrameworkCheckpointer:
     """Adds hpctrain's checkpointing to the loop of Lightning or the Hugging Face Trainer.
 
     The framework itself skips to the epoch and step at which training resumes. Takes the arguments
@@ -65,12 +65,12 @@ class FrameworkTracker:
         is_accumulating: Callable[[], bool],
         **objects: Any,
     ) -> None:
-        self._handle = get_or_create_handle(model, optimizer, comm, is_accumulating)
+        self._handle = get_or_create_loop_handle(model, optimizer, comm, is_accumulating)
         self._handle.track(**objects)
-        manager = get_script_context(resolve_communicator(comm)).resume_manager
+        manager = get_training_services(communicator_or_world(comm)).resume_manager
         assert manager is not None
         self._manager = manager
-        # The library or a callback holds these, and `AttributeTracker` saves or names the others.
+        # The library or a callback holds these, and `AttributeCheckpointer` saves or names the others.
         manager.untracked_check.ignored_categories |= {"scheduler", "scaler", "average"}
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""
@@ -84,7 +84,7 @@ class FrameworkTracker:
 
     def register_ddp_wrapper(self, wrapper: nn.Module) -> None:
         """Register the framework's DDP wrapper, so checkpoints detect diverged ranks. Local."""
-        if isinstance(self._handle.model, TrackedModel):
+        if isinstance(self._handle.model, CheckpointedModel):
             self._handle.model.ddp = find_ddp_wrapper(wrapper)
 
     def allow_pruned_parameters(self) -> None:
@@ -94,7 +94,7 @@ class FrameworkTracker:
         """
         self._manager._setup.pruning_suffix = "_orig"
 
-    def finish_restore(self) -> None:
+    def reload_checkpoint_now(self) -> None:
         """Load the resumed checkpoint again now, instead of just before the first batch.
 
         A checkpoint is always loaded twice: the second load undoes what the framework's start-up

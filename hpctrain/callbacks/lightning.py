@@ -15,12 +15,12 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.callbacks.framework_base import FrameworkTracker
+from hpctrain.callbacks.framework_base import FrameworkCheckpointer
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.callbacks.lightning_state import COMPONENT_NAME, TrainerState
-from hpctrain.custom_loop.base_loop_handle import resolve_communicator
+from hpctrain.callbacks.lightning_state import COMPONENT_NAME, LightningTrainerState
+from hpctrain.custom_loop.base_loop_handle import communicator_or_world
 from hpctrain.custom_loop.resume import ddp_state
-from hpctrain.custom_loop.resume.run_lock import RunLock
+from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.transport.communicator import Communicator
@@ -48,13 +48,13 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
         self._out, self._comm = out, comm
-        self._lock: RunLock | None = None
+        self._lock: RunDirectoryLock | None = None
         """The lock on the run directory, held here until training starts."""
-        self._state: TrainerState | None = None
+        self._state: LightningTrainerState | None = None
         self._optimizers: list[Any] = []
         self._schedulers: list[Any] = []
         self._state_checked = False
-        self._tracker: FrameworkTracker | None = None
+        self._tracker: FrameworkCheckpointer | None = None
         self._logged: dict[str, Tensor] = {}
         self._is_resumed = False
 
@@ -67,17 +67,21 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             return
         _check_trainer_supported(trainer)
         # A Tuner calls `fit` and leaves it before training starts.
-        self._lock = lock = self._lock or RunLock(resolve_communicator(self._comm), self._out)
-        self._state = state = TrainerState(trainer)
+        self._lock = lock = self._lock or RunDirectoryLock(
+            communicator_or_world(self._comm), self._out
+        )
+        self._state = state = LightningTrainerState(trainer)
         if lock.run.checkpoint is None:
             return
-        path, comm = lock.run.checkpoint.path, resolve_communicator(self._comm)
-        names = restore.load_counters(path).keys()
+        path, comm = lock.run.checkpoint.path, communicator_or_world(self._comm)
+        names = restore.load_checkpoint_scalars(path).keys()
         if COMPONENT_NAME not in names:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            state.call_load_hooks(restore.load_states(path, comm.rank, comm.size, lazy=names))
+            state.call_load_hooks(
+                restore.load_checkpoint_states(path, comm.rank, comm.size, lazy=names)
+            )
 
         def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
             self._schedulers = _get_lr_schedulers(trainer)
@@ -110,7 +114,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             **{f"another.{n}": other for n, other in enumerate(others)},
         }
         is_accumulating = partial(_is_accumulating_gradients, trainer)
-        self._tracker = tracker = FrameworkTracker(
+        self._tracker = tracker = FrameworkCheckpointer(
             pl_module, optimizer, self._comm, is_accumulating, out=lock, **objects, **self._options
         )
         tracker.allow_pruned_parameters()
@@ -160,7 +164,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         Local.
         """
         for loader in self._tracker.loaders if self._tracker else ():
-            loader.abandon_pass()
+            loader.end_epoch_early()
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         """Log the validation metrics to the run's metrics file. Local."""
@@ -206,26 +210,30 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._tracker.log_metrics(new)
 
 
-def _start_data_fetcher(trainer: Any, state: TrainerState, tracker: FrameworkTracker) -> None:
+def _start_data_fetcher(
+    trainer: Any, state: LightningTrainerState, tracker: FrameworkCheckpointer
+) -> None:
     """Create Lightning's iterator over the training data, at the checkpoint's position if any.
 
     It is called once all `on_train_start` hooks have run. Collective.
     """
-    state.watch_attributes(tracker.warn)
+    state.snapshot_attributes(tracker.warn)
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
         for callback in trainer.callbacks:
-            _patch_builtin_callback(callback, trainer, repeats_epoch_start=state.resumes_mid_epoch)
+            _patch_callback_for_resume(
+                callback, trainer, repeats_epoch_start=state.resumes_mid_epoch
+            )
     if state.resumes_mid_epoch:
         # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
         _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
-        tracker.finish_restore()  # the next on_train_epoch_start is no repetition, and must stay
+        tracker.reload_checkpoint_now()  # the next on_train_epoch_start is no repetition, and must stay
     iter(fetcher)
 
 
-def _patch_builtin_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
+def _patch_callback_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.

@@ -17,7 +17,7 @@ from torch.nn.utils import prune
 
 from hpctrain import torch_compat
 from hpctrain.callbacks.framework_base import import_framework
-from hpctrain.state import strip_wrappers
+from hpctrain.state import strip_wrapper_prefixes
 
 lightning: Any = import_framework("lightning", "lightning.pytorch", "pytorch_lightning")
 
@@ -34,9 +34,11 @@ def run_save_hooks(trainer: Any) -> dict[str, Any]:
     module = trainer.lightning_module
     counters = {"epoch": trainer.current_epoch, "global_step": trainer.global_step}
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
-    if not has_load_hook(trainer):  # nothing would read what the save hooks add
+    if not overrides_on_load_checkpoint(trainer):  # nothing would read what the save hooks add
         return checkpoint
-    context = _standard_entries(trainer, optimizer_states(trainer), trainer.fit_loop.state_dict())
+    context = _standard_checkpoint_entries(
+        trainer, optim_and_scheduler_states(trainer), trainer.fit_loop.state_dict()
+    )
     checkpoint |= context | {"state_dict": module.state_dict()}
     trainer.precision_plugin.on_save_checkpoint(checkpoint)
     for callback in trainer.callbacks:
@@ -61,8 +63,8 @@ def run_load_hooks(
         states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
-    checkpoint = _standard_entries(trainer, states, state["loops"])
-    checkpoint |= resolve_tensor_names(state["told"], tensors)
+    checkpoint = _standard_checkpoint_entries(trainer, states, state["loops"])
+    checkpoint |= replace_names_with_tensors(state["told"], tensors)
     if "state_dict" not in checkpoint:
         checkpoint["state_dict"] = module.state_dict()
     module.on_load_checkpoint(checkpoint)
@@ -76,14 +78,14 @@ def run_load_hooks(
     trainer.precision_plugin.on_load_checkpoint(checkpoint)
 
 
-def has_load_hook(trainer: Any) -> bool:
+def overrides_on_load_checkpoint(trainer: Any) -> bool:
     """Return True if the module, a callback or the plugin defines `on_load_checkpoint`. Local."""
     owners = [trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks]
     defaults = (lightning.LightningModule.on_load_checkpoint, lightning.Callback.on_load_checkpoint)
     return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
 
 
-def optimizer_states(trainer: Any) -> dict[str, Any]:
+def optim_and_scheduler_states(trainer: Any) -> dict[str, Any]:
     """Return the current optimizer and scheduler states, under Lightning's keys. Local."""
     # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
     optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
@@ -93,7 +95,9 @@ def optimizer_states(trainer: Any) -> dict[str, Any]:
     }
 
 
-def _standard_entries(trainer: Any, states: dict[str, Any], fit_loop: Any) -> dict[str, Any]:
+def _standard_checkpoint_entries(
+    trainer: Any, states: dict[str, Any], fit_loop: Any
+) -> dict[str, Any]:
     """Return Lightning's standard checkpoint entries, which hooks may read but are not stored."""
     context = states | {"pytorch-lightning_version": lightning.__version__}
     context["loops"] = {"fit_loop": fit_loop}
@@ -103,12 +107,16 @@ def _standard_entries(trainer: Any, states: dict[str, Any], fit_loop: Any) -> di
     return context
 
 
-def model_tensors(module: nn.Module) -> dict[str, Tensor]:
+def named_params_and_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
     persistent = module.state_dict().keys()
     tensors: list[tuple[str, str, Tensor]] = [("param", n, p) for n, p in module.named_parameters()]
     tensors += [("buffer", n, b) for n, b in module.named_buffers() if n in persistent]
-    return {f"{kind}.{strip_wrappers(n)}": t.detach() for kind, n, t in tensors if not is_lazy(t)}
+    return {
+        f"{kind}.{strip_wrapper_prefixes(n)}": t.detach()
+        for kind, n, t in tensors
+        if not is_lazy(t)
+    }
 
 
 def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
@@ -116,7 +124,10 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
 
     This keeps a checkpoint from storing those tensors twice.
     """
-    names = {_tensor_memory_key(tensor): name for name, tensor in model_tensors(module).items()}
+    names = {
+        _tensor_memory_key(tensor): name
+        for name, tensor in named_params_and_buffers(module).items()
+    }
     names.pop(None, None)
 
     def replace_entry(entry: Any) -> Any:
@@ -127,14 +138,14 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
     return replace_entry(value)
 
 
-def resolve_tensor_names(value: Any, tensors: Callable[[str], Tensor]) -> Any:
+def replace_names_with_tensors(value: Any, tensors: Callable[[str], Tensor]) -> Any:
     """Copy nested containers, replacing each parameter or buffer name by the model's tensor. Local.
 
     This is the inverse of `replace_tensors_with_names`.
     """
     if isinstance(value, dict) and value.keys() == {_TENSOR_REFERENCE_KEY}:
         return tensors(value[_TENSOR_REFERENCE_KEY])
-    return _map_container(value, lambda entry: resolve_tensor_names(entry, tensors))
+    return _map_container(value, lambda entry: replace_names_with_tensors(entry, tensors))
 
 
 def _map_container(value: Any, function: Callable[[Any], Any]) -> Any:

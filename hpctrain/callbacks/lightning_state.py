@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
-from hpctrain.callbacks.framework_base import unpack_state_dict
+from hpctrain.callbacks.framework_base import deserialize_state_dict
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.callbacks.untracked_attributes import AttributeTracker
+from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
 from hpctrain.models.state_serialization import serialize
 from hpctrain.state import State
 
@@ -28,7 +28,7 @@ COMPONENT_NAME = "lightning"
 _LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "enable_graph")
 
 
-class TrainerState:
+class LightningTrainerState:
     """Saves and restores a Lightning trainer's loop and callback state. Every method is local.
 
     Attributes:
@@ -38,7 +38,7 @@ class TrainerState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.saved: dict[str, Any] | None = None
-        self._attributes: AttributeTracker | None = None
+        self._attributes: AttributeCheckpointer | None = None
         callbacks = trainer.checkpoint_callbacks
         self._default_dir_callbacks = [c for c in callbacks if getattr(c, "dirpath", "") is None]
 
@@ -55,7 +55,7 @@ class TrainerState:
 
         This is the first of the three stages of a resume that the module docstring lists.
         """
-        trainer, saved = self._trainer, unpack_state_dict(parts[COMPONENT_NAME])
+        trainer, saved = self._trainer, deserialize_state_dict(parts[COMPONENT_NAME])
         for callback in self._default_dir_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
             folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
@@ -64,7 +64,11 @@ class TrainerState:
 
         def state_dicts(*prefixes: str) -> list[Any]:
             names = [name for prefix in prefixes for name in parts if name.startswith(prefix)]
-            return [unpack_state_dict(parts[n]) for n in names if checkpoint.has_load_hook(trainer)]
+            return [
+                deserialize_state_dict(parts[n])
+                for n in names
+                if checkpoint.overrides_on_load_checkpoint(trainer)
+            ]
 
         states = {
             "optimizer_states": state_dicts("optimizer.", "another."),
@@ -82,21 +86,25 @@ class TrainerState:
         if self.saved:
             checkpoint.add_pruning_masks(self._trainer.lightning_module, self.saved["pruned"])
 
-    def watch_attributes(self, warn: Callable[[str, str], None]) -> None:
+    def snapshot_attributes(self, warn: Callable[[str, str], None]) -> None:
         """Snapshot the module's and callbacks' attributes, to checkpoint those that change.
 
         Call it after all `on_train_start` hooks.
         """
         trainer, module = self._trainer, self._trainer.lightning_module
-        self._attributes = attributes = AttributeTracker(module, warn)
+        self._attributes = attributes = AttributeCheckpointer(module, warn)
         attributes.watch_scalar_attributes("trainer", trainer)
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
         has_hook = _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
         ignore = vars(lightning.LightningModule()).keys() - {"training"}
-        attributes.watch_object("the LightningModule", module, None if has_hook else remedy, ignore)
+        attributes.watch_object_attributes(
+            "the LightningModule", module, None if has_hook else remedy, ignore
+        )
         remedy = "give the callback state_dict() and load_state_dict()"
-        for i, callback in enumerate(filter(_is_unsaved_user_callback, trainer.callbacks)):
-            attributes.watch_object(f"callback {i} ({type(callback).__name__})", callback, remedy)
+        for i, callback in enumerate(filter(_is_callback_without_state_dict, trainer.callbacks)):
+            attributes.watch_object_attributes(
+                f"callback {i} ({type(callback).__name__})", callback, remedy
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
@@ -136,7 +144,7 @@ class TrainerState:
         if self._attributes is None:
             self._restore_fit_loop(state["loops"])
         else:
-            self._reload_before_batch(state, self._attributes)
+            self._reload_before_first_batch(state, self._attributes)
         trainer.precision_plugin.load_state_dict(state["precision"])
         trainer.callback_metrics.update(state["logged"])
         trainer.should_stop = state.get("should_stop", False)  # as after early stopping
@@ -154,16 +162,20 @@ class TrainerState:
         for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
             epochs.reset_on_restart()
 
-    def _reload_before_batch(self, state: dict[str, Any], attributes: AttributeTracker) -> None:
+    def _reload_before_first_batch(
+        self, state: dict[str, Any], attributes: AttributeCheckpointer
+    ) -> None:
         """Load the checkpoint's state again, just before the first batch after a resume.
 
         Lightning has repeated `on_train_epoch_start` by then, and this undoes its side effects.
         """
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
-        tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
-        checkpoint.run_load_hooks(trainer, state, tensors, checkpoint.optimizer_states(trainer))
+        tensors = checkpoint.named_params_and_buffers(trainer.lightning_module).__getitem__
+        checkpoint.run_load_hooks(
+            trainer, state, tensors, checkpoint.optim_and_scheduler_states(trainer)
+        )
         attributes.load_state_dict(state.get("attributes", {}))
-        lottery = checkpoint.resolve_tensor_names(state.get("lottery", []), tensors)
+        lottery = checkpoint.replace_names_with_tensors(state.get("lottery", []), tensors)
         for weight, saved in zip(checkpoint.lottery_ticket_weights(trainer), lottery, strict=False):
             weight.data = saved  # ModelPruning shares this memory with the model once it rewinds
         epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # undo its reset
@@ -176,7 +188,7 @@ def _overrides_method(value: Any, base: type, method: str) -> bool:
     return getattr(type(value), method) is not getattr(base, method)
 
 
-def _is_unsaved_user_callback(callback: Any) -> bool:
+def _is_callback_without_state_dict(callback: Any) -> bool:
     """Return True for a user-defined callback that does not save its own state."""
     save_methods = ("state_dict", "on_save_checkpoint")
     if any(_overrides_method(callback, lightning.Callback, method) for method in save_methods):

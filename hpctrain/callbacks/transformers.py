@@ -17,11 +17,11 @@ from typing import Any
 
 import torch
 
-from hpctrain.callbacks.framework_base import FrameworkTracker, import_framework
-from hpctrain.callbacks.untracked_attributes import AttributeTracker
-from hpctrain.custom_loop.base_loop_handle import resolve_communicator
-from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.resume.run_lock import RunLock
+from hpctrain.callbacks.framework_base import FrameworkCheckpointer, import_framework
+from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
+from hpctrain.custom_loop.base_loop_handle import communicator_or_world
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.models.state_serialization import deserialize
 from hpctrain.runs.checkpoint import restore
@@ -58,14 +58,14 @@ def track(
         BackendError: transformers is too old.
     """
     _check_trainer_supported(trainer)
-    lock = RunLock(resolve_communicator(comm), out)
+    lock = RunDirectoryLock(communicator_or_world(comm), out)
     options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
     callback = _ResumeCallback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
     trainer.add_callback(callback)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
     if lock.run.checkpoint is None:
         return None
-    stored = restore.load_counters(lock.run.checkpoint.path)["trainer"]
+    stored = restore.load_checkpoint_scalars(lock.run.checkpoint.path)["trainer"]
     text = str(stored.counters["content"])
     placeholders = [torch.zeros(2)] * text.count("{")  # for the tensors of callbacks, unused here
     state = _transformers.TrainerState(**deserialize(text, placeholders)["state"])
@@ -107,13 +107,13 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
 
     def __init__(self, trainer: Any, comm: Communicator | None, options: dict[str, Any]) -> None:
         self._trainer, self._comm, self._options = trainer, comm, options
-        self._tracker: FrameworkTracker | None = None
+        self._tracker: FrameworkCheckpointer | None = None
         self.resume_dir = TemporaryDirectory()
         """Temporary directory with the `trainer_state.json` from which the Trainer resumes."""
         self.resume_step = 0
         """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
-        self._attributes: AttributeTracker | None = None
+        self._attributes: AttributeCheckpointer | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start checkpointing, and restore the checkpoint if resuming. Collective.
@@ -127,7 +127,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
                 f"step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
-        self._tracker = FrameworkTracker(
+        self._tracker = FrameworkCheckpointer(
             kwargs["model"],
             kwargs["optimizer"],
             self._comm,
@@ -138,27 +138,29 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             **self._options,
         )
         self._tracker.register_ddp_wrapper(self._trainer.model_wrapped)
-        self._attributes = self._watch_attributes(kwargs["model"], self._tracker)
+        self._attributes = self._snapshot_attributes(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
-            self._tracker.finish_restore()  # the next on_epoch_begin is new, and must not be undone
+            self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new, and must not be undone
             self._ended = False
         if self._stopped_early or state.global_step >= state.max_steps:
             control.should_training_stop = True  # the Trainer reads this only after an epoch
             tracked.is_finished = True
         elif self.resume_step and not _transformers.trainer_utils.has_length(loader):
             run_epoch = self._trainer._run_epoch
-            self._trainer._run_epoch = partial(_run_streaming_epoch, run_epoch, tracked)
+            self._trainer._run_epoch = partial(_resume_iterable_dataset_epoch, run_epoch, tracked)
 
-    def _watch_attributes(self, model: Any, tracker: FrameworkTracker) -> AttributeTracker:
-        attributes = AttributeTracker(model, tracker.warn)
+    def _snapshot_attributes(
+        self, model: Any, tracker: FrameworkCheckpointer
+    ) -> AttributeCheckpointer:
+        attributes = AttributeCheckpointer(model, tracker.warn)
         attributes.watch_scalar_attributes("model", model)
         remedy = "give the callback state_dict() and load_state_dict()"
         for name, callback in self._other_callbacks().items():
             classes = set(type(callback).__mro__) - {TrainerCallback}
             is_builtin = any(kind.__module__.startswith("transformers.") for kind in classes)
             if not is_builtin and not hasattr(callback, "load_state_dict"):
-                attributes.watch_object(f"the callback {name}", callback, remedy)
+                attributes.watch_object_attributes(f"the callback {name}", callback, remedy)
         return attributes
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
@@ -221,7 +223,9 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         return by_name
 
 
-def _run_streaming_epoch(run_epoch: Any, loader: TrackedLoader, **arguments: Any) -> None:
+def _resume_iterable_dataset_epoch(
+    run_epoch: Any, loader: PositionTrackingLoader, **arguments: Any
+) -> None:
     """Run an epoch over an iterable dataset from the loader's saved position. Collective.
 
     Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.

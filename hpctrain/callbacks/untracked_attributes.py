@@ -21,7 +21,7 @@ from torch.utils.data import Dataset
 
 from hpctrain import torch_compat
 from hpctrain.models import stateful_objects
-from hpctrain.models.checksum import checksum_each
+from hpctrain.models.checksum import checksum_each_tensor
 
 _SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
@@ -36,7 +36,7 @@ _STATE_SUFFIX = ".state"
 
 
 @dataclass
-class _WatchedObject:
+class _ObjectWithSavedAttrs:
     """A module or callback whose Python attributes are checkpointed if training changes them.
 
     It also holds the limits on what is saved: attributes to ignore, and a maximum size.
@@ -72,7 +72,7 @@ class _WatchedObject:
         return {name: value for name, value in values.items() if name not in self.ignored}
 
 
-class AttributeTracker:
+class AttributeCheckpointer:
     """Checkpoints the attributes of modules and callbacks that training has changed.
 
     An object's attributes are saved all or none, so that a flag is never restored without the cache
@@ -85,7 +85,7 @@ class AttributeTracker:
 
     def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
         self._model, self._warn = model, warn
-        self._watched: dict[str, _WatchedObject] = {}
+        self._watched: dict[str, _ObjectWithSavedAttrs] = {}
         self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
         """Each attribute's initial fingerprint, and its value, kept so that its id is not reused.
         """
@@ -93,11 +93,11 @@ class AttributeTracker:
             if path and not _is_torchmetrics_metric(module):
                 of_torch = type(module).__module__.startswith("torch.")
                 limit = 0 if of_torch else _MAX_SUBMODULE_BYTES
-                self._register(
-                    f"model.{path}", _WatchedObject(module, _MODULE_INTERNALS, limit, None)
+                self._record_initial_attributes(
+                    f"model.{path}", _ObjectWithSavedAttrs(module, _MODULE_INTERNALS, limit, None)
                 )
 
-    def watch_object(
+    def watch_object_attributes(
         self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()
     ) -> None:
         """Snapshot an object's attributes, so that checkpoints include those that change later.
@@ -111,21 +111,21 @@ class AttributeTracker:
             remedy: What the warning advises if an attribute cannot be saved; None for no warning.
             ignored: Attributes that belong to the library.
         """
-        watched = _WatchedObject(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        watched = _ObjectWithSavedAttrs(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
         attributes = watched.read_attributes()
         watched.stateful = [key for key, item in attributes.items() if _is_stateful_object(item)]
-        self._register(name, watched)
+        self._record_initial_attributes(name, watched)
         package = _top_level_package(value)
         for attribute, member in watched.read_attributes().items():
             is_helper = _top_level_package(member) == package and hasattr(member, "__dict__")
             if is_helper and not isinstance(member, (nn.Module, Dataset)):
-                self._register(
-                    f"{name}.{attribute}", _WatchedObject(member, (), _MAX_BYTES, remedy)
+                self._record_initial_attributes(
+                    f"{name}.{attribute}", _ObjectWithSavedAttrs(member, (), _MAX_BYTES, remedy)
                 )
 
     def watch_scalar_attributes(self, name: str, value: Any) -> None:
         """Snapshot an object's public numbers, flags and strings, to checkpoint their changes."""
-        self._register(name, _WatchedObject(value, (), 0, None))
+        self._record_initial_attributes(name, _ObjectWithSavedAttrs(value, (), 0, None))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that training has changed, by object, for a checkpoint.
@@ -139,12 +139,12 @@ class AttributeTracker:
                 attribute: value
                 for attribute, value in watched.read_attributes().items()
                 if attribute not in initial
-                or self._fingerprint_value(value, watched, weights) != initial[attribute][0]
+                or self._attribute_checksum(value, watched, weights) != initial[attribute][0]
             }
             sizes = {key: _serialized_size(value, weights) for key, value in changed.items()}
             if sum(sizes.values()) > watched.max_bytes:
                 if watched.remedy:
-                    self._warn("state", _format_unsaved_warning(name, sizes, watched.remedy))
+                    self._warn("state", _format_unsaved_attr_warning(name, sizes, watched.remedy))
                 changed = {key: value for key, value in changed.items() if key == "training"}
             if changed:
                 state[name] = changed
@@ -169,12 +169,12 @@ class AttributeTracker:
         for metric in metrics.values():
             metric._computed = None
 
-    def _register(self, name: str, watched: _WatchedObject) -> None:
+    def _record_initial_attributes(self, name: str, watched: _ObjectWithSavedAttrs) -> None:
         """Record a checksum of each of an object's attributes, to detect later changes to them."""
         weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
         self._watched[name] = watched
         self._initial[name] = {
-            attribute: (self._fingerprint_value(value, watched, weights), value)
+            attribute: (self._attribute_checksum(value, watched, weights), value)
             for attribute, value in watched.read_attributes().items()
         }
 
@@ -196,8 +196,8 @@ class AttributeTracker:
         saved = (t for t in tensors if _is_dense_tensor(t) and id(t) not in transient)
         return {t.data_ptr() for t in saved} - {0}
 
-    def _fingerprint_value(
-        self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
+    def _attribute_checksum(
+        self, value: Any, watched: _ObjectWithSavedAttrs, weights: set[int], depth: int = 0
     ) -> Any:
         """Return a checksum-like key of an attribute's value, to detect changes during training.
 
@@ -209,20 +209,20 @@ class AttributeTracker:
             if len(value) > _MAX_ENTRIES or depth > 4:
                 return id(value), len(value)
             entries = [*value, *value.values()] if isinstance(value, dict) else value
-            return [self._fingerprint_value(item, watched, weights, depth + 1) for item in entries]
+            return [self._attribute_checksum(item, watched, weights, depth + 1) for item in entries]
         if isinstance(value, np.ndarray) and value.nbytes <= watched.max_bytes:
             return hash(value.tobytes())
         if watched.max_bytes < _MAX_BYTES:
             is_small = _is_dense_tensor(value) and value.nbytes <= watched.max_bytes
             is_state = is_small and not isinstance(value, nn.Parameter)
-            return checksum_each([value]) if is_state else id(value)
+            return checksum_each_tensor([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
         unsaved = [t for t in tensors if _is_dense_tensor(t) and t.data_ptr() not in weights]
-        checksums = checksum_each(unsaved)
+        checksums = checksum_each_tensor(unsaved)
         return checksums if unsaved and _is_dense_tensor(value) else (id(value), checksums)
 
 
-def _format_unsaved_warning(name: str, sizes: dict[str, float], remedy: str) -> str:
+def _format_unsaved_attr_warning(name: str, sizes: dict[str, float], remedy: str) -> str:
     largest = max(sizes, key=sizes.__getitem__)
     return (
         f"training changes {', '.join(sorted(sizes))} of {name}, which a resumed run loses: "
@@ -291,7 +291,9 @@ def _is_dense_tensor(value: Any) -> bool:
 
 def _is_stateful_object(value: Any) -> bool:
     """Return True for a non-framework object with restorable state, such as an RNG."""
-    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_script_reference(value):
+    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_excluded_from_checkpoint(
+        value
+    ):
         return False
     is_of_library = _top_level_package(value) in ("lightning", "pytorch_lightning", "transformers")
     return not is_of_library and stateful_objects.get_object_state(value) is not None

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import typer
 
 from hpctrain.cli.arguments import Checkpoint, SetOption
-from hpctrain.cli.console_output import load_run_config, print_safe, unmute_stderr
+from hpctrain.cli.console_output import load_run_config, print_escaped, unmute_stderr_on_all_ranks
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -38,25 +38,25 @@ def calibrate(
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """
-    from hpctrain.analysis.critical_batch_result import CalibrationRequest, LossTolerance
+    from hpctrain.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
     from hpctrain.analysis.critical_batch_search import find_critical_batch as find_critical_batch
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
-    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 
-    run = find_parent_run(checkpoint)
+    run = find_enclosing_run_folder(checkpoint)
     if run is None:
         raise UsageError(
             f"{checkpoint}: no run folder; give one that holds config.toml and checkpoints/, or "
             "one of its checkpoints"
         )
     loaded = load_run_config(run, set_ or [])
-    request = CalibrationRequest(most, samples, lr, LossTolerance.parse(tolerance))
+    request = CriticalBatchOptions(most, samples, lr, LossTolerance.parse(tolerance))
 
     def run_search(world: ProcessGroupInfo) -> bool:
-        log = partial(print_safe, flush=True)
+        log = partial(print_escaped, flush=True)
         return find_critical_batch(world, loaded, checkpoint, request, log) is not None
 
-    unmute_stderr()
+    unmute_stderr_on_all_ranks()
     raise typer.Exit(EXIT_COMPLETE if call_on_all_ranks(run_search) else EXIT_STOPPED)

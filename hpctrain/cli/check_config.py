@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument, SetOption
-from hpctrain.cli.console_output import print_notice, print_safe
+from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.errors import DataError
 from hpctrain.launch.submit_options import MAX_COUNT
 
@@ -36,18 +36,18 @@ def check(
     if missing and ranks:
         raise DataError(missing)
     if not missing and loaded.run.data.kind in ("table", "libsvm"):
-        from hpctrain.data.text_file_validation import check_text_files
+        from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
-        check_text_files(loaded.run.data)
-    print_safe(
+        check_csv_and_libsvm_files(loaded.run.data)
+    print_escaped(
         f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
         f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "
         f"{loaded.run.exchange.kind})",
         flush=True,
     )
     if missing:
-        print_notice(f"warning: {missing}")
+        print_to_stderr(f"warning: {missing}")
     if ranks:
         from hpctrain.analysis.memory_estimate import estimate_rank_memory
 
-        print_safe("\n".join(estimate_rank_memory(loaded, ranks)))
+        print_escaped("\n".join(estimate_rank_memory(loaded, ranks)))

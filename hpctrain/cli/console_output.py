@@ -6,8 +6,8 @@ import sys
 from typing import TYPE_CHECKING, TextIO
 
 from hpctrain.cli import startup_timeout
-from hpctrain.errors import escape_controls
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.errors import escape_control_chars
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from hpctrain.config.loader import LoadedConfig
 
 
-def print_safe(
+def print_escaped(
     text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None
 ) -> None:
     """Print untrusted text, such as a run folder's contents, with control characters escaped.
@@ -32,7 +32,7 @@ def print_safe(
         flush: Flush the stream afterwards.
         file: The stream to write to; None: standard output.
     """
-    text = escape_controls(text)
+    text = escape_control_chars(text)
     stream = file or sys.stdout
     try:
         text.encode(getattr(stream, "encoding", None) or "utf-8")
@@ -41,9 +41,9 @@ def print_safe(
     print(text, end=end, flush=flush, file=stream)
 
 
-def print_notice(text: str) -> None:
+def print_to_stderr(text: str) -> None:
     """Print a note or a warning to stderr, prefixed with the program's name. Local."""
-    print_safe(f"hpctrain: {text}", file=sys.stderr)
+    print_escaped(f"hpctrain: {text}", file=sys.stderr)
 
 
 def _escape_non_ascii(character: str) -> str:
@@ -65,27 +65,27 @@ def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
 
     tree, _, _ = merge_config_layers(run / "config.toml", overrides)
     for function in find_external_functions(tree, run.parent):
-        print_notice(f"the run's configuration calls {function}")
+        print_to_stderr(f"the run's configuration calls {function}")
     return load_config(run / "config.toml", overrides)
 
 
-def make_console() -> Console:
+def make_rich_console() -> Console:
     """Create a rich console: colour on a terminal, ASCII if the locale is not UTF-8. Local."""
     import os
 
     from hpctrain.runs import terminal_output
 
-    launched = launch_from_environment().family != "none"
+    launched = detect_launcher_from_env().family != "none"
     terminal = terminal_output.find_terminal(launched)
-    display = terminal_output.choose_display("auto", terminal, os.environ)
+    display = terminal_output.choose_progress_display("auto", terminal, os.environ)
     return terminal_output.make_console(display, terminal, os.environ)
 
 
-def unmute_stderr() -> None:
+def unmute_stderr_on_all_ranks() -> None:
     """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts. Local.
 
     Those ranks were muted at startup, but from here on an error may occur on one rank alone.
     """
-    startup_timeout.cancel_timers()
-    if launch_from_environment().rank > 0 and sys.__stderr__ is not None:
+    startup_timeout.cancel_startup_timeout()
+    if detect_launcher_from_env().rank > 0 and sys.__stderr__ is not None:
         sys.stderr = sys.__stderr__

@@ -11,11 +11,11 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.console_output import print_notice, print_safe
-from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
+from hpctrain.cli.console_output import print_escaped, print_to_stderr
+from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import BackendError, UsageError
 
-app = typer.Typer(cls=SectionedGroup, no_args_is_help=True)
+app = typer.Typer(cls=SectionedHelpGroup, no_args_is_help=True)
 
 
 class MpiFamily(str, Enum):
@@ -38,11 +38,11 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the command, do n
 
 
 @app.callback()
-def container() -> None:
+def container_command_group() -> None:
     """Build, inspect and run container images."""
 
 
-@app.command(cls=SectionedCommand)
+@app.command(cls=SectionedHelpCommand)
 def build(
     out: Annotated[Path, typer.Argument(metavar="OUT.sif", help="The image to build.")],
     mpi: Annotated[
@@ -73,7 +73,7 @@ def build(
         raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME= for an empty value).")
     if not os.access(out.absolute().parent, os.W_OK):
         raise UsageError(f"{out}: its folder is missing or read-only. Give another place.")
-    files = definitions.find_image_source(source)
+    files = definitions.find_container_build_context(source)
     # The build runs in another folder, so relative paths of the host are made absolute.
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
     packages = requirements_build_args(requirements, binds) if requirements else []
@@ -87,10 +87,10 @@ def build(
         binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
-    _print_and_exec(argv, apptainer.runtime_cache_env(runtime), dry_run, files.folder)
+    _print_and_exec_command(argv, apptainer.container_cache_dir_env(runtime), dry_run, files.folder)
 
 
-@app.command(cls=SectionedCommand)
+@app.command(cls=SectionedHelpCommand)
 def run(
     image: Image,
     arguments: Annotated[
@@ -115,18 +115,22 @@ def run(
     """
     from hpctrain.launch import container as apptainer
     from hpctrain.launch import hybrid_container_mpi as hybrid
-    from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi, read_image_labels
+    from hpctrain.launch.container_image import (
+        LABEL_MPI,
+        check_image_mpi_matches,
+        read_image_labels,
+    )
     from hpctrain.launch.job_spec import split_command_line
-    from hpctrain.launch.mpirun_session_dir import session_dir_env
-    from hpctrain.launch.site_profile import load_site
+    from hpctrain.launch.mpirun_session_dir import mpirun_session_dir_env
+    from hpctrain.launch.site_profile import load_site_profile
 
-    profile = load_site(site) if site else None
+    profile = load_site_profile(site) if site else None
     if ranks and launcher:
         raise UsageError("--ranks or --launcher, not both: put the number into --launcher.")
     launcher_argv = split_command_line("--launcher", launcher) if launcher else []
     family = None
     runtime = apptainer.find_container_runtime(program or (profile.container if profile else None))
-    extra_env = apptainer.runtime_cache_env(runtime)
+    extra_env = apptainer.container_cache_dir_env(runtime)
     environment = {**os.environ, **(profile.environment if profile else {})}
     if not image.exists():
         raise UsageError(f"{image}: no such image (hpctrain container build {image} makes one).")
@@ -142,14 +146,14 @@ def run(
     if launcher_argv:
         family = profile.mpi if profile else family
         if family is None:
-            print_notice(
+            print_to_stderr(
                 f"the MPI family of {launcher_argv[0]} is unknown, so the image's is not compared; "
                 "hpctrain itself checks when it starts"
             )
-        elif warning := check_image_mpi(image, family, runtime):
-            print_notice(warning)
+        elif warning := check_image_mpi_matches(image, family, runtime):
+            print_to_stderr(warning)
         if family == "openmpi":
-            extra_env |= session_dir_env(launcher_argv, environment)
+            extra_env |= mpirun_session_dir_env(launcher_argv, environment)
         if profile and family == "openmpi" and Path(launcher_argv[0]).name != "srun":
             # Open MPI's mpirun forwards only variables named by -x; srun and Hydra forward all.
             launcher_argv += [flag for name in profile.environment for flag in ("-x", name)]
@@ -159,16 +163,16 @@ def run(
     exec_argv = apptainer.apptainer_exec_argv(
         str(image.absolute()),
         program=runtime,
-        binds=[*site_binds, *hybrid.find_bind_folders(arguments, environment), *(bind or [])],
+        binds=[*site_binds, *hybrid.find_folders_to_mount(arguments, environment), *(bind or [])],
         flags=profile.container_flags if profile else [],
-        gpu=apptainer.detect_gpu_flag(),
-        sharens=may_share and apptainer.supports_sharens(runtime),
+        gpu=apptainer.detect_apptainer_gpu_flag(),
+        sharens=may_share and apptainer.supports_shared_namespace(runtime),
     )
     argv = [*launcher_argv, *exec_argv, "hpctrain", *arguments]
-    _print_and_exec(argv, extra_env | (profile.environment if profile else {}), dry_run)
+    _print_and_exec_command(argv, extra_env | (profile.environment if profile else {}), dry_run)
 
 
-@app.command(cls=SectionedCommand)
+@app.command(cls=SectionedHelpCommand)
 def inspect(
     image: Image,
     json: Annotated[bool, typer.Option("--json", help="Print all labels as JSON.")] = False,
@@ -181,13 +185,13 @@ def inspect(
     from hpctrain.launch.container import find_container_runtime
 
     runtime = find_container_runtime(program)
-    print_notice(shlex.join(images.apptainer_inspect_argv(image, runtime)))
+    print_to_stderr(shlex.join(images.apptainer_inspect_argv(image, runtime)))
     labels = images.read_image_labels(image, runtime)
     text = dumps(labels, indent=2, sort_keys=True) if json else images.format_image_labels(labels)
-    print_safe(text)
+    print_escaped(text)
 
 
-def _print_and_exec(
+def _print_and_exec_command(
     argv: list[str], env: dict[str, str], dry_run: bool, folder: Path | None = None
 ) -> None:
     """Print a command as it would be typed, then exec it, so that signals reach it directly."""

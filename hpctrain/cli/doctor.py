@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import Json
-from hpctrain.cli.console_output import make_console, print_safe, unmute_stderr
+from hpctrain.cli.console_output import make_rich_console, print_escaped, unmute_stderr_on_all_ranks
 
 
 def doctor(
@@ -27,21 +27,21 @@ def doctor(
 
     Example: mpirun -n 4 hpctrain doctor
     """
-    from hpctrain.doctor.report import DoctorReport
-    from hpctrain.doctor.run_doctor import run_doctor
+    from hpctrain.doctor.report import DiagnosticsReport
+    from hpctrain.doctor.run_doctor import run_cluster_diagnostics
     from hpctrain.units import parse_duration_option
 
     limit_s = parse_duration_option("--limit", limit)
 
-    def show(report: DoctorReport) -> int:
+    def show(report: DiagnosticsReport) -> int:
         if json_:
-            print_safe(report.to_json(), flush=True)
+            print_escaped(report.to_json(), flush=True)
         else:
-            report.print_table(make_console())
+            report.print_table(make_rich_console())
         return report.exit_code
 
-    unmute_stderr()
-    raise typer.Exit(run_doctor(out, show, with_launcher=mpi or None, limit_s=limit_s))
+    unmute_stderr_on_all_ranks()
+    raise typer.Exit(run_cluster_diagnostics(out, show, with_launcher=mpi or None, limit_s=limit_s))
 
 
 def topology(
@@ -58,19 +58,21 @@ def topology(
 
     Example: mpirun -n 4 hpctrain topology
     """
-    from hpctrain.doctor.topology_checks import build_topology_tree, topology_notes
+    from hpctrain.doctor.topology_checks import build_topology_tree, explain_missing_topology
     from hpctrain.doctor.topology_command import TopologyReport, run_topology_command
     from hpctrain.errors import EXIT_COMPLETE
 
     def show(survey: TopologyReport) -> int:
         if json_:
-            print_safe(survey.to_json(), flush=True)
+            print_escaped(survey.to_json(), flush=True)
             return EXIT_COMPLETE
-        console = make_console()
+        console = make_rich_console()
         console.print(build_topology_tree(survey.hierarchy, survey.groups, full=full))
-        for warning in topology_notes(survey.hierarchy.topology, survey.hierarchy.switches):
+        for warning in explain_missing_topology(
+            survey.hierarchy.topology, survey.hierarchy.switches
+        ):
             console.print(warning)
         return EXIT_COMPLETE
 
-    unmute_stderr()
+    unmute_stderr_on_all_ranks()
     raise typer.Exit(run_topology_command(groups, show))

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 from hpctrain.errors import DataError, UsageError
-from hpctrain.units import format_size
+from hpctrain.units import format_bytes
 
 
 def data(
@@ -37,42 +37,50 @@ def data(
     is not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
     """
     from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
-    from hpctrain.data.download import download, find_verified_copy, resolve_url
-    from hpctrain.data.file_io import DataRoot, compression_variants
+    from hpctrain.data.download import download, find_verified_download, resolve_download_url
+    from hpctrain.data.file_io import DataSearchPath, compressed_name_variants
     from hpctrain.launch.install.command_runner import exit_on_signals
 
     if name is None:
         width = max(map(len, DATASETS))
         for dataset in DATASETS.values():
-            size = format_size(dataset.size_bytes)
-            print_safe(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
-        print_safe(
+            size = format_bytes(dataset.size_bytes)
+            print_escaped(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
+        print_escaped(
             f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do"
         )
         return
-    data_set, search = _resolve_dataset_name(name), DataRoot.resolve(root)
+    data_set, search = _resolve_dataset_name(name), DataSearchPath.resolve(root)
     if data_set is None:
-        print_safe(f"the example {name} needs no download")
+        print_escaped(f"the example {name} needs no download")
         return
     if data_set == NOVELS:
-        paths = [search.first_existing(compression_variants(path)) for path in NOVELS_FILES]
+        paths = [
+            search.first_existing_path(compressed_name_variants(path)) for path in NOVELS_FILES
+        ]
         if not all(paths):
             raise DataError(f"{NOVELS_RECIPE}\n\nThe data folder is {search.folders[0]}.")
-        print_safe("\n".join(f"{path}: already there" for path in paths))
+        print_escaped("\n".join(f"{path}: already there" for path in paths))
         return
-    urls = {file: resolve_url(file, mirror) for file in DATASETS[data_set].files}
+    urls = {file: resolve_download_url(file, mirror) for file in DATASETS[data_set].files}
     for file, url in urls.items():
-        if path := find_verified_copy(file, search.folders):
-            print_safe(f"{path}: already there, checksum correct", flush=True)
+        if path := find_verified_download(file, search.folders):
+            print_escaped(f"{path}: already there, checksum correct", flush=True)
             continue
-        replaces = DataRoot(search.folders[:1], search.chosen_by).first_existing([file.path])
+        replaces = DataSearchPath(search.folders[:1], search.chosen_by).first_existing_path(
+            [file.path]
+        )
         with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
             path = download(file, url, search.folders[0], advance)
         note = "; it replaces a file with a wrong checksum" if replaces else ""
-        print_safe(f"{path}: {format_size(file.size_bytes)}, checksum correct{note}", flush=True)
+        print_escaped(
+            f"{path}: {format_bytes(file.size_bytes)}, checksum correct{note}", flush=True
+        )
     folder = search.folders[0]
-    if folder.resolve() not in [default.resolve() for default in DataRoot.resolve("").folders]:
-        print_safe(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
+    if folder.resolve() not in [
+        default.resolve() for default in DataSearchPath.resolve("").folders
+    ]:
+        print_escaped(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
 
 
 def _resolve_dataset_name(name: str) -> str | None:
@@ -87,13 +95,13 @@ def _resolve_dataset_name(name: str) -> str | None:
         return name
     from difflib import get_close_matches
 
-    from hpctrain.config.example_configs import example_name, list_examples
+    from hpctrain.config.example_configs import example_config_name, list_example_configs
     from hpctrain.config.loader import load_config
-    from hpctrain.data.required_files import registered_dataset_name
+    from hpctrain.data.required_files import example_dataset_name
 
-    if path := list_examples().get(example_name(name)):
-        return registered_dataset_name(load_config(path).run.data)
-    near = get_close_matches(name.casefold(), [*data_sets, *list_examples()], n=1)
+    if path := list_example_configs().get(example_config_name(name)):
+        return example_dataset_name(load_config(path).run.data)
+    near = get_close_matches(name.casefold(), [*data_sets, *list_example_configs()], n=1)
     raise UsageError(
         f"there is no data set or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
         f"The data sets are {', '.join(data_sets)}; `hpctrain config --example` lists the examples"

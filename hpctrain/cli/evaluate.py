@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from hpctrain.cli.arguments import Checkpoint, Json, SetOption
-from hpctrain.cli.console_output import load_run_config, print_safe, unmute_stderr
+from hpctrain.cli.console_output import load_run_config, print_escaped, unmute_stderr_on_all_ranks
 
 _EVALUATION_OVERRIDES = (
     "record.progress=none",
@@ -30,21 +30,21 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
 
     from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
     from hpctrain.errors import EXIT_COMPLETE, UsageError
-    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.runs.metrics.metrics_file import format_metric
     from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    folder = find_parent_run(run)
+    folder = find_enclosing_run_folder(run)
     if folder is None:
         raise UsageError(f"{run}: no run folder, and no checkpoint in one")
     loaded = load_run_config(folder, [*(set_ or []), *_EVALUATION_OVERRIDES])
-    unmute_stderr()
+    unmute_stderr_on_all_ranks()
     evaluation = call_on_all_ranks(lambda world: evaluate_checkpoint(loaded, world, run))
     if json_:
-        print_safe(json.dumps(asdict(evaluation)))
+        print_escaped(json.dumps(asdict(evaluation)))
     else:
-        print_safe(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
+        print_escaped(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
         for name, value in evaluation.results.items():
             text = format_metric(name, value) if name == "accuracy" else f"{value:.6g}"
-            print_safe(f"{name:<9} {text}")
+            print_escaped(f"{name:<9} {text}")
     raise typer.Exit(EXIT_COMPLETE)

@@ -8,7 +8,11 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import SetOption
-from hpctrain.cli.console_output import load_run_config, make_console, unmute_stderr
+from hpctrain.cli.console_output import (
+    load_run_config,
+    make_rich_console,
+    unmute_stderr_on_all_ranks,
+)
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -45,36 +49,36 @@ def diversity(
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
-    from hpctrain.analysis.gradient_diversity import measure_run_diversity
+    from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
     from hpctrain.analysis.gradient_diversity_report import print_diversity_report
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
-    from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
-    from hpctrain.runs.lock.open_run import find_parent_run
+    from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 
     if json_ is not None and not json_.parent.is_dir():
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
-    run = None if checkpoint is None else find_parent_run(checkpoint)
+    run = None if checkpoint is None else find_enclosing_run_folder(checkpoint)
     overrides = set_ or []
     loaded = (
         load_run_config(run, overrides) if run and not config else load_config(config, overrides)
     )
 
     def measure_and_report(world: ProcessGroupInfo) -> None:
-        result = measure_run_diversity(
+        result = measure_gradient_diversity(
             loaded, world, checkpoint=checkpoint, samples=samples, rank_samples=erank
         )
         if world.comm.rank > 0:
             return
-        print_diversity_report(result, make_console(), layers=layers)
+        print_diversity_report(result, make_rich_console(), layers=layers)
         if json_ is not None:
             try:
                 write_atomic(json_, f"{result.to_json()}\n".encode())
             except OSError as error:
-                raise WriteError(f"--json {json_}: {describe_error(error)}") from None
+                raise WriteError(f"--json {json_}: {format_os_error(error)}") from None
 
-    unmute_stderr()
+    unmute_stderr_on_all_ranks()
     call_on_all_ranks(measure_and_report)
     raise typer.Exit(EXIT_COMPLETE)

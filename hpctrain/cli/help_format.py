@@ -11,7 +11,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 
-class SectionedCommand(TyperCommand):
+class SectionedHelpCommand(TyperCommand):
     """A typer command whose --help output groups the options under headings."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
@@ -24,10 +24,10 @@ class SectionedCommand(TyperCommand):
                 sections.setdefault(heading, []).append(row)
         options = sections.pop("Options")
         sections["Other options" if len(sections) > 1 else "Options"] = options
-        _write_sections(formatter, sections)
+        _write_help_sections(formatter, sections)
 
 
-class SectionedGroup(TyperGroup):
+class SectionedHelpGroup(TyperGroup):
     """A typer command group whose --help output lists the subcommands under headings.
 
     Each subcommand is shown with its full summary line.
@@ -41,10 +41,10 @@ class SectionedGroup(TyperGroup):
             heading = getattr(command, "rich_help_panel", "") or "Commands"
             summary = (command.help or "").partition("\n")[0]
             sections.setdefault(heading, []).append((name.ljust(width), summary))
-        _write_sections(formatter, sections)
+        _write_help_sections(formatter, sections)
 
 
-def _write_sections(formatter: Any, sections: dict[str, list[tuple[str, str]]]) -> None:
+def _write_help_sections(formatter: Any, sections: dict[str, list[tuple[str, str]]]) -> None:
     """Write each non-empty section of a --help text as a heading and a two-column list."""
     for heading, rows in sections.items():
         if rows:

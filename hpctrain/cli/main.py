@@ -26,13 +26,13 @@ from hpctrain.cli import startup_timeout
 from hpctrain.cli.arguments import Checkpoint, ConfigArgument, RunArgument, SetOption, Walltime
 from hpctrain.cli.calibrate_batch_size import calibrate
 from hpctrain.cli.check_config import check
-from hpctrain.cli.console_output import print_notice, print_safe
+from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.container import app as container
 from hpctrain.cli.doctor import doctor, topology
 from hpctrain.cli.download_data import data
 from hpctrain.cli.evaluate import evaluate
 from hpctrain.cli.gradient_diversity import diversity
-from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
+from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.cli.install_horovod import horovod
 from hpctrain.cli.plan_scaling import plan
 from hpctrain.cli.print_config import config, schema
@@ -47,7 +47,7 @@ from hpctrain.cli.watch_run import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of `hpctrain` itself, which belong to no command."""
@@ -55,7 +55,7 @@ _COMPLETION_ENV_VAR = "_HPCTRAIN_COMPLETE"
 """Environment variable that the shell sets when it requests tab completion."""
 
 app = typer.Typer(
-    cls=SectionedGroup,
+    cls=SectionedHelpGroup,
     # Completion support costs 20 ms, so it is enabled only where it may be used.
     add_completion=_COMPLETION_ENV_VAR in os.environ
     or sys.argv[1:2] in [[flag] for flag in _GLOBAL_OPTIONS],
@@ -96,7 +96,7 @@ def hpctrain(
     The default command is train: `hpctrain my.toml` means `hpctrain train my.toml`.
     """
     if version:
-        print_safe(f"hpctrain {__version__}")
+        print_escaped(f"hpctrain {__version__}")
         raise typer.Exit
 
 
@@ -133,15 +133,15 @@ def train(
         parse_duration_option("--walltime", walltime)
     # Garbage collection during the imports would cost each rank 0.3 s and find nothing.
     gc.disable()
-    from hpctrain.trainer.entrypoint import parse_options, run_from_command_line
+    from hpctrain.trainer.entrypoint import parse_start_options, train_and_get_exit_code
 
     gc.freeze()
     gc.enable()
 
-    options = parse_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)
+    options = parse_start_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)
     loaded = load_config(config or _find_resumed_config(out, resume), set_ or [])
     _unmute_output()
-    raise typer.Exit(run_from_command_line(loaded, options))
+    raise typer.Exit(train_and_get_exit_code(loaded, options))
 
 
 def status(
@@ -158,7 +158,7 @@ def status(
     from hpctrain.runs.run_listing import format_run_table
 
     table = format_run_table(run)
-    print_safe(table or describe_run_or_pending_job(run, lambda: status_text.format_status(run)))
+    print_escaped(table or describe_run_or_pending_job(run, lambda: status_text.format_status(run)))
 
 
 def stop(run: RunArgument) -> None:
@@ -168,7 +168,7 @@ def stop(run: RunArgument) -> None:
     """
     from hpctrain.launch import job_monitor
 
-    print_safe(job_monitor.stop_run(run))
+    print_escaped(job_monitor.stop_run(run))
 
 
 def logs(
@@ -180,7 +180,7 @@ def logs(
     from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
 
-    print_safe(describe_run_or_pending_job(run, lambda: status_text.tail_log(run, rank, lines)))
+    print_escaped(describe_run_or_pending_job(run, lambda: status_text.tail_log(run, rank, lines)))
 
 
 def export(
@@ -196,13 +196,13 @@ def export(
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
     from hpctrain.runs.checkpoint import atomic_io, manifest
-    from hpctrain.runs.hf_model_files import copy_pretrained_files, has_pretrained_files
+    from hpctrain.runs.hf_model_files import copy_hf_config_and_tokenizer, has_hf_config
     from hpctrain.runs.model_export import MODEL_FILE, export_model
     from hpctrain.runs.status_text import read_last_step
 
-    checkpoint = manifest.find_at_path(run)
+    checkpoint = manifest.find_checkpoint_at_path(run)
     run_folder = checkpoint.path.parent.parent
-    pretrained = has_pretrained_files(run_folder)
+    pretrained = has_hf_config(run_folder)
     if out is None:
         # The export of a named checkpoint must not replace that of the run's final model.
         step_file = f"model-{checkpoint.path.name}.safetensors"
@@ -214,22 +214,24 @@ def export(
         raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
     try:
         if as_folder:
-            copy_pretrained_files(run_folder, out.parent)
+            copy_hf_config_and_tokenizer(run_folder, out.parent)
         export_model(checkpoint.path, out)
     except OSError as error:
-        raise WriteError(f"{out}: {atomic_io.describe_error(error)}") from None
-    print_safe(f"{out}: the model after step {checkpoint.step:,}")
+        raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
+    print_escaped(f"{out}: the model after step {checkpoint.step:,}")
     if checkpoint.path != run and (final_step := read_last_step(run_folder)) > checkpoint.step:
-        print_notice(
+        print_to_stderr(
             f"warning: the run reached step {final_step:,}, but its newest good checkpoint "
             f"is of step {checkpoint.step:,}: the exported model lacks the steps in between"
         )
     if as_folder:
-        print_safe(f'from_pretrained("{out.parent}") loads it')
+        print_escaped(f'from_pretrained("{out.parent}") loads it')
         return
-    print_safe(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
+    print_escaped(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
     if pretrained:
-        print_safe(f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER")
+        print_escaped(
+            f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER"
+        )
 
 
 COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
@@ -246,7 +248,9 @@ for _heading, _commands in COMMAND_SECTIONS.items():
     for _command in _commands:
         # Options that follow a user's script belong to that script.
         _ctx = {"allow_interspersed_args": _command not in (run, verify)}
-        app.command(cls=SectionedCommand, context_settings=_ctx, rich_help_panel=_heading)(_command)
+        app.command(cls=SectionedHelpCommand, context_settings=_ctx, rich_help_panel=_heading)(
+            _command
+        )
 app.add_typer(site, name="site", rich_help_panel="Cluster setup")
 app.add_typer(container, name="container", rich_help_panel="Cluster setup")
 
@@ -256,7 +260,7 @@ def run_command_line(arguments: list[str]) -> int:
 
     Local until training starts.
     """
-    launch = launch_from_environment()
+    launch = detect_launcher_from_env()
     rank = launch.rank
     if rank > 0:
         _mute_output()
@@ -276,7 +280,9 @@ def run_command_line(arguments: list[str]) -> int:
     if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
         # One rank per node, since mounts differ by node. Rank 0 warns first, usually for all.
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
-        startup_timeout.start_timers(lambda message: _print_to_real_stderr(rank, message), wait_s)
+        startup_timeout.arm_startup_timeout(
+            lambda message: _print_to_real_stderr(rank, message), wait_s
+        )
     try:
         program = app if is_global else _app_with_single_command(arguments[0])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)
@@ -299,7 +305,7 @@ def run_command_line(arguments: list[str]) -> int:
         _report_startup_error(rank, explain_usage_error(error, arguments))
         return EXIT_USAGE
     finally:
-        startup_timeout.cancel_timers()
+        startup_timeout.cancel_startup_timeout()
     return result if isinstance(result, int) else EXIT_COMPLETE
 
 
@@ -343,7 +349,7 @@ def _print_to_real_stderr(rank: int, message: str) -> None:
     """
     if rank > 0:
         message = f"[rank {rank} {socket.gethostname()}] {message}"
-    print_safe(f"hpctrain: {message}", file=_original_streams[1], flush=True)
+    print_escaped(f"hpctrain: {message}", file=_original_streams[1], flush=True)
 
 
 _MPI_COMMANDS = {"train", "run", "calibrate", "diversity", "evaluate", "plan", "doctor", "topology"}
@@ -359,5 +365,5 @@ def _mute_output() -> None:
 
 def _unmute_output() -> None:
     """Restore stdout and stderr and cancel the startup timeout, just before MPI starts."""
-    startup_timeout.cancel_timers()
+    startup_timeout.cancel_startup_timeout()
     sys.stdout, sys.stderr = _original_streams

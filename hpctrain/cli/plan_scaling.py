@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument, Json, SetOption
-from hpctrain.cli.console_output import print_safe, unmute_stderr
+from hpctrain.cli.console_output import print_escaped, unmute_stderr_on_all_ranks
 from hpctrain.cli.shared_options import MAX_PLANNED_RANKS
 from hpctrain.errors import UsageError
 
 if TYPE_CHECKING:
-    from hpctrain.analysis.plan.network_cost_model import NetworkModel
+    from hpctrain.analysis.plan.network_cost_model import NetworkCostModel
     from hpctrain.transport.communicator import Communicator
 
 _cluster = partial(typer.Option, rich_help_panel="Target cluster")
@@ -59,49 +59,55 @@ def plan(
         raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
     from hpctrain.analysis.plan.network_cost_model import (
-        fit_network,
-        parse_link,
-        read_doctor_report,
+        fit_network_cost_model,
+        load_measured_network,
+        parse_network_link,
     )
 
     if link and network:
         raise UsageError("give --link or --network, not both")
-    given_network = parse_link(link) if link else read_doctor_report(network) if network else None
+    given_network = (
+        parse_network_link(link) if link else load_measured_network(network) if network else None
+    )
 
     from hpctrain.analysis.plan import forecast_table
-    from hpctrain.analysis.plan.scaling_planner import PlanRequest, iter_forecasts
-    from hpctrain.transport.launcher_env import launch_from_environment
+    from hpctrain.analysis.plan.scaling_planner import ForecastOptions, iter_scaling_forecasts
+    from hpctrain.transport.launcher_env import detect_launcher_from_env
 
     def run_forecasts(
-        comm: Communicator | None, network_model: NetworkModel, local_ranks: int
+        comm: Communicator | None, network_model: NetworkCostModel, local_ranks: int
     ) -> None:
         def log(line: str) -> None:
             if (comm is None or comm.rank == 0) and not json_:
-                print_safe(line, flush=True)
+                print_escaped(line, flush=True)
 
-        question = PlanRequest(counts, ranks_per_node or local_ranks, batches, noise)
+        question = ForecastOptions(counts, ranks_per_node or local_ranks, batches, noise)
         barrier = comm.barrier if comm else lambda: None
         results = []
         log(forecast_table.TABLE_HEADER)
-        for forecast in iter_forecasts(config, set_ or [], question, network_model, log, barrier):
+        for forecast in iter_scaling_forecasts(
+            config, set_ or [], question, network_model, log, barrier
+        ):
             results.append(forecast)
             log(forecast_table.format_forecast_row(forecast))
         if json_ and (comm is None or comm.rank == 0):
-            print_safe(forecast_table.forecasts_to_json(results))
+            print_escaped(forecast_table.forecasts_to_json(results))
         if results:
             log("\n" + "\n".join(forecast_table.format_recommendations(results)))
 
-    unmute_stderr()
-    if launch_from_environment().family == "none":
-        run_forecasts(None, given_network or fit_network([], 1), 1)
+    unmute_stderr_on_all_ranks()
+    if detect_launcher_from_env().family == "none":
+        run_forecasts(None, given_network or fit_network_cost_model([], 1), 1)
         return
-    from hpctrain.doctor.network_bandwidth import measure_bandwidth
+    from hpctrain.doctor.network_bandwidth import measure_allreduce_bandwidth
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 
     def measure_and_forecast(world: ProcessGroupInfo) -> None:
         comm = world.comm
-        network_model = given_network or fit_network(measure_bandwidth(comm), comm.topology.n_nodes)
+        network_model = given_network or fit_network_cost_model(
+            measure_allreduce_bandwidth(comm), comm.topology.n_nodes
+        )
         run_forecasts(comm, network_model, comm.topology.node_of.count(0))
 
     call_on_all_ranks(measure_and_forecast)

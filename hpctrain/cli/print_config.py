@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument, SetOption
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 from hpctrain.errors import UsageError
 
 
@@ -32,9 +32,9 @@ def config(
                 "--example takes neither CONFIG.toml, --set nor --origin. Save the example first: "
                 "hpctrain config --example NAME > my.toml"
             )
-        from hpctrain.config.example_configs import render_example
+        from hpctrain.config.example_configs import render_example_config
 
-        print_safe(render_example(example) if example else _format_example_list(), end="")
+        print_escaped(render_example_config(example) if example else _format_example_list(), end="")
         return
     from hpctrain.config.loader import load_config
     from hpctrain.config.toml_write import config_to_toml
@@ -43,26 +43,28 @@ def config(
     if not origin:
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
-        print_safe(config_to_toml(loaded.run, without=() if named else ["name"]), end="")
+        print_escaped(config_to_toml(loaded.run, without=() if named else ["name"]), end="")
         return
-    rows = list(loaded.iter_values_with_origins())
+    rows = list(loaded.iter_values_with_sources())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
     for key, value, origin_name in rows:
-        print_safe(f"{f'{key} = {value}':<{width}}  # {origin_name}")
+        print_escaped(f"{f'{key} = {value}':<{width}}  # {origin_name}")
 
 
 def _format_example_list() -> str:
     """Return a table of the bundled example configurations: name, data set and summary."""
     from textwrap import shorten
 
-    from hpctrain.config.example_configs import example_summary, list_examples
+    from hpctrain.config.example_configs import describe_example_config, list_example_configs
     from hpctrain.config.loader import load_config
-    from hpctrain.data.required_files import registered_dataset_name
+    from hpctrain.data.required_files import example_dataset_name
 
     rows = [("example", "data set", "")]
-    for name, path in list_examples().items():
-        data_set = registered_dataset_name(load_config(path).run.data) or "(built in)"
-        rows.append((name, data_set, shorten(example_summary(path), 78, placeholder=" ...")))
+    for name, path in list_example_configs().items():
+        data_set = example_dataset_name(load_config(path).run.data) or "(built in)"
+        rows.append(
+            (name, data_set, shorten(describe_example_config(path), 78, placeholder=" ..."))
+        )
     names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
     lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"
@@ -75,4 +77,4 @@ def schema() -> None:
 
     from hpctrain.config.loader import config_json_schema
 
-    print_safe(json.dumps(config_json_schema(), indent=2))
+    print_escaped(json.dumps(config_json_schema(), indent=2))

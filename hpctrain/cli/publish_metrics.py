@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import RunArgument
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.shared_options import MAX_INTERVAL_S
 
 
@@ -26,14 +26,20 @@ def publish(
     Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
     the new metrics. With --every it does so until the run ends.
     """
-    from hpctrain.analysis.experiment_trackers import TRACKERS, connect_tracker, publish_until_done
-    from hpctrain.analysis.experiment_trackers import publish_run as send
+    from hpctrain.analysis.experiment_trackers import (
+        TRACKERS,
+        connect_tracker,
+        upload_until_run_ends,
+    )
+    from hpctrain.analysis.experiment_trackers import upload_run_metrics as send
     from hpctrain.errors import UsageError
 
     if to not in TRACKERS:
         raise UsageError(f"--to {to}: write mlflow or wandb")
     if every:
-        publish_until_done(run, to, lambda: connect_tracker(to, url, project), every, print_safe)
+        upload_until_run_ends(
+            run, to, lambda: connect_tracker(to, url, project), every, print_escaped
+        )
         return
     count, run_id = send(run, to, connect_tracker(to, url, project))
-    print_safe(f"{count} steps sent to {to}, project {project}, run {run_id}")
+    print_escaped(f"{count} steps sent to {to}, project {project}, run {run_id}")

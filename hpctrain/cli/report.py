@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.console_output import print_notice, print_safe
-from hpctrain.units import format_size
+from hpctrain.cli.console_output import print_escaped, print_to_stderr
+from hpctrain.units import format_bytes
 
 
 def report(
@@ -44,45 +44,49 @@ def report(
     import sys
 
     from hpctrain.analysis.report import export_rows
-    from hpctrain.analysis.report.html_page import render_page as charts
+    from hpctrain.analysis.report.html_page import render_html_report as charts
     from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
-    from hpctrain.analysis.report.run_history import load_histories
+    from hpctrain.analysis.report.run_history import load_run_histories
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.runs.find_runs import resolve_runs
-    from hpctrain.runs.text_escaping import escape_line
+    from hpctrain.runs.find_runs import expand_run_folder_patterns
+    from hpctrain.runs.text_escaping import escape_to_single_line
 
     kind = out.suffix.lower() if out else ".html"
     if kind not in (".html", ".htm", ".csv", ".json"):
         raise UsageError(f"--out {out}: end its name in .html (a page), .csv or .json (rows)")
-    row_kind = export_rows.parse_row_unit(each)
-    folders, unreadable = resolve_runs(runs)
+    row_kind = export_rows.parse_row_granularity(each)
+    folders, unreadable = expand_run_folder_patterns(runs)
     if unreadable:
-        print_notice(f"no readable metrics yet: {', '.join(map(escape_line, unreadable))}")
-    histories = load_histories(folders)
+        print_to_stderr(
+            f"no readable metrics yet: {', '.join(map(escape_to_single_line, unreadable))}"
+        )
+    histories = load_run_histories(folders)
     if json:
-        print_safe(export_rows.rows_to_json(export_rows.build_rows(histories, row_kind)), end="")
+        print_escaped(
+            export_rows.rows_to_json(export_rows.build_metric_rows(histories, row_kind)), end=""
+        )
     else:
-        print_safe(format_text_table(*build_comparison_table(histories, by)))
+        print_escaped(format_text_table(*build_comparison_table(histories, by)))
     if not out and (json or not page):
         return
     target = out or folders[0] / "report.html"
     if kind in (".csv", ".json"):
-        rows = export_rows.build_rows(histories, row_kind)
+        rows = export_rows.build_metric_rows(histories, row_kind)
         text = export_rows.rows_to_csv(rows) if kind == ".csv" else export_rows.rows_to_json(rows)
         summary = f"rows  {target}  ({len(rows):,}; pandas.read_{kind[1:]} opens it)"
     else:
         text = charts(histories, [_read_config_text(folder) for folder in folders], by)
-        summary = f"page  {target}  ({format_size(len(text.encode()))}; opens in any browser)"
+        summary = f"page  {target}  ({format_bytes(len(text.encode()))}; opens in any browser)"
     try:
         target.write_text(text, "utf-8")
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
-    print_safe(f"\n{escape_line(summary)}", file=sys.stderr if json else None)
+    print_escaped(f"\n{escape_to_single_line(summary)}", file=sys.stderr if json else None)
 
 
 def _read_config_text(run: Path) -> str:
     """Return the text of a run's config.toml, or "" if it has none."""
-    from hpctrain.runs.size_limited_read import read_bounded
+    from hpctrain.runs.size_limited_read import read_with_size_limit
 
     file = run / "config.toml"
-    return read_bounded(file).decode("utf-8", "replace") if file.is_file() else ""
+    return read_with_size_limit(file).decode("utf-8", "replace") if file.is_file() else ""

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import Walltime
-from hpctrain.cli.console_output import print_notice, unmute_stderr
+from hpctrain.cli.console_output import print_to_stderr, unmute_stderr_on_all_ranks
 from hpctrain.errors import UsageError
 
 
@@ -43,7 +43,7 @@ def run(
     """
     from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
     from hpctrain.trainer.stop_request import block_sigusr1_until_import
-    from hpctrain.transport.compile_caches import use_private_cache_dirs
+    from hpctrain.transport.compile_caches import use_private_compile_caches
     from hpctrain.units import parse_duration_option
 
     argv = list(program or ())
@@ -59,7 +59,7 @@ def run(
         os.environ[WALLTIME_VAR] = str(parse_duration_option("--walltime", walltime))
     if ddp:
         _export_torchrun_env(out.parent if out else Path())
-    use_private_cache_dirs()
+    use_private_compile_caches()
     block_sigusr1_until_import()
     try:
         os.execvp(argv[0], argv)
@@ -70,16 +70,16 @@ def run(
 def _export_torchrun_env(folder: Path) -> None:
     """Set the environment variables that torch.distributed reads, like torchrun. Collective."""
     from hpctrain.launch import torch_distributed_env
-    from hpctrain.transport.launcher_env import detect_torch_launcher, launch_from_environment
+    from hpctrain.transport.launcher_env import detect_launcher_from_env, detect_torch_launcher
 
     if detect_torch_launcher() == "torchrun":
         raise UsageError(
             "torchrun has started this process, and has set RANK and its like itself: leave out "
             "--ddp, or start with mpirun or srun in place of torchrun"
         )
-    unmute_stderr()
-    launch = launch_from_environment()
+    unmute_stderr_on_all_ranks()
+    launch = detect_launcher_from_env()
     env = torch_distributed_env.rendezvous_torchrun_env(launch, folder, sys.argv[1:])
     if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
-        print_notice(f"--ddp sets {', '.join(overwritten)} anew")
+        print_to_stderr(f"--ddp sets {', '.join(overwritten)} anew")
     os.environ.update(env)

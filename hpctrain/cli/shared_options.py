@@ -9,7 +9,12 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.launch.submit_options import JobOptions, OptionSpec, SubmitRequest, iter_option_specs
+from hpctrain.launch.submit_options import (
+    JobResourceOptions,
+    SubmitOptionSpec,
+    SubmitRequest,
+    iter_option_specs,
+)
 
 MAX_LOCAL_RANKS = 1024
 """The limit for ranks that a command starts on this machine."""
@@ -33,20 +38,20 @@ def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
     """
     original = signature(command, eval_str=True)
     declared = [p for p in original.parameters.values() if p.kind is not p.VAR_KEYWORD]
-    specs = iter_option_specs(SubmitRequest, JobOptions)
+    specs = iter_option_specs(SubmitRequest, JobResourceOptions)
     added = {spec.name: _make_typer_parameter(spec) for spec in specs}
     ordered = [added[name] for name in {**_HEADINGS, **added}]
     command.__signature__ = original.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
     return command
 
 
-def _make_typer_parameter(spec: OptionSpec) -> Parameter:
+def _make_typer_parameter(spec: SubmitOptionSpec) -> Parameter:
     """Convert the description of a command-line option into a function parameter for typer.
 
     An option that a site profile can set defaults to None, so that the profile's value applies.
     """
     option, repeatable = spec.option, spec.value_type == Sequence[str]
-    text, has_site_default = option.help, hasattr(JobOptions, spec.name)
+    text, has_site_default = option.help, hasattr(JobResourceOptions, spec.name)
     if option.scheduler:
         text = f"{option.scheduler.upper()}: {text[:1].lower()}{text[1:]}"
     if has_site_default and spec.default:

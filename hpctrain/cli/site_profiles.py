@@ -9,28 +9,30 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.console_output import print_safe
-from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
+from hpctrain.cli.console_output import print_escaped
+from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import BackendError, UsageError, WriteError
 from hpctrain.launch.submit_options import SubmitRequest, make_submit_request
 
-app = typer.Typer(cls=SectionedGroup, no_args_is_help=True, help="List and create site profiles.")
+app = typer.Typer(
+    cls=SectionedHelpGroup, no_args_is_help=True, help="List and create site profiles."
+)
 _trial = partial(typer.Option, rich_help_panel="Test job")
 
 
 @app.command(name="list")
-def list_() -> None:
+def list_site_profiles() -> None:
     """List the name, title and file of every site profile."""
-    from hpctrain.launch.site_profile import find_site_profiles, load_site
+    from hpctrain.launch.site_profile import find_site_profile_files, load_site_profile
 
-    profiles = find_site_profiles()
+    profiles = find_site_profile_files()
     width = max(map(len, profiles))
     for name, path in profiles.items():
-        print_safe(f"{name:<{width}}  {load_site(name).title or path}")
-        print_safe(f"{'':<{width}}  {path}")
+        print_escaped(f"{name:<{width}}  {load_site_profile(name).title or path}")
+        print_escaped(f"{'':<{width}}  {path}")
 
 
-@app.command(cls=SectionedCommand)
+@app.command(cls=SectionedHelpCommand)
 def new(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A short name, for --site NAME.")],
     try_: Annotated[bool, _trial("--try", help="Submit a one-minute `hpctrain doctor`.")] = False,
@@ -44,46 +46,50 @@ def new(
     First load the modules that your environment needs: the profile records them. An existing
     profile is not overwritten; --try then only tests it, for example after you have edited it.
     """
-    from hpctrain.launch.site_wizard import draft_site_profile
+    from hpctrain.launch.site_wizard import autodetect_site_profile
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise UsageError(f"{name!r}: letters, digits, '.', '_' and '-', at most 64")
     path = Path.home() / ".config" / "hpctrain" / "sites" / f"{name}.toml"
     if not path.exists():
-        text = draft_site_profile(name)
+        text = autodetect_site_profile(name)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text, encoding="utf-8")
         except OSError as error:
             raise WriteError(f"cannot write {path}: {error.strerror}") from None
-        print_safe(text, end="")
-        print_safe(f"\nwritten: {path}")
+        print_escaped(text, end="")
+        print_escaped(f"\nwritten: {path}")
     elif not try_:
         raise UsageError(f"{path} is there already: edit it, test it (--try), or use another name")
     if try_:
         options = dict(nodes=nodes, gpus_per_node=gpus_per_node, queue=queue, account=account)
-        _test_site_profile(path, make_submit_request(options))
-    print_safe(f"next: hpctrain submit my.toml --site {name} --dry-run")
+        _run_cluster_test_job(path, make_submit_request(options))
+    print_escaped(f"next: hpctrain submit my.toml --site {name} --dry-run")
 
 
-def _test_site_profile(profile: Path, resources: SubmitRequest) -> None:
+def _run_cluster_test_job(profile: Path, resources: SubmitRequest) -> None:
     """Test a cluster's job settings: submit a short job, wait for it, and print its output.
 
     Raises:
         BackendError: The job failed, or the scheduler rejected it.
     """
-    from hpctrain.launch.site_wizard import parse_exit_code, read_job_output, submit_test_job
+    from hpctrain.launch.site_wizard import (
+        parse_job_log_exit_code,
+        read_job_output,
+        submit_test_job,
+    )
 
     job = submit_test_job(profile, resources)
     folder = job.script.parent
-    print_safe(f"job {job.id} tests it; Ctrl-C leaves it running; log in {folder}/", flush=True)
+    print_escaped(f"job {job.id} tests it; Ctrl-C leaves it running; log in {folder}/", flush=True)
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
     log = read_job_output(job)
-    print_safe(f"\n{log}")
-    if code := parse_exit_code(log):
+    print_escaped(f"\n{log}")
+    if code := parse_job_log_exit_code(log):
         raise BackendError(f"the job ended with {code}: correct {profile}, and call this again")
     if code is None:
         raise BackendError(f"the job logged no exit code in {folder}/: the scheduler may say why")

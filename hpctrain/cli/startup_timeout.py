@@ -15,12 +15,12 @@ from hpctrain.runs.io_timeout import IO_TIMEOUT_S, WARN_AFTER_S
 _timers: list[threading.Timer] = []
 
 
-def start_timers(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
+def arm_startup_timeout(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
     """Start timers that warn if the program's startup is slow, and exit with 73 after an hour.
 
     Local.
 
-    They cover the imports and the reading of the command's files, until `cancel_timers`.
+    They cover the imports and the reading of the command's files, until `cancel_startup_timeout`.
 
     Args:
         warn: Prints a message.
@@ -42,7 +42,7 @@ def start_timers(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> 
         _timers.append(timer)
 
 
-def cancel_timers() -> None:
+def cancel_startup_timeout() -> None:
     """Cancel the timers that detect a hung startup, once MPI is about to start or a command ends.
 
     Local.

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument
-from hpctrain.cli.console_output import print_notice, print_safe
+from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.shared_options import add_submit_options
 from hpctrain.launch.submit_options import make_submit_request
 
@@ -34,7 +34,7 @@ def submit(
     """
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
-    from hpctrain.launch.job_request import resolve_job
+    from hpctrain.launch.job_request import build_job_from_request
     from hpctrain.runs.schedulers.registry import SCHEDULERS
 
     if context.obj == []:
@@ -42,35 +42,35 @@ def submit(
 
     argv = ("hpctrain", *(argument for argument in sys.argv[1:] if argument != "--dry-run"))
     program = tuple(context.obj or ())
-    profile, job = resolve_job(
+    profile, job = build_job_from_request(
         make_submit_request(options, config=config, program=program, command=argv)
     )
     scheduler = SCHEDULERS[profile.scheduler]
-    if job.container and (note := launch.check_job_image(job, profile)):
-        print_notice(note)
-    notes = (launch.format_remaining_budget(job), launch.single_core_warning(job))
+    if job.container and (note := launch.check_job_container_mpi(job, profile)):
+        print_to_stderr(note)
+    notes = (launch.format_remaining_budget(job), launch.one_core_per_gpu_warning(job))
     for note in filter(None, notes):
-        print_notice(note)
+        print_to_stderr(note)
     if dry_run:
         text = launch.render_job_script(job, profile)
-        print_safe(text, end="", flush=True)
+        print_escaped(text, end="", flush=True)
         _print_warnings(job.warnings)
-        if message := scheduler.validate_script(text):
-            print_notice(message)
+        if message := scheduler.validate_job_script(text):
+            print_to_stderr(message)
         return
     script = launch.write_job_files(job, profile)
     duplicate = launch.duplicate_job_warning(job, profile)
     _print_warnings(job.warnings)
-    print_safe(f"script      {script}")
+    print_escaped(f"script      {script}")
     job_id, cluster = scheduler.submit(script)
     location = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
     folder = job.out + ("-seed-N" if job.seeds else "-SETTINGS" if job.grid else "")
-    print_safe(f"job         {job_id} ({location}), its log in {job.folder}/")
-    print_safe(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
+    print_escaped(f"job         {job_id} ({location}), its log in {job.folder}/")
+    print_escaped(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
     for message in filter(None, (duplicate, scheduler.diagnose_stuck_job(job_id, cluster))):
-        print_notice(message)
+        print_to_stderr(message)
 
 
 def _print_warnings(warnings: tuple[str, ...]) -> None:
     for text in warnings:
-        print_notice(f"warning: {text}")
+        print_to_stderr(f"warning: {text}")

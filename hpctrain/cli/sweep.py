@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import SetOption
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 
 _grid = partial(typer.Option, rich_help_panel="Search space")
 
@@ -36,17 +36,17 @@ def sweep(
     import shlex
 
     from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
-    from hpctrain.analysis.report.run_history import load_history
+    from hpctrain.analysis.report.run_history import load_run_history
     from hpctrain.config.loader import load_config, merge_config_layers
     from hpctrain.config.resume_check import is_run_complete
-    from hpctrain.config.toml_write import tree_to_toml
+    from hpctrain.config.toml_write import dict_to_toml
     from hpctrain.errors import UsageError
     from hpctrain.launch.job_spec import parse_seeds, split_command_line
-    from hpctrain.launch.submit import write_numbered_file
+    from hpctrain.launch.submit import write_versioned_file
     from hpctrain.launch.sweep import run_sweep
-    from hpctrain.launch.sweep_grid import expand_grid
+    from hpctrain.launch.sweep_grid import expand_search_grid
 
-    variants = expand_grid(grid or [], parse_seeds(seeds))
+    variants = expand_search_grid(grid or [], parse_seeds(seeds))
     if len(variants) < 2:
         raise UsageError("sweep: one run; give --grid lr.base=0.05,0.1, or --seeds 1-3")
     # Validate all runs first: a mistake in the last must not waste the time of the others.
@@ -54,9 +54,9 @@ def sweep(
     out = out or Path("runs") / runs[-1].run.name
     pairs = zip((variant.run_folder(out) for variant in variants), runs, strict=True)
     complete = [folder for folder, run in pairs if is_run_complete(folder, run)]
-    config_text = tree_to_toml(merge_config_layers(config)[0])
+    config_text = dict_to_toml(merge_config_layers(config)[0])
     # All runs read a snapshot, because the user may edit the file during the sweep.
-    snapshot = write_numbered_file(f"{out}.job", "config.toml", lambda _: config_text)
+    snapshot = write_versioned_file(f"{out}.job", "config.toml", lambda _: config_text)
     code, folders = run_sweep(
         snapshot,
         variants,
@@ -64,10 +64,10 @@ def sweep(
         launcher=split_command_line("--launch", launch),
         settings=set_ or [],
         complete=complete,
-        log=lambda line: print_safe(line, flush=True),
+        log=lambda line: print_escaped(line, flush=True),
     )
     if folders:
-        histories = [load_history(folder) for folder in folders]
-        print_safe(f"\n{format_text_table(*build_comparison_table(histories))}")
-        print_safe(f"\nnext: hpctrain report {shlex.join(map(str, folders))}")
+        histories = [load_run_history(folder) for folder in folders]
+        print_escaped(f"\n{format_text_table(*build_comparison_table(histories))}")
+        print_escaped(f"\nnext: hpctrain report {shlex.join(map(str, folders))}")
     raise typer.Exit(code)

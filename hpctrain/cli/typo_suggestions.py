@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from hpctrain.config.error_messages import suggest_key
+from hpctrain.config.error_messages import suggest_config_key
 from hpctrain.config.key_synonyms import LAUNCHER_KEYS
 from hpctrain.config.run_config import Run
 
@@ -76,7 +76,7 @@ def _suggest_option(option: str, argv: Sequence[str], close_matches: Sequence[st
     value = next(iter(argv[argv.index(option) + 1 :]), "...") if option in argv else "..."
     if name in LAUNCHER_KEYS or option in ("-n", "-np"):
         return f"the number of ranks before the program: mpirun -n 4 hpctrain {argv[0]}"
-    if len(name) > 1 and (key := suggest_key((name,), Run, {})):
+    if len(name) > 1 and (key := suggest_config_key((name,), Run, {})):
         return f"--set {'.'.join(map(str, key[0]))}={value}"
     if close_matches := [match for match in close_matches if match != "--help"]:
         return " or ".join(sorted(close_matches))

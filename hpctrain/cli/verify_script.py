@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hpctrain.cli.arguments import Json
-from hpctrain.cli.console_output import make_console, print_safe
+from hpctrain.cli.console_output import make_rich_console, print_escaped
 from hpctrain.cli.shared_options import MAX_LOCAL_RANKS
 from hpctrain.launch.submit_options import MAX_COUNT
 
 if TYPE_CHECKING:
-    from hpctrain.verify.run_verification import VerifyReport
+    from hpctrain.verify.run_verification import VerificationReport
 
 
 def verify(
@@ -44,30 +44,30 @@ def verify(
     Example: hpctrain verify -- python train.py --lr 0.1
     """
     from hpctrain.errors import UsageError
-    from hpctrain.transport.launcher_env import launch_from_environment
+    from hpctrain.transport.launcher_env import detect_launcher_from_env
     from hpctrain.units import parse_duration_option
     from hpctrain.verify.run_verification import verify_script as run
 
-    if launch_from_environment().family != "none":
+    if detect_launcher_from_env().family != "none":
         raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")
     limit_s = parse_duration_option("--limit", limit)
     report = run(program or [], ranks, steps, limit_s, shlex.split(again))
-    print_safe(report.to_json()) if json_ else _print_report(report)
+    print_escaped(report.to_json()) if json_ else _print_verification_report(report)
     raise typer.Exit(report.exit_code)
 
 
-def _print_report(report: VerifyReport) -> None:
+def _print_verification_report(report: VerificationReport) -> None:
     """Print whether a training script computed the same on N ranks as in a single process.
 
     It shows the findings of each stage of the comparison, the script's last output, and the
     verdict.
     """
-    from hpctrain.doctor.report import print_findings
+    from hpctrain.doctor.report import print_check_results
 
-    console = make_console()
+    console = make_rich_console()
     comparison = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
     console.print(f"{report.command}: {comparison}\n", markup=False)
-    print_findings(report.findings, console)
+    print_check_results(report.findings, console)
     outputs = [finding.values["said"] for finding in report.findings if "said" in finding.values]
     if outputs and outputs[-1]:
         console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import RunArgument
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.shared_options import MAX_INTERVAL_S
 
 
@@ -26,16 +26,16 @@ def watch(
     import sys
     import time
 
-    from hpctrain.launch.job_monitor import render_watch_screen
+    from hpctrain.launch.job_monitor import render_live_status_screen
 
     clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
     previous = ""
     while True:
         width = max(10, min(60, shutil.get_terminal_size().columns - 30))
-        text, active = render_watch_screen(run, width=width)
+        text, active = render_live_status_screen(run, width=width)
         if clear or text != previous:
             print(clear, end="")
-            print_safe(text, flush=True)
+            print_escaped(text, flush=True)
         previous = text
         if once or not active:
             return

@@ -26,7 +26,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class AdamScaling:
+class AdamHyperparams:
     """AdamW's betas and epsilon, and the number of nodes or ranks that each apply AdamW locally."""
 
     betas: tuple[float, float]
@@ -51,7 +51,11 @@ class AdamSecondMoment:
     """
 
     def __init__(
-        self, scaling: AdamScaling, params_N: Tensor, updates_R: np.ndarray, lengths_R: np.ndarray
+        self,
+        scaling: AdamHyperparams,
+        params_N: Tensor,
+        updates_R: np.ndarray,
+        lengths_R: np.ndarray,
     ) -> None:
         self.exp_avg_sq_N = torch.zeros_like(params_N)
         """The second moment v after the last committed step."""
@@ -60,7 +64,7 @@ class AdamSecondMoment:
         self._factor_N: float | Tensor = 1.0
         self._eps_N: float | Tensor = 0.0
 
-    def begin_step(self) -> None:
+    def compute_bias_corrections(self) -> None:
         """Compute Adam's bias corrections for the coming optimizer step.
 
         They are scalars, or per-element tensors if the parameters' update counts differ.
@@ -68,10 +72,10 @@ class AdamSecondMoment:
         (b1, b2), t_R = self._scaling.betas, self._updates_R + 1.0
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
         factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
-        self._factor_N = self._expand_to_elements(factor_R)
-        self._eps_N = self._expand_to_elements(self._scaling.eps / first_R)
+        self._factor_N = self._per_param_to_per_element(factor_R)
+        self._eps_N = self._per_param_to_per_element(self._scaling.eps / first_R)
 
-    def normalize_direction(
+    def adam_direction(
         self, direction_K: Tensor, grad_K: Tensor, region: slice, *, dry_run: bool = False
     ) -> Tensor:
         """Return Adam's update direction: the momentum divided by the second moment's root.
@@ -93,7 +97,7 @@ class AdamSecondMoment:
         root = moment_K.sqrt().mul_(factor).add_(eps)
         return torch.div(direction_K, root, out=root)
 
-    def _expand_to_elements(self, values_R: np.ndarray) -> float | Tensor:
+    def _per_param_to_per_element(self, values_R: np.ndarray) -> float | Tensor:
         """Repeat each parameter tensor's value, such as a bias correction, for all its elements.
 
         A single float is returned if all parameters in the shard have the same value.
@@ -103,7 +107,7 @@ class AdamSecondMoment:
             return float(present[:1].sum())
         return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.exp_avg_sq_N)
 
-    def commit_step(self, frozen: Sequence[slice] = ()) -> None:
+    def commit_second_moment(self, frozen: Sequence[slice] = ()) -> None:
         """Keep the squared-gradient average computed in this step, as the step was not skipped.
 
         The slices `frozen` keep their previous values.

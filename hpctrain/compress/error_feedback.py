@@ -41,13 +41,13 @@ from torch import Tensor
 
 from hpctrain.compress.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
-from hpctrain.transport.communicator import Handle
+from hpctrain.transport.communicator import AsyncOpHandle
 
 Vector = TypeVar("Vector", np.ndarray, Tensor)
 
 
 @dataclass(frozen=True)
-class LocalUpdateRule:
+class PreTopkUpdateRule:
     """Momentum and weight decay settings that are applied to a gradient before top-k selection."""
 
     momentum: float = 0.0
@@ -78,7 +78,7 @@ class ResidualBuffers(Generic[Vector]):
     _snapshot: tuple[Vector, Any] | None = None
 
     @property
-    def saved_residual_N(self) -> Vector:
+    def snapshot_residual_N(self) -> Vector:
         """The error-feedback residual at the last snapshot, or the current one if there is none.
 
         This is the value that `undo` would restore.
@@ -102,7 +102,9 @@ class ResidualBuffers(Generic[Vector]):
         """Drop the snapshot of the error-feedback residual; later steps can no longer be undone."""
         self._snapshot = None
 
-    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
+    def prefetch_topk(
+        self, k: int, start: int = 0, stop: int | None = None
+    ) -> Sequence[AsyncOpHandle]:
         """Start selecting the k largest gradient elements on the GPU; return handles to wait on.
 
         Once they complete, `select_topk` does not block; other buckets can proceed meanwhile. On
@@ -110,33 +112,33 @@ class ResidualBuffers(Generic[Vector]):
         """
         return ()
 
-    def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
+    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices.
 
         Once the returned handles complete, `gather_values` does not block.
         """
         return ()
 
-    def prefetch_sample(self, where: slice) -> Sequence[Handle]:
+    def prefetch_accumulator_sample(self, where: slice) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
 
         The sample is used to tune the top-k density. Returns handles to wait on.
         """
         return ()
 
-    def prefetch_dense(self) -> Sequence[Handle]:
+    def prefetch_full_accumulator(self) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of the whole error-corrected gradient, for a dense all-reduce.
 
         Returns handles to wait on.
         """
         return ()
 
-    def _next_free_buffer(self) -> Vector:
+    def _unused_residual_buffer(self) -> Vector:
         """Return a buffer for the next error-feedback residual, allocating one if necessary.
 
         It holds neither the current residual nor the snapshot that is kept for a rollback.
         """
-        needed = self.residual_N, self.saved_residual_N
+        needed = self.residual_N, self.snapshot_residual_N
         free = [v for v in self._buffers if all(v is not used for used in needed)]
         if not free:
             free = [self.residual_N * 0]
@@ -164,7 +166,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
     def __init__(
         self,
-        rule: LocalUpdateRule,
+        rule: PreTopkUpdateRule,
         grad_N: np.ndarray,
         peer_grads: Sequence[np.ndarray],
         params_N: np.ndarray,
@@ -194,14 +196,14 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._accumulated, self._finite = False, True
         self._check_finite = False
         """True if `accumulate_block` checks for inf and NaN."""
-        self._grads = self._split_blocks(self._grad_N)
-        self._accs = self._split_blocks(self.acc_N)
-        self._residuals = self._split_blocks(self.residual_N)
+        self._grads = self._split_into_blocks(self._grad_N)
+        self._accs = self._split_into_blocks(self.acc_N)
+        self._residuals = self._split_into_blocks(self.residual_N)
         """Blocks of the residual as it was at the start of the step."""
-        self._velocities = self._split_blocks(self.velocity_N)
-        self._next_velocities = self._split_blocks(self._next_velocity_N)
-        self._params = self._split_blocks(params_N)
-        parts = [self._split_blocks(peer_grad) for peer_grad in peer_grads]
+        self._velocities = self._split_into_blocks(self.velocity_N)
+        self._next_velocities = self._split_into_blocks(self._next_velocity_N)
+        self._params = self._split_into_blocks(params_N)
+        parts = [self._split_into_blocks(peer_grad) for peer_grad in peer_grads]
         self._peer_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
 
     def begin_step(
@@ -221,14 +223,14 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._lr, self._clip, self._track_norm = lr, clip, track_norm
         self._accumulated, self._check_finite, self._finite = False, False, True
         if self._buffers:
-            self.acc_N = self._next_free_buffer()
-            self._accs = self._split_blocks(self.acc_N)
-        self._residuals = self._split_blocks(self.residual_N)
+            self.acc_N = self._unused_residual_buffer()
+            self._accs = self._split_into_blocks(self.acc_N)
+        self._residuals = self._split_into_blocks(self.residual_N)
         if self.second_moment:
-            self.second_moment.begin_step()
+            self.second_moment.compute_bias_corrections()
 
     @property
-    def residual_sq(self) -> float:
+    def residual_norm_sq(self) -> float:
         """The squared norm of the error-feedback residual after the last completed step.
 
         It is NaN if that step did not measure it (`track_norm` was False).
@@ -268,13 +270,13 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             direction = grad + rule.momentum * velocity if rule.nesterov else velocity
         if self.second_moment:
             parts = torch.from_numpy(direction), torch.from_numpy(grad)
-            direction = self.second_moment.normalize_direction(*parts, region, dry_run=True).numpy()
+            direction = self.second_moment.adam_direction(*parts, region, dry_run=True).numpy()
         direction *= np.float32(self._lr)
         if self._uses_residual:
             direction += self.residual_N[region]
         return direction
 
-    def accumulate_block(self, start: int, stop: int) -> None:
+    def compute_accumulator_block(self, start: int, stop: int) -> None:
         """Compute residual + lr * update direction for one cache-sized block of the gradient.
 
         The result, from which top-k selects, is written to the accumulator once per step.
@@ -295,7 +297,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             torch.add(grad, self._velocities[index], alpha=rule.momentum, out=velocity)
             direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
         if self.second_moment:
-            direction = self.second_moment.normalize_direction(direction, grad, slice(start, stop))
+            direction = self.second_moment.adam_direction(direction, grad, slice(start, stop))
         if self._uses_residual:
             torch.add(self._residuals[index], direction, alpha=self._lr, out=acc)
         else:
@@ -303,11 +305,11 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if self._check_finite and not math.isfinite(float(torch.dot(acc, acc))):
             self._finite = self._finite and bool(torch.isfinite(acc).all())
 
-    def accumulate_all(self) -> bool:
+    def compute_accumulator(self) -> bool:
         """Compute residual + lr * update direction for all elements; return True if finite."""
         self._check_finite = True
         for start in range(0, self.n, self._block):
-            self.accumulate_block(start, min(start + self._block, self.n))
+            self.compute_accumulator_block(start, min(start + self._block, self.n))
         self._accumulated = True
         return self._finite
 
@@ -323,10 +325,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             return selector.select_topk(self.acc_N[start:stop], k)
         assert (start, stop) == (0, None), "call accumulate_all() before selecting from a range"
         return selector.select_topk(
-            self.acc_N, k, sample=self.sample_accumulator, prepare=self.accumulate_block
+            self.acc_N, k, sample=self.sample_accumulator, prepare=self.compute_accumulator_block
         )
 
-    def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
+    def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the values of the error-corrected gradient (the accumulator) at given indices."""
         return np.asarray(self.acc_N[indices_K])
 
@@ -335,9 +337,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
         The caller all-reduces the array in place, in a step without sparsification.
         """
-        return self.acc_N, self.accumulate_all()
+        return self.acc_N, self.compute_accumulator()
 
-    def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
+    def subtract_sent_values(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
         """Subtract the transmitted values, so that only the unsent rest becomes the residual.
 
         With momentum masking, the momentum of the transmitted elements is also set to zero.
@@ -348,7 +350,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if self._rule.masking:
             self._next_velocity_N[indices_K] = 0.0
 
-    def publish_accumulator(self) -> None:
+    def copy_accumulator_to_shm(self) -> None:
         """Put the all-reduced update in shared memory, where the node's other ranks read it.
 
         That is the buffer `dense_N` if it was given, else this rank's gradient.
@@ -381,23 +383,23 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             for region, values in zip(frozen, parts, strict=True):
                 vector[region] = values[: len(vector[region])]
         if self.second_moment:
-            self.second_moment.commit_step(frozen)
+            self.second_moment.commit_second_moment(frozen)
         if (sent_all or not self._uses_residual) and not frozen:
             self._residual_sq = 0.0
         else:
-            self._residual_sq = self._compute_residual_sq() if self._track_norm else math.nan
+            self._residual_sq = self._compute_residual_norm_sq() if self._track_norm else math.nan
 
-    def state_tensors(self) -> tuple[Tensor, Tensor]:
+    def residual_and_momentum(self) -> tuple[Tensor, Tensor]:
         """Return the error-feedback residual (N,) and the momentum buffer (N,) for a checkpoint.
 
         The residual is the one that `undo` would restore. The velocity is empty without momentum.
         Both may alias live memory.
         """
-        saved_N = self.saved_residual_N
+        saved_N = self.snapshot_residual_N
         residual_N = saved_N if len(saved_N) else np.zeros(self.n, np.float32)
         return torch.from_numpy(residual_N), torch.from_numpy(self.velocity_N)
 
-    def load_state_tensors(
+    def load_residual_and_momentum(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
         """Restore the error-feedback residual and the momentum buffer from a checkpoint.
@@ -407,20 +409,22 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if not self._has_residual:
             self.residual_N = np.zeros(self.n if residual_N.any() else 0, np.float32)
         self.residual_N[:] = residual_N[: len(self.residual_N)]
-        self._residual_sq = self._compute_residual_sq()
+        self._residual_sq = self._compute_residual_norm_sq()
         if self._residual_sq and not norm_tracked:
             self._residual_sq = math.nan
         if velocity_N is not None:
             self.velocity_N[:] = velocity_N
 
-    def _compute_residual_sq(self) -> float:
+    def _compute_residual_norm_sq(self) -> float:
         """Compute the squared Euclidean norm of the error-feedback residual, block by block."""
-        return sum(float(torch.dot(part, part)) for part in self._split_blocks(self.residual_N))
+        return sum(
+            float(torch.dot(part, part)) for part in self._split_into_blocks(self.residual_N)
+        )
 
     @property
     def _uses_residual(self) -> bool:
         """True if error feedback is on, and there are unsent values of earlier steps to add."""
         return self._rule.feedback and len(self.residual_N) > 0
 
-    def _split_blocks(self, vector: np.ndarray) -> Sequence[Tensor]:
+    def _split_into_blocks(self, vector: np.ndarray) -> Sequence[Tensor]:
         return torch.from_numpy(vector).split(self._block) if len(vector) else ()

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule, ResidualBuffers
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule, ResidualBuffers
 from hpctrain.compress.topk_select import SparseEntries, TopkSelector
 from hpctrain.compress.topk_select_gpu import select_topk_on_device
-from hpctrain.transport.communicator import Handle
+from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
 
@@ -41,7 +41,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
     def __init__(
         self,
-        rule: LocalUpdateRule,
+        rule: PreTopkUpdateRule,
         grad_N: Tensor,
         params_N: Tensor,
         sum_N: np.ndarray,
@@ -66,7 +66,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         """Host copy of the flag that the accumulator is finite; None until it is requested."""
 
     @property
-    def residual_sq(self) -> float:
+    def residual_norm_sq(self) -> float:
         """The squared norm of the error-feedback residual after the last completed step.
 
         Reading it waits for the GPU if the value has not been copied to the host yet.
@@ -83,37 +83,39 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self._lr, self._clip, self._track_norm, self._step = lr, clip, track_norm, step
         self._accumulated, self._prefetched, self._finite = False, None, None
         if self._buffers:
-            self._acc_N = self._next_free_buffer()
+            self._acc_N = self._unused_residual_buffer()
         if self.second_moment:
-            self.second_moment.begin_step()
+            self.second_moment.compute_bias_corrections()
 
-    def accumulate_all(self) -> bool:
+    def compute_accumulator(self) -> bool:
         """Compute residual + lr * update direction for all elements; return True if finite.
 
         This waits for the GPU, unless a range of the accumulator or all of it was prefetched.
         """
-        self._accumulate()
+        self._add_update_to_residual()
         if self._finite is None:
             self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
-        return bool(self._finite.read())
+        return bool(self._finite.wait_and_get_tensor())
 
-    def prefetch_sample(self, region: slice) -> Sequence[Handle]:
+    def prefetch_accumulator_sample(self, region: slice) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
 
         The sample is used to tune the top-k density. Returns the handle to wait on.
         """
-        self._accumulate()
+        self._add_update_to_residual()
         return self._start_host_copy(self._acc_N[region])
 
     def sample_accumulator(self, region: slice) -> np.ndarray:
         """Return the slice `region` of the error-corrected gradient, copied to a NumPy array."""
         if self._prefetched is None:
-            self.prefetch_sample(region)
-        return self._read_prefetched()
+            self.prefetch_accumulator_sample(region)
+        return self._wait_for_host_copy()
 
-    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
+    def prefetch_topk(
+        self, k: int, start: int = 0, stop: int | None = None
+    ) -> Sequence[AsyncOpHandle]:
         """Start the top-k selection and the copy of its result to the host; return the handle."""
-        self._accumulate()
+        self._add_update_to_residual()
         if (start, stop) != (0, None):
             self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
         selected = select_topk_on_device(self._acc_N[start:stop], k, self._step)
@@ -132,35 +134,35 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         """
         if self._prefetched is None:
             self.prefetch_topk(k, start, stop)
-        message = self._read_prefetched()
+        message = self._wait_for_host_copy()
         indices, values = np.split(message[:-1], 2)
         values = values.view(np.float32)
         nonzero = values != 0.0
         return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
 
-    def prefetch_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
+    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices."""
         return self._start_host_copy(self._acc_N[self._indices_to_device(indices_K)])
 
-    def gather_values(self, indices_K: np.ndarray) -> np.ndarray:
+    def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the error-corrected gradient's values at the given indices as a NumPy array."""
         if self._prefetched is None:
-            self.prefetch_values(indices_K)
-        return self._read_prefetched()
+            self.prefetch_values_at_indices(indices_K)
+        return self._wait_for_host_copy()
 
-    def subtract_sent(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
+    def subtract_sent_values(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
         """Subtract the transmitted values, so that only the unsent rest becomes the residual.
 
         With momentum masking, the momentum of the transmitted elements is also set to zero.
         """
         indices = self._indices_to_device(indices_K)
-        self._acc_N.index_add_(0, indices, to_device(-sent_K, self._acc_N.device))
+        self._acc_N.index_add_(0, indices, numpy_to_device(-sent_K, self._acc_N.device))
         if self._rule.masking:
             self._next_velocity_N[indices] = 0.0
 
-    def prefetch_dense(self) -> Sequence[Handle]:
+    def prefetch_full_accumulator(self) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of the whole error-corrected gradient; return the handle."""
-        self._accumulate()
+        self._add_update_to_residual()
         self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
         return self._start_host_copy(self._acc_N)
 
@@ -170,11 +172,11 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         The caller all-reduces the copy in place, in a step without sparsification.
         """
         if self._prefetched is None:
-            self.prefetch_dense()
-        self._sum_N[:] = self._read_prefetched()
-        return self._sum_N, self.accumulate_all()
+            self.prefetch_full_accumulator()
+        self._sum_N[:] = self._wait_for_host_copy()
+        return self._sum_N, self.compute_accumulator()
 
-    def publish_accumulator(self) -> None:
+    def copy_accumulator_to_shm(self) -> None:
         """Do nothing, because on GPUs the all-reduced sum needs no copy to shared memory.
 
         It is already in the host buffer that `dense_accumulator` returned.
@@ -194,18 +196,18 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self._residual_sq = AsyncHostCopy(torch.zeros((), device="cpu"))
         else:
             self.residual_N = self._acc_N
-            self._measure_residual()
+            self._measure_residual_norm()
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
         if self.second_moment:
-            self.second_moment.commit_step(frozen)
+            self.second_moment.commit_second_moment(frozen)
         for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
             for region, values in zip(frozen, parts, strict=True):
                 vector[region] = values[: len(vector[region])]
         if frozen:
-            self._measure_residual()
+            self._measure_residual_norm()
 
-    def _measure_residual(self) -> None:
+    def _measure_residual_norm(self) -> None:
         """Compute the error-feedback residual's squared norm, and start copying it to the host.
 
         The value is NaN in steps that do not track the norm.
@@ -214,15 +216,15 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         norm_sq = _squared_norm(self.residual_N) if self._track_norm else nan
         self._residual_sq = AsyncHostCopy(norm_sq)
 
-    def state_tensors(self) -> tuple[Tensor, Tensor]:
+    def residual_and_momentum(self) -> tuple[Tensor, Tensor]:
         """Return the error-feedback residual and the momentum buffer for a checkpoint.
 
         They may alias live memory.
         """
-        saved_N = self.saved_residual_N
+        saved_N = self.snapshot_residual_N
         return saved_N if len(saved_N) else torch.zeros_like(self._grad_N), self.velocity_N
 
-    def load_state_tensors(
+    def load_residual_and_momentum(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
         """Restore the error-feedback residual and the momentum buffer from a checkpoint."""
@@ -235,17 +237,17 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if velocity_N is not None:
             self.velocity_N.copy_(velocity_N)
 
-    def _start_host_copy(self, values: Tensor) -> Sequence[Handle]:
+    def _start_host_copy(self, values: Tensor) -> Sequence[AsyncOpHandle]:
         self._prefetched = AsyncHostCopy(values)
         return (self._prefetched,)
 
-    def _read_prefetched(self) -> np.ndarray:
+    def _wait_for_host_copy(self) -> np.ndarray:
         """Wait for the pending device-to-host copy and return its array."""
         assert self._prefetched is not None
         copy, self._prefetched = self._prefetched, None
-        return copy.read().numpy()
+        return copy.wait_and_get_tensor().numpy()
 
-    def _accumulate(self) -> None:
+    def _add_update_to_residual(self) -> None:
         """Compute residual + lr * update direction, the vector that top-k selects from.
 
         Further calls in the same step do nothing.
@@ -264,17 +266,17 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             torch.add(grad, self.velocity_N, alpha=rule.momentum, out=velocity)
             direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
         if self.second_moment:
-            direction = self.second_moment.normalize_direction(direction, grad, slice(None))
+            direction = self.second_moment.adam_direction(direction, grad, slice(None))
         if rule.feedback and len(self.residual_N):
             torch.add(self.residual_N, direction, alpha=self._lr, out=self._acc_N)
         else:
             torch.mul(direction, self._lr, out=self._acc_N)
 
     def _indices_to_device(self, indices_K: np.ndarray) -> Tensor:
-        return to_device(indices_K.astype(np.int64), self._acc_N.device)
+        return numpy_to_device(indices_K.astype(np.int64), self._acc_N.device)
 
 
-def to_device(values: np.ndarray, device: torch.device) -> Tensor:
+def numpy_to_device(values: np.ndarray, device: torch.device) -> Tensor:
     """Copy a NumPy array to `device` on the current stream, without blocking the host. Local."""
     return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
 

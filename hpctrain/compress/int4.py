@@ -27,7 +27,7 @@ from torch import Tensor
 
 from hpctrain.compress import int4_quantization_levels as levels
 from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
-from hpctrain.compress.numba_fallback import INT4, choose_kernel
+from hpctrain.compress.numba_fallback import INT4, choose_numba_or_numpy
 
 _BLOCK_ELEMENTS = 64 * CHUNK
 """Elements per block of the torch fallback, so that its temporaries fit in the CPU cache."""
@@ -41,13 +41,13 @@ class Int4Codec:
     """
 
     def __init__(self, max_elements: int) -> None:
-        self.kernel = choose_kernel(INT4, max_elements)
-        self._encode_kernel, self._decode_kernel = encode_chunks, decode_add_chunks
+        self.kernel = choose_numba_or_numpy(INT4, max_elements)
+        self._encode_kernel, self._decode_kernel = encode_int4_chunks, decode_add_int4_chunks
         if self.kernel == "numba":
             from hpctrain.compress import int4_numba
 
-            self._encode_kernel = int4_numba.encode_chunks
-            self._decode_kernel = int4_numba.decode_add_chunks
+            self._encode_kernel = int4_numba.encode_int4_chunks
+            self._decode_kernel = int4_numba.decode_add_int4_chunks
 
     def message_bytes(self, n: int) -> int:
         """Return the size in bytes of n elements quantized to 4 bits; always an even number."""
@@ -61,23 +61,25 @@ class Int4Codec:
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
         """
-        _check_buffers(x_N, message, self.message_bytes(x_N.numel()))
-        scales, codes = self._split_message(message)
+        _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
+        scales, codes = self._split_scales_and_codes(message)
         for chunks, rows in _iter_padded_chunks(x_N):
             self._encode_kernel(chunks, scales[rows], codes[rows])
 
-    def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
+    def decode_and_add(
+        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    ) -> None:
         """Dequantize a 4-bit message, and add it to a float32 vector or overwrite that. Local.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
         """
-        _check_buffers(out_N, message, self.message_bytes(out_N.numel()))
-        scales, codes = self._split_message(message)
+        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
+        scales, codes = self._split_scales_and_codes(message)
         for chunks, rows in _iter_padded_chunks(out_N):
             self._decode_kernel(chunks, scales[rows], codes[rows], overwrite)
 
-    def _split_message(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _split_scales_and_codes(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Split a quantized byte buffer into views of its per-chunk scales and its 4-bit codes.
 
         For C chunks, their shapes are (C,) and (C, bytes).
@@ -101,12 +103,14 @@ class Bfloat16Codec:
 
         The vector is overwritten with its rounding error, for error feedback.
         """
-        _check_buffers(x_N, message, self.message_bytes(x_N.numel()))
+        _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
         x_N.sub_(self._view_as_bfloat16(message).copy_(x_N))
 
-    def decode_add(self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False) -> None:
+    def decode_and_add(
+        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    ) -> None:
         """Read bfloat16 bytes, and add them to a float32 vector or overwrite that. Local."""
-        _check_buffers(out_N, message, self.message_bytes(out_N.numel()))
+        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
         (out_N.copy_ if overwrite else out_N.add_)(self._view_as_bfloat16(message))
 
     def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
@@ -117,7 +121,7 @@ Codec = Int4Codec | Bfloat16Codec
 """The codec of a quantized all-reduce: 4 or 16 bits per element."""
 
 
-def _check_buffers(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
+def _check_vector_and_message(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
     """Check that a float32 vector and its encoded buffer of `nbytes` fit the codec. Local.
 
     Both must have the right dtype and shape, and be contiguous.
@@ -155,7 +159,7 @@ def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
         values_N[-remainder:] = last[:remainder]
 
 
-def encode_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
+def encode_int4_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
     """Quantize whole 256-element chunks to 4-bit codes with one scale each, using torch.
 
     `x_N` is overwritten with its rounding error.
@@ -167,7 +171,7 @@ def encode_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -
         scales_C[rows], codes_CB[rows] = scales.view(torch.int16).numpy(), codes.numpy()
 
 
-def decode_add_chunks(
+def decode_add_int4_chunks(
     out_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray, overwrite: bool
 ) -> None:
     """Dequantize chunks of 4-bit codes with torch, and add them to `out_N` or overwrite it."""

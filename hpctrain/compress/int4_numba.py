@@ -20,7 +20,7 @@ _ZERO_CODE, _A, _B = np.float32(levels.ZERO_CODE), np.float32(A), np.float32(B)
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
-def encode_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
+def encode_int4_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
     """Quantize whole 256-element chunks to 4-bit codes with one scale each, using numba.
 
     `x_N` is overwritten with its rounding error.
@@ -71,7 +71,7 @@ def encode_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1], boolean), nogil=True)
-def decode_add_chunks(out_N, scales_C, codes_CB, overwrite):  # type: ignore[no-untyped-def]
+def decode_add_int4_chunks(out_N, scales_C, codes_CB, overwrite):  # type: ignore[no-untyped-def]
     """Dequantize chunks of 4-bit codes with numba, and add them to `out_N` or overwrite it."""
     if len(out_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)

@@ -26,7 +26,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class _MatrixViews:
+class _PowerSgdMatrixViews:
     """Views of one weight matrix's gradient, error-feedback residual and PowerSGD factors."""
 
     grad: Tensor
@@ -60,7 +60,7 @@ class LowRankFactors:
         self.q_N = torch.randn(n_q, generator=generator, device="cpu").to(p_N)
         self.q_sum_N = p_N.new_zeros(n_q)
         self._q_local_N = p_N.new_zeros(n_q)
-        self._matrices: list[_MatrixViews] = []
+        self._matrices: list[_PowerSgdMatrixViews] = []
         at, at_p, at_q = 0, 0, 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
@@ -68,15 +68,15 @@ class LowRankFactors:
             residual = self.residual_N[at : at + grad.numel()].view(rows, columns)
             p = p_N[at_p : at_p + rows * k].view(rows, k)
             qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_local_N, self.q_sum_N))
-            self._matrices.append(_MatrixViews(grad, residual, p, *qs))
+            self._matrices.append(_PowerSgdMatrixViews(grad, residual, p, *qs))
             at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
 
-    def add_residual(self) -> None:
+    def add_residuals_to_gradients(self) -> None:
         """Add the compression error of earlier steps to each gradient matrix (error feedback)."""
         for matrix in self._matrices:
             matrix.grad.add_(matrix.residual)
 
-    def compute_p(self) -> None:
+    def compute_p_factors(self) -> None:
         """Compute PowerSGD's left factors: each gradient matrix times its orthonormalized Q.
 
         This rank's P factors are written to `p_N`, which the caller then all-reduces.
@@ -85,7 +85,7 @@ class LowRankFactors:
         for matrix, q in zip(self._matrices, qs, strict=True):
             torch.mm(matrix.grad, q, out=matrix.p)
 
-    def compute_q(self) -> None:
+    def compute_q_factors(self) -> None:
         """Compute PowerSGD's right factors: each transposed gradient times its orthonormalized P.
 
         `p_N` must be all-reduced and finite. This rank's Q factors are written to `q_sum_N`.
@@ -96,7 +96,7 @@ class LowRankFactors:
             torch.mm(matrix.grad.T, matrix.p, out=matrix.q_local)
         self.q_sum_N.copy_(self._q_local_N)
 
-    def commit_step(self) -> None:
+    def reconstruct_gradients(self) -> None:
         """Replace each gradient by the product of its all-reduced PowerSGD factors, P Qᵀ.
 
         The approximation error becomes the residual, and `q_sum_N` becomes the next step's Q.
@@ -107,7 +107,7 @@ class LowRankFactors:
         self.q_N.copy_(self.q_sum_N)
 
     @contextmanager
-    def preserve_matrices(self, indices: Sequence[int]) -> Iterator[None]:
+    def preserve_residuals_and_q(self, indices: Sequence[int]) -> Iterator[None]:
         """Context manager that keeps the PowerSGD state of the given weight matrices unchanged.
 
         Their residuals and Q factors are restored on exit. It is used for unused parameters.

@@ -30,7 +30,7 @@ REMEDY = (
 
 
 @dataclass(frozen=True)
-class KernelSpec:
+class NumbaKernelSpec:
     """Description of an operation that has both a numba kernel and a slower fallback."""
 
     name: str
@@ -43,7 +43,7 @@ class KernelSpec:
 
 
 # At its limit the kernel saves 0.8 ms in each step.
-INT4 = KernelSpec(
+INT4 = NumbaKernelSpec(
     "4-bit quantization",
     "hpctrain.compress.int4_numba",
     1 << 14,
@@ -51,7 +51,7 @@ INT4 = KernelSpec(
     "of a training step",
 )
 # At its limit the kernel saves 0.1 ms in each step.
-TOPK = KernelSpec(
+TOPK = NumbaKernelSpec(
     "top-k selection",
     "hpctrain.compress.topk_select_numba",
     1 << 18,
@@ -59,7 +59,7 @@ TOPK = KernelSpec(
 )
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
-"""The warning for each operation that fell back on this rank, inside `report_fallbacks`."""
+"""The warning for each operation that fell back on this rank, inside `warn_on_numba_fallback`."""
 _reported: set[str] = set()
 """The operations about which this process has warned."""
 
@@ -78,8 +78,8 @@ def numba_import_error(module: str = "numba") -> str:
     return ""
 
 
-def choose_kernel(
-    operation: KernelSpec, n: int, kernel: Kernel = "auto"
+def choose_numba_or_numpy(
+    operation: NumbaKernelSpec, n: int, kernel: Kernel = "auto"
 ) -> Literal["numpy", "numba"]:
     """Choose between the numba kernel and its NumPy fallback, and compile the kernel. Local.
 
@@ -105,7 +105,7 @@ def choose_kernel(
 
 
 @contextlib.contextmanager
-def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[None]:
+def warn_on_numba_fallback(comm: Communicator, *, prints: bool = True) -> Iterator[None]:
     """Context manager that warns if any rank could not load a numba kernel in it. Collective.
 
     Rank 0 prints one warning per kernel, which says that a slower fallback is used.
@@ -126,13 +126,13 @@ def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[Non
     for name in sorted({name for failed in by_rank for name in failed} - _reported):
         _reported.add(name)
         ranks = [rank for rank, failed in enumerate(by_rank) if name in failed]
-        where = "" if len(ranks) == comm.size else f" on {_format_hosts(comm, ranks)}"
+        where = "" if len(ranks) == comm.size else f" on {_format_host_names(comm, ranks)}"
         text = f"{name} runs without its fast kernel{where}, because {by_rank[ranks[0]][name]}"
         warn_user(text)
         log.info("%s", text)
 
 
-def _format_hosts(comm: Communicator, ranks: list[int]) -> str:
+def _format_host_names(comm: Communicator, ranks: list[int]) -> str:
     """Format the hosts of `ranks` for a warning, as in "node1 and 2 more node(s)". Local."""
     first, *others = dict.fromkeys(comm.topology.hosts[rank] for rank in ranks)
     return f"{first} and {len(others)} more node(s)" if others else first

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from hpctrain.compress.int4 import Codec
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 _SCATTER_TAG, _GATHER_TAG = range(2)
 """Message tags of the two phases."""
@@ -30,16 +30,18 @@ def quantized_allreduce(comm: Communicator, codec: Codec, vector_N: Tensor) -> N
     """
     if comm.size == 1 or not len(vector_N):
         return
-    slices = split_by_owner(vector_N, comm.size)
+    slices = split_into_rank_slices(vector_N, comm.size)
     for handle in reduce_scatter(comm, codec, slices):
         handle.wait()
     messages = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
     all_gather(comm, codec, slices, messages).wait()
     for message, part in zip(messages, slices, strict=True):
-        codec.decode_add(message, part, overwrite=True)
+        codec.decode_and_add(message, part, overwrite=True)
 
 
-def reduce_scatter(comm: Communicator, codec: Codec, slices: Sequence[Tensor]) -> Iterator[Handle]:
+def reduce_scatter(
+    comm: Communicator, codec: Codec, slices: Sequence[Tensor]
+) -> Iterator[AsyncOpHandle]:
     """Reduce-scatter a vector in quantized form: rank r receives the sum of slice r. Collective.
 
     Yields a handle to wait on. The other slices are left holding their rounding errors.
@@ -53,12 +55,12 @@ def reduce_scatter(comm: Communicator, codec: Codec, slices: Sequence[Tensor]) -
     yield _start_all_to_all(comm, _SCATTER_TAG, outgoing, incoming)
     for source, message in enumerate(incoming):
         if source != rank:
-            codec.decode_add(message, slices[rank])
+            codec.decode_and_add(message, slices[rank])
 
 
 def all_gather(
     comm: Communicator, codec: Codec, slices: Sequence[Tensor], messages: Sequence[np.ndarray]
-) -> Handle:
+) -> AsyncOpHandle:
     """Quantize this rank's slice of a vector, and start an all-gather of it. Collective.
 
     The quantized slices of all ranks arrive in `messages`.
@@ -69,16 +71,16 @@ def all_gather(
     return _start_all_to_all(comm, _GATHER_TAG, [messages[comm.rank]] * comm.size, messages)
 
 
-def split_by_owner(vector_N: Tensor, count: int) -> list[Tensor]:
+def split_into_rank_slices(vector_N: Tensor, count: int) -> list[Tensor]:
     """Split a vector into `count` nearly equal views, one per rank of a reduce-scatter. Local."""
     bounds = (shard_bounds(len(vector_N), owner, count) for owner in range(count))
     return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
 
 
-class HandleGroup:
+class CombinedRequest:
     """Combines several non-blocking MPI requests into one that can be tested or waited on."""
 
-    def __init__(self, handles: list[Handle]) -> None:
+    def __init__(self, handles: list[AsyncOpHandle]) -> None:
         self._pending = handles
 
     def test(self) -> bool:
@@ -96,11 +98,11 @@ class HandleGroup:
 
 def _start_all_to_all(
     comm: Communicator, tag: int, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]
-) -> Handle:
+) -> AsyncOpHandle:
     """Start sending `outgoing[r]` to each rank r and receiving `incoming[r]`. Collective."""
-    handles: list[Handle] = []
+    handles: list[AsyncOpHandle] = []
     for step in range(1, comm.size):
         source, dest = (comm.rank - step) % comm.size, (comm.rank + step) % comm.size
         handles.append(comm.irecv(incoming[source], source, tag))
         handles.append(comm.isend(outgoing[dest], dest, tag))
-    return HandleGroup(handles)
+    return CombinedRequest(handles)

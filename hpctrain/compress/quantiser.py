@@ -64,21 +64,21 @@ class Quantiser:
         return 4 * self.n_chunks + self.padded_length * self.bits // 8
 
     @property
-    def max_level(self) -> int:
+    def max_quantization_level(self) -> int:
         """The largest integer to which an element's magnitude is quantized; s in the QSGD paper."""
         return 1 if self.bits == 1 else 2 ** (self.bits - 1) - 1
 
-    def chunk_blocks(self) -> list[range]:
+    def cache_sized_chunk_ranges(self) -> list[range]:
         """Split the vector's quantization chunks into ranges that each fit in the CPU cache."""
         step = max(1, _BLOCK_ELEMENTS // self.chunk)
         starts = range(0, self.n_chunks, step)
         return [range(start, min(start + step, self.n_chunks)) for start in starts]
 
-    def element_slice(self, chunks: range) -> slice:
+    def chunks_to_element_slice(self, chunks: range) -> slice:
         """Return the slice of vector elements that a range of chunks covers."""
         return slice(chunks.start * self.chunk, chunks.stop * self.chunk)
 
-    def view_scales(self, message: np.ndarray) -> np.ndarray:
+    def view_chunk_scales(self, message: np.ndarray) -> np.ndarray:
         """Return a float32 view of the scale factors, one per chunk, in a quantized byte buffer."""
         return message[: 4 * self.n_chunks].view(np.float32)
 
@@ -90,15 +90,15 @@ class Quantiser:
             message: uint8, `message_bytes` long.
             rng: Generates the `padded_length` uniform numbers of "qsgd".
         """
-        scales = self.view_scales(message)
-        for chunks in self.chunk_blocks():
-            x_CK = x_N[self.element_slice(chunks)].reshape(-1, self.chunk)
+        scales = self.view_chunk_scales(message)
+        for chunks in self.cache_sized_chunk_ranges():
+            x_CK = x_N[self.chunks_to_element_slice(chunks)].reshape(-1, self.chunk)
             if self.scheme == "sign":
                 codes, scale_C = self._quantize_sign(x_CK, chunks)
             else:
                 codes, scale_C = self._quantize_qsgd(x_CK, rng)
             scales[chunks.start : chunks.stop] = scale_C
-            self._pack_codes(codes, self._view_codes(message, chunks))
+            self._pack_codes(codes, self._view_packed_codes(message, chunks))
 
     def decode_block(self, message: np.ndarray, chunks: range, out_N: np.ndarray) -> None:
         """Decode one block of a quantized message into `out_N`.
@@ -108,8 +108,8 @@ class Quantiser:
             chunks: One of the ranges from `chunk_blocks`.
             out_N: float32 buffer for the block's elements; those beyond `n` become 0.
         """
-        packed = self._view_codes(message, chunks)
-        shift = -1 if self.bits == 1 else -self.max_level
+        packed = self._view_packed_codes(message, chunks)
+        shift = -1 if self.bits == 1 else -self.max_quantization_level
         table = (np.arange(2**self.bits) * (2 if self.bits == 1 else 1) + shift).astype(np.float32)
         codes = np.empty((8 // self.bits, len(packed)), np.uint8)
         for place, stretch in enumerate(codes):
@@ -117,10 +117,10 @@ class Quantiser:
         np.bitwise_and(codes, 2**self.bits - 1, out=codes)
         table.take(codes.reshape(-1), out=out_N, mode="clip")
         out_CK = out_N.reshape(-1, self.chunk)
-        out_CK *= self.view_scales(message)[chunks.start : chunks.stop, None]
+        out_CK *= self.view_chunk_scales(message)[chunks.start : chunks.stop, None]
         out_N[max(0, self.n - chunks.start * self.chunk) :] = 0.0
 
-    def sum_messages(
+    def decode_and_sum(
         self, messages: np.ndarray, total_N: np.ndarray, local_rank: int, acc_N: np.ndarray
     ) -> bool:
         """Dequantize the all-gathered gradients of all ranks, and sum them in rank order.
@@ -139,11 +139,11 @@ class Quantiser:
         """
         bound_C = np.zeros(self.n_chunks)
         for message in messages:
-            bound_C += self.view_scales(message)
-        if not (bound_C * self.max_level < float(np.finfo(np.float32).max)).all():
+            bound_C += self.view_chunk_scales(message)
+        if not (bound_C * self.max_quantization_level < float(np.finfo(np.float32).max)).all():
             return False
-        for chunks in self.chunk_blocks():
-            where = self.element_slice(chunks)
+        for chunks in self.cache_sized_chunk_ranges():
+            where = self.chunks_to_element_slice(chunks)
             read_N = np.empty(where.stop - where.start, np.float32)
             total_N[where] = 0.0
             for rank, message in enumerate(messages):
@@ -167,23 +167,25 @@ class Quantiser:
         magnitude_CK = np.abs(x_CK)
         norm_C = magnitude_CK.max(axis=1)
         magnitude_CK /= np.where(norm_C > 0, norm_C, np.float32(1))[:, None]
-        magnitude_CK *= np.float32(self.max_level)
+        magnitude_CK *= np.float32(self.max_quantization_level)
         level_CK = rng.random(x_CK.shape, np.float32)
         level_CK += magnitude_CK
         # The sum may round up to the next integer.
-        np.minimum(np.floor(level_CK, out=level_CK), np.float32(self.max_level), out=level_CK)
-        scale_C = norm_C / np.float32(self.max_level)
+        np.minimum(
+            np.floor(level_CK, out=level_CK), np.float32(self.max_quantization_level), out=level_CK
+        )
+        scale_C = norm_C / np.float32(self.max_quantization_level)
         if not self.unbiased:
             length_C = np.einsum("ck,ck->c", level_CK, level_CK)
             along_C = np.einsum("ck,ck->c", level_CK, magnitude_CK)
             scale_C *= along_C / np.maximum(length_C, np.float32(1))
         np.copysign(level_CK, x_CK, out=level_CK)
-        level_CK += np.float32(self.max_level)
+        level_CK += np.float32(self.max_quantization_level)
         return level_CK.astype(np.uint8), scale_C
 
-    def _view_codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
+    def _view_packed_codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
         """Return the bytes of a quantized message that hold the bit-packed values of `chunks`."""
-        entries = self.element_slice(chunks)
+        entries = self.chunks_to_element_slice(chunks)
         packed = message[4 * self.n_chunks :]
         return packed[entries.start * self.bits // 8 : entries.stop * self.bits // 8]
 

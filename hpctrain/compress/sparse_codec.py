@@ -39,7 +39,7 @@ _VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 
 _INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
 
 
-class WireError(Exception):
+class CorruptMessageError(Exception):
     """A received sparse message is corrupt, or belongs to another step or bucket."""
 
 
@@ -50,12 +50,12 @@ class SparseEncoding:
     index: IndexFormat = "block16"
     value: ValueFormat = "float16"
 
-    def slot_bytes(self, n: int, capacity: int) -> int:
+    def message_nbytes(self, n: int, capacity: int) -> int:
         """Return the bytes of a sparse message with up to `capacity` of a vector's `n` elements.
 
         The size includes the header, and is a multiple of 8.
         """
-        return HEADER_BYTES + sum(map(_pad_to_8_bytes, self._section_bytes(n, capacity)))
+        return HEADER_BYTES + sum(map(_pad_to_8_bytes, self._message_section_bytes(n, capacity)))
 
     @property
     def index_bytes(self) -> int:
@@ -71,7 +71,7 @@ class SparseEncoding:
         """Return the bytes of one (index, value) pair, without headers and padding."""
         return self.index_bytes + self.value_bits / 8
 
-    def _section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
+    def _message_section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
         """Return the byte sizes of the three sections of a sparse message that follow its header.
 
         They hold the number of elements in each block of 65,536, the indices, and the values.
@@ -82,7 +82,7 @@ class SparseEncoding:
 
 
 @dataclass(frozen=True)
-class MessageHeader:
+class SparseMessageHeader:
     """Metadata that a sparse message carries in addition to its indices and values."""
 
     finite: bool = True
@@ -93,7 +93,7 @@ class MessageHeader:
     """Number of elements that the sender proposes to send in the next step."""
 
 
-class MessageSlot:
+class SparseMessageBuffer:
     """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
     Args:
@@ -105,10 +105,10 @@ class MessageSlot:
 
     def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: SparseEncoding) -> None:
         self.n, self.capacity, self.coding = n, capacity, coding
-        counts, indices, values = coding._section_bytes(n, capacity)
+        counts, indices, values = coding._message_section_bytes(n, capacity)
         self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
         self._header_floats = memory[:HEADER_BYTES].view(np.float32)
-        body = memory[HEADER_BYTES : coding.slot_bytes(n, capacity)]
+        body = memory[HEADER_BYTES : coding.message_nbytes(n, capacity)]
         self._body = body.view(np.uint32)
         self._counts = body[:counts].view(np.uint32)
         start = _pad_to_8_bytes(counts)
@@ -118,7 +118,7 @@ class MessageSlot:
         self._values = body[start : start + values]
 
     def encode(
-        self, step: int, bucket: int, entries: SparseEntries, header: MessageHeader
+        self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
     ) -> np.ndarray:
         """Write sparse (index, value) pairs and a checksummed header into the buffer. Local.
 
@@ -150,7 +150,7 @@ class MessageSlot:
         self._header_ints[_CHECKSUM] = self._compute_checksum()
         return sent
 
-    def decode_header(self, step: int, bucket: int) -> MessageHeader:
+    def decode_header(self, step: int, bucket: int) -> SparseMessageHeader:
         """Validate the message's step, bucket and checksum, and return its header. Local.
 
         Raises:
@@ -159,19 +159,19 @@ class MessageSlot:
         count = int(self._header_ints[_COUNT])
         received = (int(self._header_ints[_STEP]), int(self._header_ints[_BUCKET]))
         if received != (step & 0xFFFFFFFF, bucket):
-            raise WireError(
+            raise CorruptMessageError(
                 f"a message of step {received[0]}, bucket {received[1]} arrived where step {step}, "
                 f"bucket {bucket} was expected: the ranks are out of step"
             )
         if count > self.capacity or int(self._header_ints[_CHECKSUM]) != self._compute_checksum():
-            raise WireError(
+            raise CorruptMessageError(
                 f"the message of step {step}, bucket {bucket} is damaged (count {count} of at most "
                 f"{self.capacity}, checksum {int(self._header_ints[_CHECKSUM])})"
             )
         finite, proposed_k = bool(self._header_ints[_FINITE]), int(self._header_ints[_PROPOSED_K])
-        return MessageHeader(finite, float(self._header_floats[_NORM]), proposed_k)
+        return SparseMessageHeader(finite, float(self._header_floats[_NORM]), proposed_k)
 
-    def decode(self, step: int, bucket: int) -> tuple[MessageHeader, np.ndarray, np.ndarray]:
+    def decode(self, step: int, bucket: int) -> tuple[SparseMessageHeader, np.ndarray, np.ndarray]:
         """Validate the message; return its header, int64 indices and float32 values. Local.
 
         Raises:
@@ -239,10 +239,10 @@ class MessageSlot:
 
 def split_into_slots(
     memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
-) -> list[MessageSlot]:
+) -> list[SparseMessageBuffer]:
     """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank. Local."""
-    nbytes = coding.slot_bytes(n, capacity)
-    return [MessageSlot(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
+    nbytes = coding.message_nbytes(n, capacity)
+    return [SparseMessageBuffer(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
 
 
 def _count_index_blocks(n: int) -> int:

@@ -25,7 +25,7 @@ from typing import Literal, Protocol
 
 import numpy as np
 
-from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_kernel
+from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
 
 BLOCK_ELEMENTS = 1 << 17
 
@@ -51,7 +51,7 @@ NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), fini
 """The empty selection."""
 
 
-def _skip_prepare(start: int, stop: int) -> None:
+def _no_op_prepare_block(start: int, stop: int) -> None:
     """Do nothing; the default `prepare` callback, for a vector that is already computed."""
 
 
@@ -68,7 +68,7 @@ class TopkSelector:
         if n >= 1 << 32:
             raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
         self._block = block
-        self.kernel = choose_kernel(TOPK, n, kernel)
+        self.kernel = choose_numba_or_numpy(TOPK, n, kernel)
         self._scan = make_threshold_scan(self.kernel, min(block, n))
         self._calls = 0
 
@@ -78,7 +78,7 @@ class TopkSelector:
         k: int,
         *,
         sample: Callable[[slice], np.ndarray] | None = None,
-        prepare: Callable[[int, int], None] = _skip_prepare,
+        prepare: Callable[[int, int], None] = _no_op_prepare_block,
     ) -> SparseEntries:
         """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
 
@@ -90,7 +90,7 @@ class TopkSelector:
             prepare: Called once for each block [start, stop), in order, before it is read.
         """
         n = len(x_N)
-        stride = _sample_stride(n, k)
+        stride = _threshold_sample_stride(n, k)
         start = self._calls * 7919 % min(stride, max(n, 1))
         self._calls += 1
         region = slice(start, None, stride)
@@ -100,16 +100,16 @@ class TopkSelector:
             magnitudes = np.abs(x_N[region] if sample is None else sample(region))
         hits = k / stride
         hits += 3.0 * hits**0.5 + 1.0
-        threshold = _estimate_threshold(magnitudes, hits)
-        indices, values = self._collect_candidates(x_N, threshold, prepare)
+        threshold = _estimate_topk_threshold(magnitudes, hits)
+        indices, values = self._find_above_threshold(x_N, threshold, prepare)
         while len(indices) < k and threshold > 0.0:
             hits *= 2.0
-            threshold = _estimate_threshold(magnitudes, hits)
-            indices, values = self._collect_candidates(x_N, threshold, _skip_prepare)
+            threshold = _estimate_topk_threshold(magnitudes, hits)
+            indices, values = self._find_above_threshold(x_N, threshold, _no_op_prepare_block)
         entries = SparseEntries(indices.astype(np.uint32), values, bool(np.isfinite(values).all()))
         return trim_to_topk(entries, k) if entries.finite else entries
 
-    def _collect_candidates(
+    def _find_above_threshold(
         self, x_N: np.ndarray, threshold: float, prepare: Callable[[int, int], None]
     ) -> tuple[np.ndarray, np.ndarray]:
         """Return the indices and values of the top-k candidates in a vector.
@@ -129,7 +129,7 @@ class TopkSelector:
         return np.concatenate(indices), np.concatenate(values)
 
 
-def _sample_stride(n: int, k: int) -> int:
+def _threshold_sample_stride(n: int, k: int) -> int:
     """Return the stride of the sample that estimates the top-k threshold at the least cost.
 
     If h of the k largest elements are in the sample, the margin is 3 k / sqrt(h) candidates at
@@ -140,7 +140,7 @@ def _sample_stride(n: int, k: int) -> int:
     return max(1, int(k / hits)) | 1
 
 
-def _estimate_threshold(magnitudes: np.ndarray, count: float) -> float:
+def _estimate_topk_threshold(magnitudes: np.ndarray, count: float) -> float:
     """Estimate the top-k cutoff: the value that about `count` of the sampled magnitudes exceed.
 
     It is 0 if the sample is so small that all of them may.

@@ -27,7 +27,7 @@ _MAX_SAMPLES = 1 << 16
 
 
 @dataclass(frozen=True)
-class DeviceEntries:
+class DeviceSparseEntries:
     """The result of top-k selection, as index and value tensors on the input vector's device."""
 
     indices_K: Tensor
@@ -61,7 +61,7 @@ _HAS_NONZERO_STATIC = torch_compat.has_cuda_kernel("aten::nonzero_static")
 """True if `torch.nonzero_static` has a CUDA kernel; torch 2.4 and 2.5 have none."""
 
 
-def select_topk_on_device(x_N: Tensor, k: int, step: int = 0) -> DeviceEntries:
+def select_topk_on_device(x_N: Tensor, k: int, step: int = 0) -> DeviceSparseEntries:
     """Select about the k elements of largest magnitude, without a host sync. Local.
 
     Args:
@@ -72,7 +72,7 @@ def select_topk_on_device(x_N: Tensor, k: int, step: int = 0) -> DeviceEntries:
     n = len(x_N)
     if k == 0 or n == 0:
         no_indices = torch.empty(0, dtype=torch.int64, device=x_N.device)
-        return DeviceEntries(no_indices, x_N[:0], torch.isfinite(x_N).all())
+        return DeviceSparseEntries(no_indices, x_N[:0], torch.isfinite(x_N).all())
     magnitudes = x_N.abs()
     capacity = min(n, 2 * k + 64)
     if capacity == n:
@@ -95,4 +95,4 @@ def select_topk_on_device(x_N: Tensor, k: int, step: int = 0) -> DeviceEntries:
     indices = torch.where(valid, candidates[order], torch.arange(k, device=x_N.device))
     values = torch.where(valid, x_N[indices], 0.0)
     indices, permutation = torch.sort(indices)
-    return DeviceEntries(indices, values[permutation], torch.isfinite(magnitudes.sum()))
+    return DeviceSparseEntries(indices, values[permutation], torch.isfinite(magnitudes.sum()))

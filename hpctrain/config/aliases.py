@@ -16,7 +16,7 @@ RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
 """Maps a (section, key) of release 0.1.0 to its current key and to its renamed values."""
 
 
-def canonical_key(dotted: str) -> tuple[str, ...]:
+def split_config_key(dotted: str) -> tuple[str, ...]:
     """Split a config key such as "optimizer.kind" at its dots. Local.
 
     An alternative spelling of the section is replaced by the canonical one, here "optimiser".
@@ -25,7 +25,7 @@ def canonical_key(dotted: str) -> tuple[str, ...]:
     return SECTION_ALIASES.get(section, section), *rest
 
 
-def resolve_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
+def resolve_config_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
     """Return a copy of a config dictionary with alternative and outdated names replaced. Local.
 
     For example, the section "optimizer" becomes "optimiser".

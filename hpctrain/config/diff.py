@@ -47,7 +47,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         section, _, name = key.rpartition(".")
         kind = f"{section}.kind"
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
-        ignored = key in _PLACEMENT_KEYS or not affects_training(key)
+        ignored = key in _PLACEMENT_KEYS or not key_affects_training(key)
         is_kind_specific = kind_changed and not (key in old and key in new)
         if old.get(key) == new.get(key) or ignored or is_kind_specific:
             continue
@@ -55,7 +55,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     return differences
 
 
-def affects_training(key: str) -> bool:
+def key_affects_training(key: str) -> bool:
     """Return True if a config key can influence training. Local.
 
     Keys for the run's name, logging, checkpoints and the hang watchdog cannot.

@@ -17,7 +17,7 @@ from hpctrain.config.key_synonyms import KEY_SYNONYMS, LAUNCHER_KEYS, VALUE_SYNO
 from hpctrain.config.size_limits import MAX_LISTED_MISTAKES, truncate_for_message
 from hpctrain.config.toml_read import find_key_line, read_config_text
 from hpctrain.config.toml_write import format_toml_value
-from hpctrain.config_base import IMPORT_PATH_RE, find_custom_class
+from hpctrain.config_base import IMPORT_PATH_RE, find_user_config_class
 from hpctrain.errors import ConfigError
 
 ConfigTree = dict[str, Any]
@@ -67,7 +67,7 @@ def format_validation_errors(
     suggested = {
         match[0]
         for path, entry in by_path.items()
-        if entry["type"] == "extra_forbidden" and (match := suggest_key(path, root, tree))
+        if entry["type"] == "extra_forbidden" and (match := suggest_config_key(path, root, tree))
     }
     lines = [
         format_validation_error(entry, root, tree, label, origins)
@@ -97,7 +97,7 @@ def format_validation_error(
         set_by = [origins[at]] if at in origins else set_by
     elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
         set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
-    origin = _format_origin_with_line(next(iter(set_by), label), at)
+    origin = _format_key_source(next(iter(set_by), label), at)
     dotted = truncate_for_message(".".join(str(part) for part in path))
     value = error["input"]
     message = error["msg"].removeprefix("Value error, ")
@@ -113,11 +113,11 @@ def format_validation_error(
             return f"{origin}: key {dotted} is missing"
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
-            hint = format_suggestion(value, expected.split(", "))
-            return f"{origin}: {dotted} = {_format_value(value)}{hint}"
+            hint = format_did_you_mean(value, expected.split(", "))
+            return f"{origin}: {dotted} = {_format_truncated_value(value)}{hint}"
         case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
             first_key = _EXAMPLE_KEYS.get(dotted, "kind = ").partition(" =")[0]
-            literal = _format_value(value)
+            literal = _format_truncated_value(value)
             return (
                 f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; write "
                 f"{dotted}.{first_key} = {literal}"
@@ -127,18 +127,18 @@ def format_validation_error(
         case "union_tag_not_found":
             key = max(at for at, part in enumerate(path) if isinstance(part, str))
             parent = resolve_error_location(root, tree, path[: key + 1])[1] or root
-            models = _iter_models(parent.model_fields[str(path[key])].annotation)
-            kinds = [_kind_of_model(model) for model in models]
+            models = _iter_pydantic_models(parent.model_fields[str(path[key])].annotation)
+            kinds = [_model_discriminator(model) for model in models]
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
             tags = str(error["ctx"]["expected_tags"]).replace("'", "").split(", ")
             tag = value["kind"]
-            return f"{origin}: {dotted}.kind = {_format_value(tag)}{format_suggestion(tag, tags)}"
+            return f"{origin}: {dotted}.kind = {_format_truncated_value(tag)}{format_did_you_mean(tag, tags)}"
         case "own":
             return f"{origin}: {message}"
         case "value_error" if isinstance(value, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {_format_value(value)}: {_value_hint(error, value, message)}"
+    return f"{origin}: {dotted} = {_format_truncated_value(value)}: {_invalid_value_hint(error, value, message)}"
 
 
 def _respell_as_import_path(name: str) -> str:
@@ -152,7 +152,7 @@ def _respell_as_import_path(name: str) -> str:
     return spelling if re.fullmatch(IMPORT_PATH_RE, spelling) and not name.endswith(".py") else ""
 
 
-def format_suggestion(value: object, allowed: Sequence[str]) -> str:
+def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
     """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name. Local."""
     value = normalize("NFKC", truncate_for_message(str(value))).strip(" .,;")
     by_casefold = {name.casefold(): name for name in allowed}
@@ -168,7 +168,9 @@ def format_suggestion(value: object, allowed: Sequence[str]) -> str:
     return f"{hint} (allowed: {', '.join(allowed)})"
 
 
-def suggest_key(path: KeyPath, root: ModelType, tree: ConfigTree) -> tuple[KeyPath, str] | None:
+def suggest_config_key(
+    path: KeyPath, root: ModelType, tree: ConfigTree
+) -> tuple[KeyPath, str] | None:
     """Guess which config key the user meant by an unknown one. Local.
 
     It recognizes other frameworks' names, such as `learning_rate`, and keys in the wrong section.
@@ -181,7 +183,9 @@ def suggest_key(path: KeyPath, root: ModelType, tree: ConfigTree) -> tuple[KeyPa
     known = KEY_SYNONYMS.get(f"{path[0]}.{word}") or KEY_SYNONYMS.get(word, "")
     other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
-    sections = [n for n, k in kinds.items() if get_origin(k) is not list and [*_iter_models(k)]]
+    sections = [
+        n for n, k in kinds.items() if get_origin(k) is not list and [*_iter_pydantic_models(k)]
+    ]
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 
@@ -205,8 +209,8 @@ def _unknown_key_hint(
     if "." in truncate_for_message(str(name)).strip("."):
         outer, _, inner = truncate_for_message(str(name)).partition(".")
         return f'; did you mean {{"{outer}": {{"{inner}": ...}}}}?'
-    if not (match := suggest_key(path, root, tree)):
-        return format_suggestion(name, sorted(owner.model_fields) if owner else [])
+    if not (match := suggest_config_key(path, root, tree)):
+        return format_did_you_mean(name, sorted(owner.model_fields) if owner else [])
     suggested, note = match
     hint = f'"{suggested[-1]}"'
     if list(suggested[:-1]) != section:
@@ -215,7 +219,7 @@ def _unknown_key_hint(
     return f"; did you mean {hint}?" + (f" It is {note}" if note else "")
 
 
-def _format_origin_with_line(origin: str, path: KeyPath) -> str:
+def _format_key_source(origin: str, path: KeyPath) -> str:
     """Return where a config key was set, for an error message: a file and line, or `--set`."""
     aliases = [(alias, *path[1:]) for alias, name in SECTION_ALIASES.items() if name in path[:1]]
     with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
@@ -226,7 +230,7 @@ def _format_origin_with_line(origin: str, path: KeyPath) -> str:
     return origin
 
 
-def _value_hint(error: Any, value: Any, message: str) -> str:
+def _invalid_value_hint(error: Any, value: Any, message: str) -> str:
     """Return error text that says what a config value must be, with a correction if possible."""
     kind = error["type"]
     rule = _TYPE_ERROR_MESSAGES.get(kind) or message.replace("Input should", "must", 1)
@@ -251,7 +255,7 @@ def _value_hint(error: Any, value: Any, message: str) -> str:
     return rule if corrected is None else f"{rule}; write {format_toml_value(corrected)}"
 
 
-def _format_value(value: Any) -> str:
+def _format_truncated_value(value: Any) -> str:
     return truncate_for_message(format_toml_value(value))
 
 
@@ -272,17 +276,17 @@ def resolve_error_location(
         else:
             node = node.get(part) if isinstance(node, Mapping) else None
             if position < len(loc) - 1 and owner is not None and part in owner.model_fields:
-                models = list(_iter_models(owner.model_fields[part].annotation))
+                models = list(_iter_pydantic_models(owner.model_fields[part].annotation))
         if position < len(loc) - 1 and models and not isinstance(node, list):
             kind = node.get("kind") if isinstance(node, Mapping) else None
             tag = _CUSTOM_KIND if ":" in str(kind) else kind
-            chosen = [m for m in models if _kind_of_model(m) == tag] or models[:1]
-            owner = find_custom_class(kind) or (chosen[0] if chosen else None)
+            chosen = [m for m in models if _model_discriminator(m) == tag] or models[:1]
+            owner = find_user_config_class(kind) or (chosen[0] if chosen else None)
             models = []
     return tuple(path), owner
 
 
-def _kind_of_model(model: ModelType) -> str:
+def _model_discriminator(model: ModelType) -> str:
     """Return the value of the config key `kind` that selects this pydantic model from a union."""
     field = model.model_fields.get("kind")
     if field is None:
@@ -290,9 +294,9 @@ def _kind_of_model(model: ModelType) -> str:
     return _CUSTOM_KIND if field.is_required() else str(field.default or _CUSTOM_KIND)
 
 
-def _iter_models(annotation: Any) -> Iterator[ModelType]:
+def _iter_pydantic_models(annotation: Any) -> Iterator[ModelType]:
     """Yield the pydantic models that a type annotation contains, at any depth."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for part in getattr(annotation, "__args__", ()):
-        yield from _iter_models(part)
+        yield from _iter_pydantic_models(part)

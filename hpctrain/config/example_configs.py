@@ -29,23 +29,23 @@ class _TomlSection:
     keys: dict[str, str] = field(default_factory=dict)
 
 
-def list_examples() -> dict[str, Path]:
+def list_example_configs() -> dict[str, Path]:
     """Return the path of each packaged example configuration by name, alphabetically. Local."""
     return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.glob("*.toml")))
 
 
-def example_name(name_or_path: str) -> str:
+def example_config_name(name_or_path: str) -> str:
     """Return an example configuration's name, given its name or a path such as configs/a.toml."""
     return Path(name_or_path).name.removesuffix(".toml")
 
 
-def example_summary(path: Path) -> str:
+def describe_example_config(path: Path) -> str:
     """Describe an example config file by the first clause of its opening comment. Local."""
     comment = " ".join(line.lstrip("# ") for line in _leading_comment_lines(read_config_text(path)))
     return re.split(r"[.:;](?: |$)", re.sub(r" \(.*?\)|\.toml", "", comment))[0]
 
 
-def render_example(name: str) -> str:
+def render_example_config(name: str) -> str:
     """Return an example configuration as self-contained TOML text, with its comments. Local.
 
     The files that it inherits from through `base` are merged into it.
@@ -53,14 +53,14 @@ def render_example(name: str) -> str:
     Raises:
         UsageError: there is no such example.
     """
-    path = list_examples().get(example_name(name))
+    path = list_example_configs().get(example_config_name(name))
     if path is None:
-        matches = get_close_matches(example_name(name), list_examples(), n=1)
+        matches = get_close_matches(example_config_name(name), list_example_configs(), n=1)
         suggestion = f"; did you mean {matches[0]}?" if matches else ""
         raise UsageError(
             f"there is no example {name}{suggestion} (`hpctrain config --example` lists them)"
         )
-    introduction, sections = _read_with_bases(path)
+    introduction, sections = _read_inherited_sections(path)
     # The loader decides which keys of a base survive, as under a new `kind`.
     tree, _, _ = merge_config_layers(path)
     blocks = []
@@ -74,18 +74,18 @@ def render_example(name: str) -> str:
     return "\n\n".join(filter(None, ["\n".join(introduction), *blocks])) + "\n"
 
 
-def _read_with_bases(path: Path) -> tuple[list[str], list[_TomlSection]]:
+def _read_inherited_sections(path: Path) -> tuple[list[str], list[_TomlSection]]:
     """Return a TOML file's opening comments and sections, merged with those that it inherits.
 
     A file names the one that it inherits from in its `base` key.
     """
     text = read_config_text(path)
     introduction = _leading_comment_lines(text)
-    file_sections = list(_split_sections(text.splitlines()[len(introduction) :]))
+    file_sections = list(_split_toml_sections(text.splitlines()[len(introduction) :]))
     base = parse_toml(text, str(path)).get("base")
     if base is None:
         return introduction, file_sections
-    base_introduction, sections = _read_with_bases(path.parent / base)
+    base_introduction, sections = _read_inherited_sections(path.parent / base)
     introduction += ["#", f"# The settings of {Path(base).stem} are included:", *base_introduction]
     replaced = {section.name for section in file_sections if section.repeated}
     sections = [section for section in sections if section.name not in replaced]
@@ -103,7 +103,7 @@ def _leading_comment_lines(text: str) -> list[str]:
     return list(takewhile(lambda line: line.startswith("#"), text.splitlines()))
 
 
-def _split_sections(lines: list[str]) -> Iterator[_TomlSection]:
+def _split_toml_sections(lines: list[str]) -> Iterator[_TomlSection]:
     """Split valid TOML text into its sections, beginning with the top-level keys."""
     section, pending = _TomlSection("", ""), []
     for line in filter(str.strip, lines):

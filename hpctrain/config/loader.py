@@ -19,17 +19,17 @@ from typing import Any
 from pydantic import ValidationError
 
 from hpctrain.config import error_messages, size_limits
-from hpctrain.config.aliases import add_aliases_to_schema, canonical_key, resolve_aliases
+from hpctrain.config.aliases import add_aliases_to_schema, resolve_config_aliases, split_config_key
 from hpctrain.config.dict_conversion import to_toml_types
 from hpctrain.config.error_messages import ConfigTree, KeyPath, resolve_error_location
 from hpctrain.config.run_config import IS_SAVED_CONFIG, Run
 from hpctrain.config.schema_docs import add_field_descriptions
-from hpctrain.config.size_limits import MAX_BASE_FILES, MAX_SET_CHARACTERS, check_value_limits
+from hpctrain.config.size_limits import MAX_BASE_FILES, MAX_SET_CHARACTERS, check_depth_and_int_size
 from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
-from hpctrain.errors import ConfigError, check_format
+from hpctrain.errors import ConfigError, check_format_version
 from hpctrain.runs.file_formats import FORMATS, parse_version_header
-from hpctrain.runs.legacy_config import drop_old_defaults
+from hpctrain.runs.legacy_config import drop_legacy_config_defaults
 from hpctrain.runs.run_names import make_run_name
 
 DEFAULT_CONFIG_FILE = "digits.toml"
@@ -60,15 +60,15 @@ class LoadedConfig:
     source: str
     overrides: Sequence[str] = ()
 
-    def iter_values_with_origins(self) -> Iterator[tuple[str, str, str]]:
+    def iter_values_with_sources(self) -> Iterator[tuple[str, str, str]]:
         """Yield (dotted key, TOML value, source) for every setting, in section order.
 
         The source is where the value was set, such as a file, "--set" or "default".
         """
         for path, value in _iter_leaf_values(self.run.model_dump(mode="python", exclude_none=True)):
-            yield ".".join(map(str, path)), format_toml_value(value), self._origin_of_key(path)
+            yield ".".join(map(str, path)), format_toml_value(value), self._source_of_key(path)
 
-    def _origin_of_key(self, path: KeyPath) -> str:
+    def _source_of_key(self, path: KeyPath) -> str:
         for end in range(len(path), 0, -1):
             if path[:end] in self.origins:
                 return self.origins[path[:end]]
@@ -87,7 +87,9 @@ def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> Loa
     """
     tree, origins, label = merge_config_layers(source, overrides)
     pairs = (override.partition("=") for override in overrides)
-    raw_overrides: dict[KeyPath, str] = {canonical_key(key): text.strip() for key, _, text in pairs}
+    raw_overrides: dict[KeyPath, str] = {
+        split_config_key(key): text.strip() for key, _, text in pairs
+    }
     path = Path(source or "")
     is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
     run = validate_config(tree, label, origins, raw_overrides, is_saved=is_saved)
@@ -112,13 +114,15 @@ def merge_config_layers(
         label = f"embedded {DEFAULT_CONFIG_FILE}"
         layers = [(label, parse_toml(text, DEFAULT_CONFIG_FILE))]
     else:
-        label, layers = str(source), _read_file_and_bases(Path(source), [])
+        label, layers = str(source), _read_inheritance_chain(Path(source), [])
     if overrides:
-        layers.append(("--set", parse_overrides(overrides)))
+        layers.append(("--set", parse_cli_overrides(overrides)))
     tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}
     for layer_name, layer in layers:
-        _merge_layer(tree, resolve_aliases(layer, layer_name), (), layer_name, origins)
+        _merge_config_layer(
+            tree, resolve_config_aliases(layer, layer_name), (), layer_name, origins
+        )
     if "name" not in tree:
         tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
@@ -133,8 +137,8 @@ def load_config_from_dict(mapping: Mapping[str, Any]) -> LoadedConfig:
         ConfigError: The message names section, key, allowed values and the nearest name.
     """
     label = "the given dictionary"
-    check_value_limits(mapping, label)
-    tree = resolve_aliases(to_toml_types(mapping), label)
+    check_depth_and_int_size(mapping, label)
+    tree = resolve_config_aliases(to_toml_types(mapping), label)
     return LoadedConfig(validate_config(tree, label, {}), tree, {}, label)
 
 
@@ -175,7 +179,7 @@ def validate_config(
         raise ConfigError(message) from None
 
 
-def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
+def parse_cli_overrides(overrides: Sequence[str]) -> ConfigTree:
     """Parse `section.key=value` strings from `--set` into one configuration tree. Local.
 
     Raises:
@@ -191,11 +195,11 @@ def parse_overrides(overrides: Sequence[str]) -> ConfigTree:
                 "value into the configuration file"
             )
         key, equals, raw = text.partition("=")
-        parts = canonical_key(key)
+        parts = split_config_key(key)
         if not equals or not all(parts):
             raise ConfigError(f'{label}: write table.key=value, as in "--set lr.base=0.1"')
         value = parse_override_value(raw.strip(), label)
-        check_value_limits(value, label, len(parts))
+        check_depth_and_int_size(value, label, len(parts))
         node = tree
         for part in parts[:-1]:
             node = node.setdefault(part, {})
@@ -219,7 +223,7 @@ def config_json_schema() -> dict[str, Any]:
     return schema
 
 
-def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, ConfigTree]]:
+def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str, ConfigTree]]:
     """Read a config file and the chain of files that it inherits from through its `base` key.
 
     Returns (name, parsed TOML) for each, the most distant ancestor first.
@@ -250,16 +254,16 @@ def _read_file_and_bases(path: Path, includers: list[Path]) -> list[tuple[str, C
         matches = difflib.get_close_matches(path.name, _sibling_toml_files(path), n=1)
         hint = f"; did you mean {path.parent / matches[0]}?" if matches else ""
         raise ConfigError(f"{path}: no such file{context}{hint}") from None
-    check_format(parse_version_header(text), FORMATS["config.toml"], path)
+    check_format_version(parse_version_header(text), FORMATS["config.toml"], path)
     tree = parse_toml(text, str(path))
-    drop_old_defaults(path, text, tree)
+    drop_legacy_config_defaults(path, text, tree)
     base = tree.pop("base", None)
     if base is None:
         return [(str(path), tree)]
     if not isinstance(base, str) or "\0" in base or len(base) > _PATH_MAX:
         raise ConfigError(f'{path}: base must be one file name, as in base = "common.toml"')
     base_path = path.parent / os.path.expanduser(base)
-    return [*_read_file_and_bases(base_path, [*includers, resolved]), (str(path), tree)]
+    return [*_read_inheritance_chain(base_path, [*includers, resolved]), (str(path), tree)]
 
 
 def _sibling_toml_files(path: Path) -> list[str]:
@@ -269,7 +273,7 @@ def _sibling_toml_files(path: Path) -> list[str]:
         return []
 
 
-def _merge_layer(
+def _merge_config_layer(
     tree: ConfigTree, layer: ConfigTree, prefix: KeyPath, name: str, origins: dict[KeyPath, str]
 ) -> None:
     """Merge the settings of one config file or of `--set` into `tree`, in place.
@@ -290,10 +294,10 @@ def _merge_layer(
                 old.clear()
                 for stale in [key for key in origins if key[: len(path)] == path]:
                     del origins[stale]
-            _merge_layer(old, value, path, name, origins)
+            _merge_config_layer(old, value, path, name, origins)
         elif isinstance(value, dict):
             tree[key] = {}
-            _merge_layer(tree[key], value, path, name, origins)
+            _merge_config_layer(tree[key], value, path, name, origins)
         else:
             tree[key] = value
             origins[path] = name

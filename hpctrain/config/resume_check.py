@@ -48,7 +48,7 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
         return None
 
 
-def with_original_classes(run: Run, folder: Path) -> Run:
+def with_saved_class_labels(run: Run, folder: Path) -> Run:
     """Adjust a configuration so that an older run keeps its class labels and categories. Local.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
@@ -69,14 +69,14 @@ def with_original_classes(run: Run, folder: Path) -> Run:
             updates["every_folder"] = True
     else:
         for key in ("words", "classes"):
-            if not getattr(run.data, key) and _has_decomposed_text(saved.get(key)):
+            if not getattr(run.data, key) and _has_non_nfc_unicode(saved.get(key)):
                 updates[key] = saved[key]
     return run.model_copy(update={"data": run.data.model_copy(update=updates)}) if updates else run
 
 
-def _has_decomposed_text(value: object) -> bool:
+def _has_non_nfc_unicode(value: object) -> bool:
     if isinstance(value, dict | list):
-        return any(map(_has_decomposed_text, value.values() if isinstance(value, dict) else value))
+        return any(map(_has_non_nfc_unicode, value.values() if isinstance(value, dict) else value))
     return isinstance(value, str) and not is_normalized("NFC", value)
 
 
@@ -97,7 +97,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
         return True
     changed = diff_configs(trained.run, requested.run)
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
-    if length_changed and not _has_reached_length(status, requested.run.train):
+    if length_changed and not _has_trained_long_enough(status, requested.run.train):
         return False
     check_completed_run_settings(run, changed)
     return True
@@ -125,7 +125,7 @@ def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> 
         )
 
 
-def _has_reached_length(status: RunStatus, length: Train) -> bool:
+def _has_trained_long_enough(status: RunStatus, length: Train) -> bool:
     """Return True if a run has made as many steps, samples or epochs as are requested."""
     if length.steps is not None:
         return status.step >= length.steps

@@ -18,7 +18,7 @@ from hpctrain.regularise import RegulariserConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
-from hpctrain.transport.network_hierarchy import check_groups_config
+from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
 IS_SAVED_CONFIG = "of a run"
 """Validation context key; True for a started run's settings, which skip the newer checks."""
@@ -83,7 +83,7 @@ class Run(Table):
 
     @model_validator(mode="before")
     @classmethod
-    def _default_schedule_for_budget(cls, tree: Any) -> Any:
+    def _default_lr_schedule_to_wsd(cls, tree: Any) -> Any:
         """Default the learning rate schedule to warmup-stable-decay if `train.budget` is set.
 
         With a budget, the number of steps is not known in advance.
@@ -97,7 +97,7 @@ class Run(Table):
     def _check_section_compatibility(self, info: ValidationInfo) -> Run:
         """Raise a `ValueError` if settings from different sections contradict each other."""
         self.exchange.require_fit(self.train, self.optimiser)
-        self.lr.check_budget_schedule(self.train)
+        self.lr.check_schedule_fits_budget(self.train)
         self.model.check_data_config(self.data)
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
@@ -118,7 +118,7 @@ class Run(Table):
                 "asynchronous and unit from all"
             )
         if not (info.context or {}).get(IS_SAVED_CONFIG):
-            self._check_sync_rules()
+            self._check_replica_sync_settings()
         if self.optimiser.sharded and (self.exchange.kind != "dense" or self.sync):
             raise ValueError(
                 "optimiser.sharded = true shards the optimizer over ranks that train one model by "
@@ -142,7 +142,7 @@ class Run(Table):
             self._check_startup_requirements()
         return self
 
-    def communication_scopes(self) -> set[str]:
+    def communication_group_names(self) -> set[str]:
         """Return the names of the groups of ranks that communicate, such as "node" or "world".
 
         These are the groups within which gradients are averaged or parameters are synchronized.
@@ -168,13 +168,13 @@ class Run(Table):
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other numbers need a function in evaluate.metrics"
             )
-        if "group" in self.communication_scopes():
+        if "group" in self.communication_group_names():
             try:
-                check_groups_config(self.topology.groups)
+                check_rank_groups_config(self.topology.groups)
             except UsageError as error:
                 raise ValueError(f"topology.groups: {error}") from None
 
-    def _check_sync_rules(self) -> None:
+    def _check_replica_sync_settings(self) -> None:
         """Reject ways of synchronizing model replicas that would silently compute a wrong result.
 
         It checks the [[sync]] sections against each other, and against the gradient and optimizer

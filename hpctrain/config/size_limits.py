@@ -23,7 +23,7 @@ _KEY_PART = r"""(?:[\w-]+|"[^"\\\n]*(?:\\.[^"\\\n]*)*"|'[^'\n]*')"""
 _DEEP_KEY = rf"[\n\[{{,](?:[ \t]*{_KEY_PART}[ \t]*\.){{{MAX_DEPTH}}}"
 
 
-def check_key_depth(text: str, label: str) -> None:
+def check_toml_key_depth(text: str, label: str) -> None:
     """Reject TOML text with an overlong dotted key, which takes quadratic time to parse. Local.
 
     Raises:
@@ -34,7 +34,7 @@ def check_key_depth(text: str, label: str) -> None:
         raise ConfigError(f"{label}, line {line}: {TOO_DEEP}")
 
 
-def check_value_limits(value: object, label: str, depth: int = 0) -> None:
+def check_depth_and_int_size(value: object, label: str, depth: int = 0) -> None:
     """Reject parsed values that are nested too deeply or contain too long an integer. Local.
 
     Raises:
@@ -46,7 +46,7 @@ def check_value_limits(value: object, label: str, depth: int = 0) -> None:
         raise ConfigError(f"{label}: {TOO_MANY_DIGITS}")
     if isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            check_value_limits(item, label, depth + 1)
+            check_depth_and_int_size(item, label, depth + 1)
 
 
 def truncate_for_message(text: str) -> str:

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.config import size_limits
-from hpctrain.config.size_limits import TOO_DEEP, check_key_depth, truncate_for_message
+from hpctrain.config.size_limits import TOO_DEEP, check_toml_key_depth, truncate_for_message
 from hpctrain.errors import ConfigError
-from hpctrain.runs.size_limited_read import RejectedFileError, read_bounded
+from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_with_size_limit
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -49,7 +49,7 @@ _SEARCH_CHARACTERS = 50_000
 """The search for a key's line gives up after parsing this much: it reparses for each candidate."""
 
 
-def explain_syntax_error(text: str, error: str) -> str:
+def explain_toml_syntax_error(text: str, error: str) -> str:
     """Return the location of a TOML syntax error and, if possible, the corrected line. Local.
 
     Args:
@@ -68,11 +68,11 @@ def explain_syntax_error(text: str, error: str) -> str:
         return f": not valid TOML: {truncate_for_message(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
         heads = [other.partition("=")[0].strip() for other in lines[:number]]
-        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _previous_duplicate_line(heads)
+        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _find_duplicate_key_line(heads)
         return f"{start}{heads[-1]} is given twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
-    if repair := _repair_line(line):
+    if repair := _suggest_toml_line_fix(line):
         rule, corrected = repair
         corrected = corrected.replace("\n", "\n           ")
         return f"{start}{rule}\n    now:   {line}\n    write: {corrected}"
@@ -81,7 +81,7 @@ def explain_syntax_error(text: str, error: str) -> str:
     return f": not valid TOML: {error}: {shown}"
 
 
-def _previous_duplicate_line(heads: list[str]) -> int:
+def _find_duplicate_key_line(heads: list[str]) -> int:
     """Find where a duplicate TOML key was given before, and return that 1-based line number.
 
     `heads` holds each line's key, and ends with the duplicate. Without a match, the last line's
@@ -90,7 +90,7 @@ def _previous_duplicate_line(heads: list[str]) -> int:
     return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
 
 
-def _repair_line(line: str) -> tuple[str, str] | None:
+def _suggest_toml_line_fix(line: str) -> tuple[str, str] | None:
     """Try fixes for common typos on an invalid TOML line, to suggest one in an error message.
 
     Returns the violated syntax rules and the corrected line; None if no fix makes it parse.
@@ -128,10 +128,10 @@ def read_config_text(path: Path) -> str:
         ConfigError: It cannot be read, is too large, or has another encoding.
     """
     try:
-        text = read_bounded(path, size_limits.MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
+        text = read_with_size_limit(path, size_limits.MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
     except FileNotFoundError:
         raise
-    except RejectedFileError as error:
+    except OversizedOrSpecialFileError as error:
         raise ConfigError(str(error)) from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not UTF-8 ({error}); save it in that encoding") from None
@@ -146,22 +146,22 @@ def parse_toml(text: str, label: str) -> dict[str, Any]:
     Raises:
         ConfigError: The text is not valid TOML, or exceeds a limit.
     """
-    check_key_depth(text, label)
+    check_toml_key_depth(text, label)
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{label}{explain_syntax_error(text, str(error))}") from None
+        raise ConfigError(f"{label}{explain_toml_syntax_error(text, str(error))}") from None
     except RecursionError:
         raise ConfigError(f"{label}: {TOO_DEEP}") from None
     except ValueError:  # Python's own limit on the digits of an integer
         raise ConfigError(f"{label}: {size_limits.TOO_MANY_DIGITS}") from None
-    size_limits.check_value_limits(tree, label)
+    size_limits.check_depth_and_int_size(tree, label)
     return tree
 
 
 def parse_override_value(raw: str, label: str) -> Any:
     """Parse a `--set` value as a TOML literal, or else return it as a bare string. Local."""
-    check_key_depth(raw, label)
+    check_toml_key_depth(raw, label)
     try:
         return tomllib.loads(f"value = {raw}")["value"]
     except RecursionError:

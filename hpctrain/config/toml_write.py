@@ -18,7 +18,7 @@ def format_toml_value(value: Any) -> str:
     if isinstance(value, (list, tuple)):
         return "[" + ", ".join(format_toml_value(v) for v in value) + "]"
     if isinstance(value, dict):
-        return "{" + ", ".join(_format_pairs(value)) + "}"
+        return "{" + ", ".join(_format_key_value_pairs(value)) + "}"
     return str(value)
 
 
@@ -35,23 +35,23 @@ def config_to_toml(run: Table, without: Collection[str] = ()) -> str:
         run: The configuration.
         without: Top-level keys to leave out.
     """
-    return tree_to_toml(run.model_dump(mode="python", exclude_none=True, exclude={*without}))
+    return dict_to_toml(run.model_dump(mode="python", exclude_none=True, exclude={*without}))
 
 
-def tree_to_toml(tree: Mapping[str, Any]) -> str:
+def dict_to_toml(tree: Mapping[str, Any]) -> str:
     """Serialize a nested configuration dictionary as TOML text. Local."""
     top: list[str] = []
     tables: list[str] = []
     for key, value in tree.items():
         if isinstance(value, dict):
-            tables.append("\n".join([f"[{key}]", *_format_pairs(value)]))
+            tables.append("\n".join([f"[{key}]", *_format_key_value_pairs(value)]))
         elif isinstance(value, list) and value and isinstance(value[0], dict):
-            tables += ["\n".join([f"[[{key}]]", *_format_pairs(item)]) for item in value]
+            tables += ["\n".join([f"[[{key}]]", *_format_key_value_pairs(item)]) for item in value]
         else:
-            top += _format_pairs({key: value})
+            top += _format_key_value_pairs({key: value})
     return "\n\n".join(["\n".join(top), *tables]) + "\n"
 
 
-def _format_pairs(table: Mapping[str, Any]) -> list[str]:
+def _format_key_value_pairs(table: Mapping[str, Any]) -> list[str]:
     """Return one TOML `key = value` string for each entry of a mapping."""
     return [f"{format_toml_key(key)} = {format_toml_value(value)}" for key, value in table.items()]

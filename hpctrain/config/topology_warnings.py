@@ -12,12 +12,14 @@ from functools import partial
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
-from hpctrain.sync.replica_layout import resolve_rule_groups
-from hpctrain.transport.network_hierarchy import Hierarchy
+from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
+from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
 
 
-def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False) -> list[str]:
+def job_layout_warnings(
+    run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False
+) -> list[str]:
     """Warn of communication settings that are useless or invalid for a planned job size. Local.
 
     The warnings are returned as strings, before the job is submitted.
@@ -31,9 +33,12 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
         ranks_per_node: The number of ranks on each of them.
         gpus: True if the job has GPUs, which `train.device = "auto"` then uses.
     """
-    levels, groups = Hierarchy.from_job_shape(nodes, ranks_per_node), run.topology.groups
-    topology, scopes = levels.topology, partial(levels.groups_for_scope, groups=groups)
-    used = run.communication_scopes()
+    levels, groups = (
+        HardwareHierarchy.from_node_and_rank_counts(nodes, ranks_per_node),
+        run.topology.groups,
+    )
+    topology, scopes = levels.topology, partial(levels.group_id_per_rank, groups=groups)
+    used = run.communication_group_names()
     if "group" in used and isinstance(groups, str):
         used.add(groups)
     try:
@@ -42,17 +47,17 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
             return []
         replica_of = scopes(run.exchange.scope)
         rule_scopes = [rule.scope for rule in run.sync]
-        by_rule = resolve_rule_groups(rule_scopes, scopes, topology, replica_of)
+        by_rule = assign_ranks_to_sync_groups(rule_scopes, scopes, topology, replica_of)
         for rule, group_of in zip(run.sync, by_rule, strict=True):
             for count in _count_group_members(replica_of, group_of):
                 rule.require_replicas(count)
     except (ConfigError, UsageError) as error:
         return [f"a start on {topology.describe()} will be refused: {error}"]
     on_cpu = run.train.device == "cpu" or (run.train.device == "auto" and not gpus)
-    return ineffective_method_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
+    return ineffective_comm_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
 
 
-def ineffective_method_warnings(
+def ineffective_comm_warnings(
     run: Run,
     topology: Topology,
     replica_of: Sequence[int],
@@ -74,11 +79,11 @@ def ineffective_method_warnings(
     if topology.size == 1:
         remedy = "start several ranks, as with mpirun -n 4"
         return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
-    warnings = _ineffective_exchange_warnings(run, topology, replica_of, on_cpu=on_cpu)
-    return [*warnings, *_ineffective_sync_warnings(run, topology, replica_of, by_rule)]
+    warnings = _useless_grad_sync_warnings(run, topology, replica_of, on_cpu=on_cpu)
+    return [*warnings, *_useless_param_sync_warnings(run, topology, replica_of, by_rule)]
 
 
-def _ineffective_exchange_warnings(
+def _useless_grad_sync_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
 ) -> Iterator[str]:
     """Yield a warning if gradient averaging or compression is set up where ranks have no peers."""
@@ -109,7 +114,7 @@ def _ineffective_exchange_warnings(
         )
 
 
-def _ineffective_sync_warnings(
+def _useless_param_sync_warnings(
     run: Run, topology: Topology, replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
 ) -> Iterator[str]:
     """Yield a warning for each parameter synchronization method that has nothing to synchronize.
@@ -121,7 +126,7 @@ def _ineffective_sync_warnings(
         key = "topology.groups" if run.exchange.scope == "group" else "exchange.scope"
         size = 2 if topology.size > 2 else 1
         if topology.n_nodes > 1:
-            size = len(topology.ranks_on(0))
+            size = len(topology.ranks_on_node(0))
         yield (
             f"one {'group' if run.exchange.scope == 'group' else 'replica'}: the [[sync]] rules "
             f'({kinds}) do nothing here; set {key} = "size:{size}", or use more nodes'

@@ -43,7 +43,7 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
     """
     if isinstance(local, Tensor) and local.is_complex():
         return torch.view_as_complex(all_gather_rows(comm, torch.view_as_real(local), coordinator))
-    coordinator.rendezvous(SyncPoint.COLLECTIVE)
+    coordinator.sync_ranks_at(SyncPoint.COLLECTIVE)
     coordinator.checks_loss = False  # a loss over all rows is equal on all ranks, even a sum
     if isinstance(local, Tensor) and local.dim() and coordinator.is_padding_batch:
         local = local[:0]
@@ -57,7 +57,7 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
     rows: Tensor = DifferentiableAllreduce.apply(padded, comm, coordinator)
 
     def rendezvous_in_backward(_: Tensor) -> None:
-        coordinator.rendezvous(SyncPoint.GATHER_BACKWARD)
+        coordinator.sync_ranks_at(SyncPoint.GATHER_BACKWARD)
 
     if rows.requires_grad:
         rows.register_hook(rendezvous_in_backward)

@@ -16,20 +16,20 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hpctrain.custom_loop.base_loop_handle import (
-    get_script_context,
-    prepare_training,
-    resolve_communicator,
+    communicator_or_world,
+    finish_previous_training,
+    get_training_services,
 )
-from hpctrain.custom_loop.dist_info import warn_about_cores
+from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
-from hpctrain.custom_loop.rng import SharedOptimizerRng
+from hpctrain.custom_loop.rng import SameRngInOptimizerStep
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Auto, Dense, ExchangeConfig
-from hpctrain.models.dtensor import is_dtensor, reshard
+from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
 
@@ -92,28 +92,31 @@ def attach(
     """
     warn_s = parse_duration_arg("attach(warn_s=...)", warn_s)
     abort_s = parse_duration_arg("attach(abort_s=...)", abort_s)
-    comm = prepare_training(comm)
-    reshard(model)
+    comm = finish_previous_training(comm)
+    reshard_fsdp2_parameters(model)
     manual_updates = optimizer is None
     if optimizer is None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     optimizer = as_single_optimizer(optimizer)
     check_model_and_optimizer(model, optimizer)
-    coordinator = BackwardCoordinator.find(comm)
-    _check_attachable(model, coordinator, comm, loss)
-    config = _resolve_exchange_config(model, optimizer, exchange)
+    coordinator = BackwardCoordinator.for_communicator(comm)
+    _check_model_can_be_attached(model, coordinator, comm, loss)
+    config = _choose_grad_exchange_config(model, optimizer, exchange)
     layout = None
     if any(map(is_dtensor, model.parameters())):
-        from hpctrain.custom_loop.grad_sync.fsdp import FsdpGradientReducer, build_sharding_layout
+        from hpctrain.custom_loop.grad_sync.fsdp import (
+            FsdpGradientReducer,
+            build_fsdp_communicators,
+        )
 
-        layout = build_sharding_layout(model, comm)
+        layout = build_fsdp_communicators(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
     if coordinator is None:
         peers = layout.replica_comm if layout else comm
-        heartbeat = get_script_context(comm).heartbeat
+        heartbeat = get_training_services(comm).heartbeat
         coordinator = BackwardCoordinator(peers, heartbeat, comm, sums_grads=loss == "sum")
-        warn_about_cores(comm)
+        warn_about_idle_cores(comm)
     elif any((other.shard_comm is None) != (layout is None) for other in coordinator.reducers):
         raise UsageError("either all attached models must be sharded by fully_shard, or none")
     scale = scaler.get_scale if scaler else None
@@ -122,7 +125,7 @@ def attach(
     else:
         reducer = FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
     reducer.manual_updates = manual_updates
-    reducer.broadcast_from(0)
+    reducer.broadcast_model_state(0)
     coordinator.reducers.append(reducer)
     handle = GradSyncHandle(comm, coordinator, reducer)
     handle.watchdog.update_timeouts(warn_s, abort_s)
@@ -133,7 +136,7 @@ def attach(
     if comm.size > 1:
         # Register these hooks after the handle's, which may raise before the RNG is swapped.
         for member in unwrap_optimizers(optimizer):
-            handle.cleanup.callback(SharedOptimizerRng(member).remove)
+            handle.cleanup.callback(SameRngInOptimizerStep(member).remove_hooks)
     return handle
 
 
@@ -161,27 +164,27 @@ def share(
     """
     from hpctrain.custom_loop.loader.distributed import DistributedLoader
 
-    comm = resolve_communicator(comm)
+    comm = communicator_or_world(comm)
 
     def set_loss_weight(weight: float) -> None:
-        coordinator = BackwardCoordinator.find(comm)
+        coordinator = BackwardCoordinator.for_communicator(comm)
         if coordinator is not None:
             coordinator.loss_weight, coordinator.data_is_split = weight, True
             coordinator.is_padding_batch = weight == 0
-        for handle in get_script_context(comm).handles:
+        for handle in get_training_services(comm).handles:
             handle.has_samples = weight > 0
 
     def on_epoch_start(training: bool) -> None:
-        coordinator = BackwardCoordinator.find(comm)
+        coordinator = BackwardCoordinator.for_communicator(comm)
         if coordinator is not None and training:
-            coordinator.rendezvous(SyncPoint.NEXT_BATCH)
+            coordinator.sync_ranks_at(SyncPoint.NEXT_BATCH)
         elif coordinator is not None:
             coordinator.is_padding_batch = False
 
     return DistributedLoader(loader, comm, set_loss_weight, on_epoch_start, per_rank=per_rank)
 
 
-def _resolve_exchange_config(
+def _choose_grad_exchange_config(
     model: nn.Module, optimizer: torch.optim.Optimizer, requested: ExchangeConfig | None
 ) -> ExchangeConfig:
     """Return the configuration of the algorithm that averages gradients over the ranks. Local.
@@ -219,7 +222,7 @@ def _resolve_exchange_config(
     return config
 
 
-def _check_attachable(
+def _check_model_can_be_attached(
     model: nn.Module, coordinator: BackwardCoordinator | None, comm: Communicator, loss: str
 ) -> None:
     """Check that `hpctrain.attach` can set up gradient averaging for this model. Local.
@@ -234,7 +237,7 @@ def _check_attachable(
         raise UsageError(f'attach(loss={loss!r}): must be "mean" or "sum" (over the samples)')
     if coordinator is None:
         return
-    if get_script_context(comm).resume_manager:
+    if get_training_services(comm).resume_manager:
         raise UsageError("sync.track saves the models that exist: attach all of them before it")
     if coordinator.sums_grads != (loss == "sum"):
         raise UsageError(

@@ -17,10 +17,10 @@ from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.model_registration import TrackedModel
-from hpctrain.custom_loop.watchdog import ScriptWatchdog
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
-from hpctrain.transport.abort import AbortGuard, exit_code_of
+from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
 
@@ -45,7 +45,7 @@ class LoopHandle:
     exits.
 
     Args:
-        comm: The communicator, from `resolve_communicator`.
+        comm: The communicator, from `communicator_or_world`.
         model: The model and its optimizer.
 
     Attributes:
@@ -53,7 +53,7 @@ class LoopHandle:
         size: The number of ranks in the communicator.
     """
 
-    def __init__(self, comm: Communicator, model: TrackedModel | GradientReducer) -> None:
+    def __init__(self, comm: Communicator, model: CheckpointedModel | GradientReducer) -> None:
         self.rank, self.size = comm.rank, comm.size
         self.has_samples = True
         """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
@@ -61,14 +61,14 @@ class LoopHandle:
         self._comm, self._is_closed = comm, False
         self._is_joined = False
         self.model = model
-        self._context = get_script_context(comm)
+        self._context = get_training_services(comm)
         self._context.handles.append(self)
-        self.watchdog = self._context.start_watchdog(comm)
+        self.watchdog = self._context.get_or_start_watchdog(comm)
         if self._context.abort_guard:
-            exit_code_tracking.install_exit_hooks()
-            atexit.register(self._join_at_exit)
+            exit_code_tracking.patch_exit_to_record_code()
+            atexit.register(self._finish_or_abort_at_exit)
 
-    def _rendezvous(self, point: SyncPoint) -> None:
+    def _sync_ranks_at(self, point: SyncPoint) -> None:
         """Announce that this rank has reached a place in the loop that all ranks must reach.
 
         The base class only reports the point to the watchdog. Collective.
@@ -78,9 +78,9 @@ class LoopHandle:
 
     def _wait_for_all_ranks(self) -> None:
         """Wait for the other ranks to finish training, before the final checkpoint. Collective."""
-        self._rendezvous(SyncPoint.JOIN)
+        self._sync_ranks_at(SyncPoint.JOIN)
 
-    def _detach_model(self, *, collective: bool) -> None:
+    def _remove_model_hooks(self, *, collective: bool) -> None:
         """Remove the hooks from the model and its optimizer.
 
         With `collective`, all ranks make the call and end with the same model.
@@ -101,7 +101,7 @@ class LoopHandle:
         Raises:
             UsageError: The value has another type.
         """
-        self._rendezvous(SyncPoint.COLLECTIVE)
+        self._sync_ranks_at(SyncPoint.COLLECTIVE)
         if not isinstance(value, nn.Module):
             return collectives.allreduce_mean(self._comm, value, samples)
         for tensor in value.state_dict().values():
@@ -122,7 +122,7 @@ class LoopHandle:
         Raises:
             UsageError: The value has another type.
         """
-        self._rendezvous(SyncPoint.COLLECTIVE)
+        self._sync_ranks_at(SyncPoint.COLLECTIVE)
         return collectives.allreduce_sum(self._comm, value)
 
     def broadcast(self, value: Any) -> Any:
@@ -135,12 +135,12 @@ class LoopHandle:
         Raises:
             UsageError: On rank 0, if the value cannot be serialized.
         """
-        self._rendezvous(SyncPoint.COLLECTIVE)
+        self._sync_ranks_at(SyncPoint.COLLECTIVE)
         if not hasattr(value, "state_dict"):
             return collectives.broadcast_object(self._comm, value, "the value")
         state = collectives.broadcast_object(self._comm, value.state_dict(), type(value).__name__)
         if self.rank != 0:
-            collectives.apply_state_dict(value, state)
+            collectives.load_received_state_dict(value, state)
         return value
 
     def track(
@@ -189,7 +189,7 @@ class LoopHandle:
             self._comm,
             [handle.model for handle in self._context.handles],
             objects,
-            lambda: self._rendezvous(SyncPoint.NEXT_BATCH),
+            lambda: self._sync_ranks_at(SyncPoint.NEXT_BATCH),
             self.watchdog,
             out=out,
             every=every,
@@ -200,7 +200,7 @@ class LoopHandle:
         self._context.resume_manager = manager
         if guard := self._context.abort_guard:
             # A weak reference, because the guard lives as long as the process.
-            weak_check = WeakMethod(manager.excuse_error_after_completion)
+            weak_check = WeakMethod(manager.is_harmless_rerun_error)
             guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
@@ -247,12 +247,12 @@ class LoopHandle:
         manager = self._context.resume_manager
         if manager is None:
             return iter(range(count))
-        from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_carried_tensors
+        from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_prefetched_batches
 
         numbers = manager.resumable_range(count, stops=True)
         if self.rank:
             return numbers
-        return warn_on_carried_tensors(numbers, sys._getframe(1), manager.warnings.warn)
+        return warn_on_prefetched_batches(numbers, sys._getframe(1), manager.warnings.warn)
 
     def join(self) -> None:
         """End the training: write the final checkpoint and equalize the ranks' models. Collective.
@@ -271,11 +271,11 @@ class LoopHandle:
         error = sys.exc_info()[1]
         may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
         can_defer = self._context.abort_guard and self._context.resume_manager
-        if can_defer and (may_fail or exit_code_tracking.pending_exit_code()):
+        if can_defer and (may_fail or exit_code_tracking.recorded_exit_code()):
             # Called from a `finally` or `except` block. Whether the run is complete shows when the
             # script ends or begins its next training; saving now would mark its loops as done.
             self._wait_for_all_ranks()
-            self._detach_model(collective=True)
+            self._remove_model_hooks(collective=True)
             self._is_joined = True
         else:
             self._finish_training()
@@ -286,7 +286,7 @@ class LoopHandle:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._is_closed:
             return
-        code = EXIT_COMPLETE if error is None else exit_code_of(error)
+        code = EXIT_COMPLETE if error is None else exit_code_for_exception(error)
         if code == EXIT_COMPLETE:
             self._finish_training()
             return
@@ -294,12 +294,12 @@ class LoopHandle:
             self._abort_other_ranks(code)
         self._close(code, collective=False)
 
-    def _join_at_exit(self) -> None:
+    def _finish_or_abort_at_exit(self) -> None:
         """End the training at interpreter exit, if the script has not called `join` itself.
 
         If the script is exiting with an error, abort all ranks instead. Collective.
         """
-        if code := exit_code_tracking.pending_exit_code():
+        if code := exit_code_tracking.recorded_exit_code():
             self._abort_other_ranks(code)
             self._close(code, collective=False)
             return
@@ -324,10 +324,10 @@ class LoopHandle:
             if not self._is_joined:
                 self._wait_for_all_ranks()
             if context.resume_manager and context.handles == [self]:
-                context.resume_manager.finish_loop()
+                context.resume_manager.checkpoint_at_loop_end()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)
-            self._close(exit_code_of(error), collective=False)
+            self._close(exit_code_for_exception(error), collective=False)
             raise
         self._close(EXIT_COMPLETE, collective=True)
 
@@ -337,9 +337,9 @@ class LoopHandle:
         The last handle, or a nonzero exit `code`, also shuts down checkpointing and the watchdog.
         """
         if not self._is_joined:
-            self._detach_model(collective=collective)
+            self._remove_model_hooks(collective=collective)
         self._is_closed = True
-        atexit.unregister(self._join_at_exit)
+        atexit.unregister(self._finish_or_abort_at_exit)
         self._context.handles.remove(self)
         if code or not self._context.handles:
             self._context.shutdown(code)
@@ -347,10 +347,10 @@ class LoopHandle:
     def _abort_other_ranks(self, code: int) -> None:
         """Abort the other ranks, which would otherwise hang or train on without this one. Local."""
         if self._context.abort_guard:
-            self._context.abort_guard.coordinate_exit(code)
+            self._context.abort_guard.abort_unless_all_exit(code)
 
 
-class ScriptContext:
+class SharedTrainingServices:
     """Holds the services that all models of a training script share on one communicator.
 
     These are the checkpoint manager, the watchdog that detects hangs, and the guard that aborts all
@@ -360,11 +360,11 @@ class ScriptContext:
     def __init__(self) -> None:
         self.handles: list[LoopHandle] = []
         self.resume_manager: ResumeManager | None = None
-        self.abort_guard: AbortGuard | None = None
+        self.abort_guard: AbortAllRanksGuard | None = None
         """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
-        self._watchdog: ScriptWatchdog | None = None
+        self._watchdog: TrainingLoopWatchdog | None = None
 
-    def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
+    def get_or_start_watchdog(self, comm: Communicator) -> TrainingLoopWatchdog:
         """Return the watchdog that detects hung ranks, starting it on the first call.
 
         Collective.
@@ -373,9 +373,9 @@ class ScriptContext:
             if guard := self.abort_guard:
                 from hpctrain.transport import mpi
 
-                mpi.begin_training()
+                mpi.free_previous_communicators()
             abort: Callable[[int], object] = os._exit
-            self._watchdog = ScriptWatchdog(comm, guard.abort if guard else abort)
+            self._watchdog = TrainingLoopWatchdog(comm, guard.abort_all_ranks if guard else abort)
             if guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
                 warn_user(self._watchdog.note)
         return self._watchdog
@@ -391,13 +391,13 @@ class ScriptContext:
         Collective if the exit code is 0.
         """
         if self.resume_manager:
-            self.resume_manager.end(code)
+            self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None
         if self._watchdog:
-            self._watchdog.stop_locally() if code else self._watchdog.close()
+            self._watchdog.stop_without_waiting() if code else self._watchdog.close()
             self._watchdog = None
 
-    def on_abort(self, code: int) -> None:
+    def log_job_abort(self, code: int) -> None:
         """Record in the output directory that this rank is aborting the job with `code`. Local.
 
         Does nothing unless checkpointing is enabled.
@@ -406,18 +406,18 @@ class ScriptContext:
             self.resume_manager.record_abort(code)
 
 
-_CONTEXTS: WeakKeyDictionary[Communicator, ScriptContext] = WeakKeyDictionary()
+_CONTEXTS: WeakKeyDictionary[Communicator, SharedTrainingServices] = WeakKeyDictionary()
 
 
-def get_script_context(comm: Communicator) -> ScriptContext:
+def get_training_services(comm: Communicator) -> SharedTrainingServices:
     """Return the object that holds a communicator's checkpoint manager and hang watchdog. Local.
 
     It is created on first use.
     """
-    return _CONTEXTS.setdefault(comm, ScriptContext())
+    return _CONTEXTS.setdefault(comm, SharedTrainingServices())
 
 
-def resolve_communicator(comm: Communicator | None) -> Communicator:
+def communicator_or_world(comm: Communicator | None) -> Communicator:
     """Return `comm`, or the communicator of all MPI ranks if it is None. Collective.
 
     In the latter case a guard is installed that aborts all ranks when one of them fails.
@@ -425,23 +425,23 @@ def resolve_communicator(comm: Communicator | None) -> Communicator:
     if comm is not None:
         return comm
     comm = world_communicator()
-    context = get_script_context(comm)
+    context = get_training_services(comm)
     if context.abort_guard is None:
         from hpctrain.transport import mpi
 
         context.abort_guard = mpi.get_abort_guard()
-        context.abort_guard.before_abort.append(context.on_abort)
+        context.abort_guard.before_abort.append(context.log_job_abort)
     return comm
 
 
-def prepare_training(comm: Communicator | None) -> Communicator:
+def finish_previous_training(comm: Communicator | None) -> Communicator:
     """Finish the script's previous training if necessary, and return the communicator to use.
 
     A `join()` that is called while an exception is being handled does not write the final
     checkpoint yet. The script is now starting another training, so it has caught that exception,
     and the checkpoint is written here. Collective.
     """
-    comm = resolve_communicator(comm)
-    for handle in [handle for handle in get_script_context(comm).handles if handle._is_joined]:
+    comm = communicator_or_world(comm)
+    for handle in [handle for handle in get_training_services(comm).handles if handle._is_joined]:
         handle._finish_training()
     return comm

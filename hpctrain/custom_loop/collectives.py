@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError
-from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.models.state_serialization import deserialize, serialize
 from hpctrain.transport.communicator import Communicator
 
@@ -34,7 +34,7 @@ def broadcast_object(comm: Communicator, value: Any, label: str, root: int = 0) 
     received = []
     for position, (dtype, shape) in enumerate(shapes):
         if comm.rank == root:
-            host = to_host(tensors[position])
+            host = to_contiguous_cpu(tensors[position])
         else:
             host = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
         comm.broadcast(host.reshape(-1).view(torch.uint8).numpy(), root)
@@ -49,7 +49,9 @@ def allreduce_tensor(comm: Communicator, values: Tensor) -> Tensor:
     half precision, and otherwise has the dtype of `values`.
     """
     is_integer = not (values.is_floating_point() or values.is_complex())
-    total = to_host(as_real(values)).to(torch.int64 if is_integer else torch.float64, copy=True)
+    total = to_contiguous_cpu(view_as_real_if_complex(values)).to(
+        torch.int64 if is_integer else torch.float64, copy=True
+    )
     comm.allreduce(total.view(-1).numpy())
     if is_integer:
         return total.to(values.device)
@@ -63,7 +65,7 @@ def allreduce_sum(comm: Communicator, value: Any) -> Any:
     Raises:
         UsageError: The value has another type.
     """
-    local, restore_type = _to_tensor(value)
+    local, restore_type = _to_tensor_with_inverse(value)
     return restore_type(allreduce_tensor(comm, local))
 
 
@@ -73,7 +75,7 @@ def allreduce_mean(comm: Communicator, value: Any, samples: float) -> Any:
     Raises:
         UsageError: The value has another type.
     """
-    local, restore_type = _to_tensor(value)
+    local, restore_type = _to_tensor_with_inverse(value)
     weight = torch.tensor(float(samples), dtype=torch.float64, device="cpu")
     total = allreduce_tensor(comm, weight).to(local.device)
     wide = local.to(torch.promote_types(local.dtype, torch.float64))
@@ -83,7 +85,7 @@ def allreduce_mean(comm: Communicator, value: Any, samples: float) -> Any:
     return restore_type(mean.to(torch.promote_types(dtype, torch.float32)))
 
 
-def _to_tensor(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
+def _to_tensor_with_inverse(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
     """Convert a number or array to a tensor; also return the function that converts back. Local."""
     if isinstance(value, Tensor):
         return value, lambda total: total
@@ -99,20 +101,20 @@ def _to_tensor(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
     )
 
 
-def as_real(values: Tensor) -> Tensor:
+def view_as_real_if_complex(values: Tensor) -> Tensor:
     """View a complex tensor as real pairs, (..., 2); return other tensors unchanged. Local."""
     return torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
 
 
-def stored_values(gradient: Tensor) -> Tensor:
+def grad_as_dense_real(gradient: Tensor) -> Tensor:
     """Return a gradient's stored values as a dense real tensor. Local.
 
     A sparse gradient gives its nonzero rows, and a complex one gives (..., 2) pairs.
     """
-    return as_real(gradient.coalesce().values() if gradient.is_sparse else gradient)
+    return view_as_real_if_complex(gradient.coalesce().values() if gradient.is_sparse else gradient)
 
 
-def to_host(values: Tensor) -> Tensor:
+def to_contiguous_cpu(values: Tensor) -> Tensor:
     """Return a detached, contiguous CPU tensor with lazy conjugation and negation resolved.
 
     Local.
@@ -132,7 +134,7 @@ def hash_tensors(tensors: Iterable[Tensor], text: str = "") -> bytes:
     """
     digest = hashlib.blake2b(text.encode(), digest_size=16)
     for tensor in tensors:
-        host = to_host(tensor)
+        host = to_contiguous_cpu(tensor)
         digest.update(f"{host.dtype}{tuple(host.shape)}".encode())
         digest.update(host.reshape(-1).view(torch.uint8).numpy().data)
     return digest.digest()
@@ -148,10 +150,10 @@ def broadcast_optimizer_state(comm: Communicator, optimizer: Optimizer, root: in
         return
     state = broadcast_object(comm, optimizer.state_dict(), "the optimizer's state", root)
     if comm.rank != root:
-        apply_state_dict(optimizer, state)
+        load_received_state_dict(optimizer, state)
 
 
-def apply_state_dict(target: Any, state: Any) -> None:
+def load_received_state_dict(target: Any, state: Any) -> None:
     """Load a state dict that came from a file or from another rank into `target`. Local.
 
     Serialization drops strides, so an optimizer's state is then given its parameters' memory format
@@ -160,4 +162,4 @@ def apply_state_dict(target: Any, state: Any) -> None:
     target.load_state_dict(state)
     if isinstance(target, Optimizer):
         for optimizer in unwrap_optimizers(target):
-            match_state_strides(optimizer)
+            match_optimizer_state_strides(optimizer)

@@ -42,11 +42,11 @@ def format_launch_command(ranks: int | str) -> str:
     return f"`mpirun -n {ranks} hpctrain run --ddp {shlex.join(sys.argv)}`"
 
 
-def warn_about_cores(comm: Communicator) -> None:
+def warn_about_idle_cores(comm: Communicator) -> None:
     """Warn on rank 0 if the launcher's CPU binding leaves cores of the node idle. Collective."""
     from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 
-    if (warning := find_cpu_affinity(comm).warning) and comm.rank == 0:
+    if (warning := find_cpu_affinity(comm).idle_cores_warning) and comm.rank == 0:
         warn_user(warning)
 
 
@@ -78,7 +78,7 @@ def node_mesh() -> DeviceMesh:
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
 
-    from hpctrain.transport.nccl_reducer import init_distributed
+    from hpctrain.transport.nccl_reducer import init_torch_distributed
 
     if dist.is_initialized():
         raise UsageError(
@@ -86,7 +86,7 @@ def node_mesh() -> DeviceMesh:
             "torch.distributed.device_mesh.DeviceMesh, or leave init_process_group out"
         )
     kind, node = device().type, world_communicator().node()
-    store = init_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
+    store = init_torch_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
     atexit.register(_destroy_process_group, store)
     return DeviceMesh(kind, list(range(node.size)))
 

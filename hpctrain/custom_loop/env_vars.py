@@ -14,7 +14,7 @@ NO_PROCESS_GROUP_TEXT = "each would train alone"
 """Part of the error message for ranks without a process group; `hpctrain verify` matches it."""
 
 
-def get_start_folder(*, interactive: bool) -> Path:
+def get_initial_working_dir(*, interactive: bool) -> Path:
     """Return the directory in which the script started, the base of a relative output path. Local.
 
     A script may change its working directory at every start, as Hydra does, and must still find its

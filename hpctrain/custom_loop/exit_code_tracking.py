@@ -8,12 +8,12 @@ import sys
 import threading
 from typing import NoReturn
 
-from hpctrain.transport.abort import exit_code_of
+from hpctrain.transport.abort import exit_code_for_exception
 
 _exit_code: list[int] = []
 
 
-class _ExitCodeMarker:
+class _ExitCodeRecorder:
     """Records the code of a `SystemExit`, and clears it again if the script catches the exception.
 
     The marker lives in the exception. One that was caught is freed while the script is running. One
@@ -21,7 +21,7 @@ class _ExitCodeMarker:
     """
 
     def __init__(self, error: SystemExit) -> None:
-        self.code = exit_code_of(error)
+        self.code = exit_code_for_exception(error)
         _exit_code[:] = [self.code]
 
     def __del__(self) -> None:
@@ -31,7 +31,7 @@ class _ExitCodeMarker:
             _exit_code[:] = [0]
 
 
-def install_exit_hooks() -> None:
+def patch_exit_to_record_code() -> None:
     """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded. Local.
 
     A plain `raise SystemExit` is recorded when it leaves a tracked loop; see `record_system_exit`.
@@ -59,10 +59,10 @@ def record_system_exit() -> None:
         if issubclass(type(obj), SystemExit):
             trace = obj.__traceback__  # None before Python 3.12 while it propagates
             if trace is None or trace.tb_frame is frame:
-                _attach_marker(obj)
+                _attach_exit_code_recorder(obj)
 
 
-def pending_exit_code() -> int:
+def recorded_exit_code() -> int:
     """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
     return _exit_code[-1] if _exit_code else 0
 
@@ -70,15 +70,15 @@ def pending_exit_code() -> int:
 def _exit_and_record(code: object = None) -> NoReturn:
     """Raise `SystemExit` like `sys.exit`, and record its code."""
     # No local variable may hold the exception: with its traceback that would be a cycle.
-    raise _attach_marker(SystemExit() if code is None else SystemExit(code))
+    raise _attach_exit_code_recorder(SystemExit() if code is None else SystemExit(code))
 
 
-def _attach_marker(error: SystemExit) -> SystemExit:
+def _attach_exit_code_recorder(error: SystemExit) -> SystemExit:
     """Make a `SystemExit` of the main thread record its exit code for atexit handlers.
 
     Returns the same exception.
     """
     on_main_thread = threading.current_thread() is threading.main_thread()
     if _exit_code and on_main_thread and "_hpctrain_marker" not in vars(error):
-        vars(error)["_hpctrain_marker"] = _ExitCodeMarker(error)
+        vars(error)["_hpctrain_marker"] = _ExitCodeRecorder(error)
     return error

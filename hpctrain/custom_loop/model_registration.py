@@ -24,7 +24,7 @@ _NUM_SAMPLED_PARAMS = 16
 """Approximate number of parameters to inspect; a backward pass reaches most parameters."""
 
 
-class PendingGradients:
+class UnappliedGradDetector:
     """Detects gradients accumulated since the last `optimizer.step()`. All methods are local.
 
     Args:
@@ -34,18 +34,18 @@ class PendingGradients:
 
     def __init__(self, optimizer: torch.optim.Optimizer, module: nn.Module) -> None:
         self._optimizer = optimizer
-        self._sampled = sample_parameters(optimizer)
+        self._sampled = evenly_spaced_parameters(optimizer)
         self._ran_forward = self._has_stepped = False
         self._marked: Tensor | None = None
         """The parameter whose pending gradient was marked by the last read of `has_pending`."""
         self._are_discarded = False
         """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
-        self._hooks = [optimizer.register_step_post_hook(self._step_post_hook)]
-        for root in _fsdp2_roots(module):
-            self._hooks.append(root.register_forward_pre_hook(self._forward_pre_hook))
+        self._hooks = [optimizer.register_step_post_hook(self._mark_grads_as_applied)]
+        for root in _fsdp2_root_modules(module):
+            self._hooks.append(root.register_forward_pre_hook(self._record_training_forward))
 
     @property
-    def has_pending(self) -> bool:
+    def has_unapplied_grads(self) -> bool:
         """True if a gradient has been computed that no `optimizer.step()` has applied yet.
 
         Reading it may synchronize with the GPU.
@@ -55,8 +55,10 @@ class PendingGradients:
         if has_stepped and self._are_discarded:
             return False
         if not any(p.grad is not None for p in self._sampled):
-            self._sampled = sample_parameters(self._optimizer)
-        pending = (p for p in self._sampled if p.grad is not None and _is_pending_gradient(p.grad))
+            self._sampled = evenly_spaced_parameters(self._optimizer)
+        pending = (
+            p for p in self._sampled if p.grad is not None and _is_unapplied_gradient(p.grad)
+        )
         self._marked = next(pending, None)
         if self._marked is not None:
             self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
@@ -67,16 +69,16 @@ class PendingGradients:
         for hook in self._hooks:
             hook.remove()
 
-    def _forward_pre_hook(self, module: nn.Module, args: Any) -> None:
+    def _record_training_forward(self, module: nn.Module, args: Any) -> None:
         if torch.is_grad_enabled():
             self._ran_forward = True
 
-    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _mark_grads_as_applied(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         self._detect_discarded_grads()
         self._ran_forward, self._has_stepped = False, self._marked is not None
         self._marked = None
         if not any(p.grad is not None for p in self._sampled):
-            self._sampled = sample_parameters(optimizer)
+            self._sampled = evenly_spaced_parameters(optimizer)
         for parameter in self._sampled:
             if (gradient := parameter.grad) is not None:
                 gradient._hpctrain_used = torch_compat.tensor_version(gradient)  # type: ignore[attr-defined] # ours
@@ -90,7 +92,7 @@ class PendingGradients:
             self._are_discarded = True
 
 
-def sample_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+def evenly_spaced_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
     """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
 
     Parameters that have a gradient are preferred.
@@ -100,7 +102,7 @@ def sample_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
     return params[:: max(1, len(params) // _NUM_SAMPLED_PARAMS)]
 
 
-def _is_pending_gradient(gradient: Tensor) -> bool:
+def _is_unapplied_gradient(gradient: Tensor) -> bool:
     """Return True if the gradient is nonzero and was modified since the last optimizer step."""
     if getattr(gradient, "_hpctrain_used", None) == torch_compat.tensor_version(gradient):
         return False
@@ -108,15 +110,17 @@ def _is_pending_gradient(gradient: Tensor) -> bool:
     return bool((local.coalesce().values() if local.is_sparse else local).any())
 
 
-def _fsdp2_roots(module: nn.Module) -> list[nn.Module]:
+def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
     """Return the outermost modules to which `fully_shard` was applied."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if isinstance(module, getattr(fsdp, "FSDPModule", ())):
         return [module]
-    return [root for child in module.children() for root in _fsdp2_roots(child)] if fsdp else []
+    return (
+        [root for child in module.children() for root in _fsdp2_root_modules(child)] if fsdp else []
+    )
 
 
-class TrackedModel:
+class CheckpointedModel:
     """A model and its optimizer, registered for checkpointing.
 
     The script synchronizes the gradients itself, for example with DDP. `GradientReducer` offers the
@@ -145,7 +149,9 @@ class TrackedModel:
     ) -> None:
         self.user_model, self.optimizer, self.ddp = user_model, optimizer, ddp
         self._is_accumulating = is_accumulating
-        self._detectors = [PendingGradients(o, user_model) for o in unwrap_optimizers(optimizer)]
+        self._detectors = [
+            UnappliedGradDetector(o, user_model) for o in unwrap_optimizers(optimizer)
+        ]
 
     def step_metrics(self) -> dict[str, Any]:
         """Return this model's communication statistics for a row of metrics.jsonl. Local.
@@ -163,7 +169,7 @@ class TrackedModel:
     def has_pending_grads(self) -> bool:
         """True if there are gradients that no optimizer step has applied yet. Local."""
         # A list, not a generator: every detector must update its marks.
-        return any([detector.has_pending for detector in self._detectors])
+        return any([detector.has_unapplied_grads for detector in self._detectors])
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the model's state for a checkpoint, without the optimizer state. Collective."""

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import UsageError
-from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.memory_format import match_optimizer_state_strides
 
 
 class MultiOptimizer(Optimizer):
@@ -69,7 +69,7 @@ def optimizer_params(optimizer: Optimizer) -> list[nn.Parameter]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def sync_state_memory_format(optimizer: Optimizer) -> list[RemovableHandle]:
+def match_optim_state_strides(optimizer: Optimizer) -> list[RemovableHandle]:
     """Give the optimizer state its parameters' memory format, now and after every load. Local.
 
     Parameters that are views of a flat vector may have other strides than when the script saved its
@@ -80,5 +80,5 @@ def sync_state_memory_format(optimizer: Optimizer) -> list[RemovableHandle]:
     """
     optimizers = unwrap_optimizers(optimizer)
     for member in optimizers:
-        match_state_strides(member)
-    return [o.register_load_state_dict_post_hook(match_state_strides) for o in optimizers]
+        match_optimizer_state_strides(member)
+    return [o.register_load_state_dict_post_hook(match_optimizer_state_strides) for o in optimizers]

@@ -21,33 +21,37 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim import optimizer as torch_optimizer
 
-from hpctrain.compress.numba_fallback import report_fallbacks
+from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.base_loop_handle import LoopHandle, prepare_training
+from hpctrain.custom_loop.base_loop_handle import LoopHandle, finish_previous_training
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
-from hpctrain.custom_loop.dist_info import warn_about_cores
+from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShards, build_sharding_layout
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule, build_fsdp_communicators
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.model_registration import TrackedModel
-from hpctrain.custom_loop.reject_ddp_wrapper import install_ddp_guard
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import prefix_with_shard, reshard, select_shard_state
+from hpctrain.models.dtensor import (
+    prefix_keys_with_shard_id,
+    reshard_fsdp2_parameters,
+    select_shard_state,
+)
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import NoOpOptimiser
 from hpctrain.state import State
 from hpctrain.sync import Leader, SyncConfig
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.network_hierarchy import Hierarchy
+from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.units import parse_duration_arg
 
 
@@ -57,7 +61,7 @@ def reconcile(
     *rules: SyncConfig,
     comm: Communicator | None = None,
     abort_s: str | float | None = None,
-) -> ReplicaSyncHandle:
+) -> LocalSgdHandle:
     """Train replicas independently and synchronize them periodically, as in local SGD. Collective.
 
     The call broadcasts rank 0's parameters and buffers. The rules run inside `optimizer.step()`, so
@@ -83,26 +87,26 @@ def reconcile(
             not belong to the model.
     """
     limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
-    comm, optimizer = prepare_training(comm), multi_optimizer.as_single_optimizer(optimizer)
+    comm, optimizer = finish_previous_training(comm), multi_optimizer.as_single_optimizer(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "
             "Average(every=8)). Replace manual parameter updates by an optimizer, such as "
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
-    reshard(model)
+    reshard_fsdp2_parameters(model)
     optimizer_step_checks.check_model_and_optimizer(model, optimizer)
     for rule in rules:
-        _check_rule_supported(rule)
+        _check_sync_options_supported(rule)
     for rule in rules[:-1]:
         if rule.counts_from_start:
             raise UsageError(
                 f"reconcile(..., {type(rule).__name__}(...), ...): this rule would mistake the "
                 "updates of the rules after it for local training progress: put it last"
             )
-    handle = ReplicaSyncHandle(model, optimizer, rules, comm)
+    handle = LocalSgdHandle(model, optimizer, rules, comm)
     handle.watchdog.update_timeouts(abort_s=limit_s)
-    warn_about_cores(comm)
+    warn_about_idle_cores(comm)
     return handle
 
 
@@ -110,12 +114,12 @@ _MAX_FOREIGN_STEPS = 100
 """Consecutive steps of other optimizers after which the registered one counts as replaced."""
 
 
-class ReplicaSyncHandle(LoopHandle, TrackedModel):
+class LocalSgdHandle(LoopHandle, CheckpointedModel):
     """Periodically synchronizes independently trained model replicas, as in local SGD.
 
     `hpctrain.reconcile` returns it. The synchronization methods ("rules") run in hooks of
     `optimizer.step()`. A replica is one rank, or one node if the model is sharded within nodes. The
-    handle is also the `TrackedModel` of this rank's replica, so checkpoints include the rules'
+    handle is also the `CheckpointedModel` of this rank's replica, so checkpoints include the rules'
     state.
     """
 
@@ -126,24 +130,24 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         rules: Sequence[SyncConfig],
         comm: Communicator,
     ) -> None:
-        layout = build_sharding_layout(model, comm)
+        layout = build_fsdp_communicators(model, comm)
         self._shard_comm, peers = layout.shard_comm, layout.replica_comm
-        self._shards = LocalShards(model)
+        self._shards = LocalShardModule(model)
         self._synced_params = {p for p in model.parameters() if p.requires_grad}
         self._flat = FlatModel(self._shards.module)
         for parameter in self._flat.parameters:
             parameter.grad = None
         self._flat.broadcast(peers)
-        self._shards.copy_to_model()
+        self._shards.copy_params_to_fsdp()
         if not self._shards.sharded_params:
             broadcast_optimizer_state(comm, optimizer)
-        replicas = ReplicaLayout.from_assignment(peers, range(peers.size))
+        replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
         group = optimizer.param_groups[0]
         lr = float(group.get("initial_lr", group["lr"]))  # initial_lr: before any warm-up
-        with report_fallbacks(comm):
+        with warn_on_numba_fallback(comm):
             self._rules = build_sync_rules(
                 rules,
-                Hierarchy.discover(peers, os.environ).group_ranks,
+                HardwareHierarchy.gather_from_all_ranks(peers, os.environ).group_ranks,
                 replicas,
                 peers,
                 self._flat,
@@ -154,8 +158,10 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
-        self.algorithm = ", ".join(self._rules.names)
-        self._payload = SyncPayload(self._flat, {}, replicas.replica_comm, sharded=self._shards)
+        self.algorithm = ", ".join(self._rules.sync_rule_names)
+        self._payload = FlatParameterPacker(
+            self._flat, {}, replicas.replica_comm, sharded=self._shards
+        )
         replica_of_rank, one_group = replicas.replica_of_rank, (0,) * peers.size
         self._all_replicas = ReplicaGroup(peers, replica_of_rank, one_group, self._payload.size)
         self._elects_by_loss = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
@@ -168,19 +174,19 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._mid_update = False
         """True between the first optimizer's step and the last one's."""
         self._hooks = [
-            self._optimizers[0].register_step_pre_hook(self._step_pre_hook),
-            self._optimizers[-1].register_step_post_hook(self._step_post_hook),
-            torch_optimizer.register_optimizer_step_pre_hook(self._drop_grads_without_samples),
+            self._optimizers[0].register_step_pre_hook(self._before_optimizer_step),
+            self._optimizers[-1].register_step_post_hook(self._sync_replicas_if_due),
+            torch_optimizer.register_optimizer_step_pre_hook(self._clear_grads_if_empty_batch),
             torch_optimizer.register_optimizer_step_post_hook(self._detect_replaced_optimizer),
-            *multi_optimizer.sync_state_memory_format(optimizer),
+            *multi_optimizer.match_optim_state_strides(optimizer),
         ]
         self._foreign_steps = 0
         """Steps of other optimizers over this model since the registered optimizer's last step."""
-        TrackedModel.__init__(self, model, optimizer)
+        CheckpointedModel.__init__(self, model, optimizer)
         LoopHandle.__init__(self, comm, self)
         self.watchdog.has_replicas = True
-        self.may_recover = self._rules.recovers_non_finite
-        self._ddp_guard = install_ddp_guard(model, self._optimizers[-1])
+        self.may_recover = self._rules.recovers_non_finite_params
+        self._ddp_guard = forbid_ddp_wrapping(model, self._optimizers[-1])
 
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the periodic parameter synchronization, for logging. Local."""
@@ -195,7 +201,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         rules = self._rules.state()
         rules.counters["own_loop.step"] = self._step
         if self._shards.sharded_params:
-            rules = prefix_with_shard(rules, self._shard_comm.rank)
+            rules = prefix_keys_with_shard_id(rules, self._shard_comm.rank)
         parts = super().checkpoint_states(name)
         parts[f"model.{name}"].counters |= self._flat.layout
         return parts | {f"sync.{name}": rules}
@@ -260,12 +266,12 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
             self._payload.pack().copy_(local_N)
             self._payload.unpack(end_of_round=False)
 
-    def _rendezvous(self, point: SyncPoint) -> None:
+    def _sync_ranks_at(self, point: SyncPoint) -> None:
         self.watchdog.mark_progress(self._step, point.description)
 
-    def _detach_model(self, *, collective: bool) -> None:
+    def _remove_model_hooks(self, *, collective: bool) -> None:
         """Remove the hooks; with `collective`, leave the average of all replicas in the model."""
-        super()._detach_model(collective=collective)
+        super()._remove_model_hooks(collective=collective)
         for hook in self._hooks:
             hook.remove()
         if self._norm is not None:
@@ -281,7 +287,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._all_replicas.mean(self._payload.pack().numpy())
         self._payload.unpack(end_of_round=False)
 
-    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Before the optimizer step, check for misuse and notify the replica synchronization.
 
         This runs the `before_update` phase of the synchronization methods. With several optimizers
@@ -292,7 +298,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
                 "a GradScaler skips different steps on each rank, so the others would hang in a "
                 "synchronization round; train in bfloat16, which needs no scaler"
             )
-        self._check_step_order(self._mid_update)
+        self._check_optimizer_order(self._mid_update)
         self._mid_update = len(self._optimizers) > 1
         updated = multi_optimizer.optimizer_params(self.optimizer)
         if any(p.grad is not None and p not in self._synced_params for p in updated):
@@ -306,28 +312,28 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
                 "a leader is elected by the training loss, which only the loop knows: call "
                 "sync.observe(loss) before every optimizer.step()"
             )
-        if self._skips_update:
+        if self._has_empty_batch:
             self._loss = 0.0, 0.0
         self._step += 1
         self.watchdog.mark_progress(self._step, SYNC_ROUND_PHASE)
         loss_sum, samples = self._loss or (0.0, 1.0)
         seconds = time.monotonic() - self._start_s
         lr = float(self.optimizer.param_groups[0]["lr"])
-        elapsed = ElapsedProgress(self._step, 0.0, self._step, seconds)
-        self._step_info = StepInfo(elapsed, lr, loss_sum, int(samples))
+        elapsed = ElapsedStepsAndTime(self._step, 0.0, self._step, seconds)
+        self._step_info = TrainingStepInfo(elapsed, lr, loss_sum, int(samples))
         with torch.no_grad():
-            self._rules.before_update(self._step_info)
+            self._rules.before_optimizer_step(self._step_info)
 
-    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _sync_replicas_if_due(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """After the optimizer step, synchronize the replicas' parameters if that is due.
 
         This runs the `after_update` phase of the synchronization methods. With several optimizers
         it follows the last one's step.
         """
-        self._check_step_order(len(self._optimizers) > 1 and not self._mid_update)
+        self._check_optimizer_order(len(self._optimizers) > 1 and not self._mid_update)
         self._mid_update = False
         with torch.no_grad():
-            self._rules.after_update(self._step_info)
+            self._rules.after_optimizer_step(self._step_info)
         self.watchdog.mark_progress(self._step, "the loop")
         if self._norm is not None:
             self._norm.reset()
@@ -335,18 +341,18 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         self._foreign_steps = 0
 
     @property
-    def _skips_update(self) -> bool:
+    def _has_empty_batch(self) -> bool:
         """True if this replica has no samples in this step and so must not update. Local."""
         no_samples = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
         return no_samples and not self._shards.sharded_params
 
-    def _drop_grads_without_samples(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+    def _clear_grads_if_empty_batch(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Clear the gradients before any optimizer's step if this replica has no samples.
 
         Torch's optimizers skip parameters without a gradient, so the step changes nothing.
         """
         updated = multi_optimizer.optimizer_params(optimizer)
-        if not self._skips_update or not self._synced_params.intersection(updated):
+        if not self._has_empty_batch or not self._synced_params.intersection(updated):
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
 
@@ -375,7 +381,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
                 "sync.join(), and hpctrain.reconcile with the new optimizer"
             )
 
-    def _check_step_order(self, out_of_order: bool) -> None:
+    def _check_optimizer_order(self, out_of_order: bool) -> None:
         """Raise `UsageError` if the loop steps several optimizers out of order."""
         if out_of_order:
             raise UsageError(
@@ -390,7 +396,7 @@ class ReplicaSyncHandle(LoopHandle, TrackedModel):
         return math.sqrt(allreduce_tensor(self._shard_comm, squares))
 
 
-def _check_rule_supported(rule: SyncConfig) -> None:
+def _check_sync_options_supported(rule: SyncConfig) -> None:
     """Check that a replica synchronization method can run in a user's own training loop. Local.
 
     Some options, such as a schedule in epochs, need information that only the built-in trainer has.

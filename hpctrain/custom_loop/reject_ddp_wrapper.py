@@ -28,13 +28,13 @@ _DDP_ERROR_MESSAGE = (
 )
 
 
-def check_no_ddp(model: nn.Module) -> None:
+def check_no_ddp_wrapper(model: nn.Module) -> None:
     """Raise `UsageError` if the model is, or contains, a DDP wrapper over several ranks. Local."""
     if any(map(_is_multi_rank_ddp, model.modules())):
         raise UsageError(_DDP_ERROR_MESSAGE)
 
 
-def install_ddp_guard(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
+def forbid_ddp_wrapping(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
     """Install hooks that raise `UsageError` if a DDP wrapper is put around the model. Local.
 
     A wrapper that is created later is refused in its constructor. One that exists already cannot be

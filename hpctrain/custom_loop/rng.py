@@ -25,7 +25,7 @@ import torch
 from torch import nn
 
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
-from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, SharedRng, patch_rng_functions
+from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, RankSyncedRng, patch_rng_functions
 from hpctrain.errors import UsageError
 from hpctrain.state import Placed, State
 from hpctrain.trainer.rng_state import RngState
@@ -59,7 +59,7 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
             # Derive the seed from this library's state only: the others may be unseeded.
             bits = int.from_bytes(hashes[comm.rank], "little")
             set_seed(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
-    ACTIVE_RNG.shared = SharedRng(shared_state)
+    ACTIVE_RNG.shared = RankSyncedRng(shared_state)
 
     def restore_rng(collective: bool) -> None:
         ACTIVE_RNG.shared = None
@@ -95,7 +95,7 @@ def broadcast_new_parameters(comm: Communicator, parameters: list[nn.Parameter])
         parameter.grad = None
 
 
-class SharedOptimizerRng:
+class SameRngInOptimizerStep:
     """Hooks that make `optimizer.step()` draw the same random numbers on all ranks.
 
     The step uses an RNG state that all ranks share, and its closure uses the rank's own. A
@@ -111,17 +111,17 @@ class SharedOptimizerRng:
         self._step_frame: FrameType | None = None
         """The frame of the outermost running `step`, which may call that of its base class."""
         self._hooks = [
-            optimizer.register_step_pre_hook(self._step_pre_hook),
-            optimizer.register_step_post_hook(self._step_post_hook),
+            optimizer.register_step_pre_hook(self._swap_rng_before_step),
+            optimizer.register_step_post_hook(self._restore_rng_after_step),
         ]
 
-    def remove(self) -> None:
+    def remove_hooks(self) -> None:
         """Remove the hooks from the optimizer, and switch back to this rank's own RNG state."""
         for hook in self._hooks:
             hook.remove()
         self._local_rng.close()
 
-    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def _swap_rng_before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Before an optimizer step, switch to the RNG state that is identical on all ranks.
 
         The step's closure is wrapped so that it still uses this rank's own RNG state.
@@ -146,7 +146,7 @@ class SharedOptimizerRng:
 
         return args, kwargs | {"closure": closure_with_local_rng}
 
-    def _step_post_hook(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _restore_rng_after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if sys._getframe(1) is self._step_frame:
             self._use_local_rng()
             self._step_frame = None
@@ -158,7 +158,7 @@ class SharedOptimizerRng:
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
         self._local_rng.enter_context(torch.random.fork_rng(gpus))
         if gpus:
-            torch.cuda.set_rng_state(shared.generator_for(torch.device("cuda")).get_state())
+            torch.cuda.set_rng_state(shared.generator_for_device(torch.device("cuda")).get_state())
         torch.default_generator.set_state(shared.torch.get_state())
 
     def _use_local_rng(self) -> None:
@@ -203,7 +203,7 @@ class LoopRngState(RngState):
         if same_size:
             self.load_state(state)
         else:
-            self.seed_rank(samples)
+            self.seed_per_rank(samples)
         if shared and shared_rng is not None:
             shared_rng.load_state(shared)
         elif shared and not same_size:

@@ -18,12 +18,20 @@ from torch.optim import Optimizer
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.base_loop_handle import LoopHandle, get_script_context, prepare_training
-from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_cores
+from hpctrain.custom_loop.base_loop_handle import (
+    LoopHandle,
+    finish_previous_training,
+    get_training_services,
+)
+from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_idle_cores
 from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.custom_loop.model_registration import TrackedModel, find_ddp_wrapper, unwrap_model
+from hpctrain.custom_loop.model_registration import (
+    CheckpointedModel,
+    find_ddp_wrapper,
+    unwrap_model,
+)
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import reshard
+from hpctrain.models.dtensor import reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 
 
@@ -84,12 +92,14 @@ def track(
     if scaler is not None and not any(value is scaler for value in objects.values()):
         objects["accelerate.scaler"] = scaler
     for index, member in enumerate(optimizers):
-        *wrappers, inner = (o for o in _wrapper_chain(member) if not _is_accelerate_wrapper(o))
+        *wrappers, inner = (
+            o for o in _optimizer_wrapper_chain(member) if not _is_accelerate_wrapper(o)
+        )
         if wrappers and hasattr(wrappers[0], "load_state_dict"):
             from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapperState
 
             objects[f"optimizer.wrapper.{index}"] = OptimizerWrapperState(wrappers[0], inner)
-    handle = get_or_create_handle(
+    handle = get_or_create_loop_handle(
         model, combined, comm, lambda: not getattr(gradient_state, "sync_gradients", True)
     )
     handle.track(
@@ -104,7 +114,7 @@ def track(
     return handle
 
 
-def get_or_create_handle(
+def get_or_create_loop_handle(
     model: nn.Module,
     optimizer: Optimizer,
     comm: Communicator | None,
@@ -123,19 +133,23 @@ def get_or_create_handle(
     Raises:
         UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
-    ranks = prepare_training(comm)
+    ranks = finish_previous_training(comm)
     inner = unwrap_model(model)
-    reshard(inner)
-    for handle in get_script_context(ranks).handles:
+    reshard_fsdp2_parameters(inner)
+    for handle in get_training_services(ranks).handles:
         if unwrap_model(handle.model.user_model) is inner:
             return handle
     if comm is None:
         _check_process_group(ranks)
-    members = [_wrapper_chain(o)[-1] for o in multi_optimizer.unwrap_optimizers(optimizer)]
+    members = [
+        _optimizer_wrapper_chain(o)[-1] for o in multi_optimizer.unwrap_optimizers(optimizer)
+    ]
     plain = multi_optimizer.as_single_optimizer(members)
     _check_optimizer_updates_model(inner, plain)
-    handle = LoopHandle(ranks, TrackedModel(inner, plain, is_accumulating, find_ddp_wrapper(model)))
-    warn_about_cores(ranks)
+    handle = LoopHandle(
+        ranks, CheckpointedModel(inner, plain, is_accumulating, find_ddp_wrapper(model))
+    )
+    warn_about_idle_cores(ranks)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         handle.watchdog.adopt_process_group_timeout()
     return handle
@@ -146,13 +160,13 @@ def _is_accelerate_wrapper(optimizer: Any) -> bool:
     return type(optimizer).__module__.startswith("accelerate.")
 
 
-def _wrapper_chain(optimizer: Any) -> list[Any]:
+def _optimizer_wrapper_chain(optimizer: Any) -> list[Any]:
     """Return an optimizer's wrappers, outermost first, and then the torch optimizer inside. Local.
 
     Raises:
         UsageError: The object is not a torch optimizer and does not wrap one.
     """
-    if torch_compat.has_step_hooks(optimizer):
+    if torch_compat.supports_step_hooks(optimizer):
         return [optimizer]
     members = [getattr(optimizer, "optimizer", None), *getattr(optimizer, "__dict__", {}).values()]
     inner = next((member for member in members if hasattr(member, "param_groups")), None)
@@ -161,7 +175,7 @@ def _wrapper_chain(optimizer: Any) -> list[Any]:
             f"the optimizer is a {type(optimizer).__name__}. Give track a torch.optim.Optimizer, "
             "a wrapper that has one as an attribute, or a list of these"
         )
-    return [optimizer, *_wrapper_chain(inner)]
+    return [optimizer, *_optimizer_wrapper_chain(inner)]
 
 
 def _check_process_group(comm: Communicator) -> None:

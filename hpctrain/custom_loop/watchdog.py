@@ -14,7 +14,7 @@ import torch.distributed as dist
 from hpctrain import torch_compat
 from hpctrain.errors import EXIT_PROCESS_LOST, EXIT_USAGE, warn_user
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import RankStatus, Stall
+from hpctrain.transport.stall_diagnosis import RankProgressStatus, StallReport
 from hpctrain.transport.watchdog import Watchdog
 
 NEXT_BATCH_PHASE = "the next batch or step of the loop"
@@ -27,7 +27,7 @@ _UNEVEN_WARN_S, _UNEVEN_ABORT_S = 10.0, 30.0
 """Seconds that all replicas must have waited before unequal step counts warn, and abort."""
 
 
-class ScriptWatchdog(Watchdog):
+class TrainingLoopWatchdog(Watchdog):
     """Background watchdog that reports late ranks of a custom training loop and aborts hangs.
 
     Creating and closing it are collective.
@@ -70,14 +70,14 @@ class ScriptWatchdog(Watchdog):
         group does not apply. So the watchdog applies it, if the script has set one.
         """
         self._uses_ddp = True
-        self._group_timeout_s = _user_group_timeout_s()
+        self._group_timeout_s = _process_group_timeout_s()
         self.update_timeouts()
 
-    def _handle_stall(self, stall: Stall | None) -> None:
+    def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn that some ranks make no progress, or abort the job once a timeout has expired."""
         positions = [position for position, _ in self._statuses if position is not None]
         if self.has_replicas and len(positions) == self._comm.size:  # on rank 0 only
-            self.check_step_counts(positions)
+            self.detect_uneven_step_deadlock(positions)
         if stall is None:
             # An evaluation that recurs in every epoch is reported once, and a real hang later.
             self._report_from_s = max(self._report_from_s, 2 * self._reported_s)
@@ -87,9 +87,9 @@ class ScriptWatchdog(Watchdog):
             self._report_and_abort(EXIT_PROCESS_LOST, message)
         elif stall.duration_s >= self._report_from_s:
             self._reported_s = stall.duration_s
-            self._report_once(stall)
+            self._report_stall_if_new(stall)
 
-    def _describe_expired_timeout(self, stall: Stall) -> str | None:
+    def _describe_expired_timeout(self, stall: StallReport) -> str | None:
         """Return a description of the timeout that stalled ranks have exceeded, or None."""
         if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
@@ -99,7 +99,7 @@ class ScriptWatchdog(Watchdog):
             return f"{timeout_s:g} s (the timeout of the script's process group)"
         return None
 
-    def check_step_counts(self, ranks: list[RankStatus]) -> None:
+    def detect_uneven_step_deadlock(self, ranks: list[RankProgressStatus]) -> None:
         """Warn, and later abort, if replicas deadlock after unequal numbers of steps. Local.
 
         Replicas do not communicate between two rounds, so a replica that has finished too early is
@@ -125,7 +125,7 @@ class ScriptWatchdog(Watchdog):
             self._uneven_reported = True
 
 
-def _user_group_timeout_s() -> float | None:
+def _process_group_timeout_s() -> float | None:
     """Return the process group's timeout in seconds if the script has set one, else None. Local."""
     from torch.distributed import constants
 

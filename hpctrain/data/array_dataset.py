@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.augment import crop_flip
+from hpctrain.data.augment import random_crop_and_flip
 
 if TYPE_CHECKING:
     import torch
@@ -18,7 +18,7 @@ _CHUNK_ROWS = 64
 
 
 @dataclass(frozen=True)
-class ArraySamples:
+class InMemoryArrayDataset:
     """A dataset whose samples are the rows of two in-memory NumPy arrays, inputs and targets.
 
     It implements the `Samples` protocol, so it returns whole batches by sample index.
@@ -46,20 +46,20 @@ class ArraySamples:
         return self.inputs.nbytes + self.targets.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        inputs, targets = self.stored(indices, epoch)
-        return self.expand(inputs), targets
+        inputs, targets = self.read_raw_batch(indices, epoch)
+        return self.to_model_inputs(inputs), targets
 
-    def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+    def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         import torch  # not at the top: `hpctrain check` must run without torch
 
         inputs = np.take(self.inputs, indices, axis=0)
         if self.augment_seed is not None:
-            inputs = crop_flip(inputs, self.augment_seed, epoch, indices)
+            inputs = random_crop_and_flip(inputs, self.augment_seed, epoch, indices)
         targets = np.take(self.targets, indices, axis=0)
         dtype = np.float32 if targets.dtype.kind == "f" else np.int64
         return torch.from_numpy(inputs), torch.from_numpy(targets.astype(dtype, copy=False))
 
-    def expand(self, inputs: Tensor) -> Tensor:
+    def to_model_inputs(self, inputs: Tensor) -> Tensor:
         return normalize_images(inputs, self.mean_C, self.std_C)
 
     def labels(self) -> np.ndarray | None:

@@ -12,13 +12,15 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 
 PAD = 4
 """Pixels by which a crop may shift an image."""
 
 
-def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndarray) -> np.ndarray:
+def random_crop_and_flip(
+    images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndarray
+) -> np.ndarray:
     """Return contiguous, randomly cropped and horizontally flipped copies of the images. Local.
 
     Args:
@@ -29,7 +31,7 @@ def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndar
     """
     if not len(images_BCHW):
         return images_BCHW
-    top_B, left_B, mirrored_B = sample_crop_flip(seed, epoch, samples_B)
+    top_B, left_B, mirrored_B = sample_crop_flip_params(seed, epoch, samples_B)
     height, width = images_BCHW.shape[2:]
     padded = _reflect_pad(images_BCHW)
     windows = np.lib.stride_tricks.sliding_window_view(padded, (height, width), axis=(2, 3))
@@ -38,14 +40,14 @@ def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndar
     return cropped
 
 
-def sample_crop_flip(
+def sample_crop_flip_params(
     seed: int, epoch: int, samples_B: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Draw the random crop position and horizontal flip of each image, for augmentation. Local.
 
     Returns the top and left offsets (0 to 2·PAD) and a flip flag per image.
     """
-    bits_B = per_sample_seeds(RngStream.AUGMENT, seed, epoch, samples_B)
+    bits_B = per_sample_seeds(RngPurpose.AUGMENT, seed, epoch, samples_B)
     n_offsets = np.uint64(2 * PAD + 1)
     mask = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 offsets is below 1e-7
     top_B = ((bits_B & mask) * n_offsets >> np.uint64(28)).astype(np.intp)

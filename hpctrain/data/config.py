@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr, model_validator
 
-from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
+from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 from hpctrain.data.spec import Task
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ class Source(Table):
     """Use only the first N validation samples."""
 
     @model_validator(mode="after")
-    def _check_partition(self) -> Source:
-        if self.partition == "dirichlet" and not self._has_labels():
+    def _check_partition_and_alpha(self) -> Source:
+        if self.partition == "dirichlet" and not self._has_class_labels():
             raise ValueError(
                 'partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
                 '"iid"'
@@ -83,14 +83,14 @@ class Source(Table):
         """
         return self
 
-    def with_pair_items(self) -> Source:
+    def with_input_target_pairs(self) -> Source:
         """Return this dataset config, adapted to a model that needs (input, target) pairs. Local.
 
         This base version changes nothing; custom datasets convert their dictionary items.
         """
         return self
 
-    def format_summary(self) -> str:
+    def format_dataset_summary(self) -> str:
         """Return a one-line description of the dataset, such as its kind and file names. Local.
 
         It is built from the configuration alone, without any file I/O.
@@ -103,7 +103,7 @@ class Source(Table):
         ]
         return shorten(", ".join(texts), 200, placeholder=" ...")
 
-    def find_files(self) -> dict[str, Path]:
+    def find_data_files(self) -> dict[str, Path]:
         """Return the path of each data file or folder, by the config key that names it. Local.
 
         Raises:
@@ -129,7 +129,7 @@ class Source(Table):
 
         return describe_missing_data(self, environment)
 
-    def _has_labels(self) -> bool:
+    def _has_class_labels(self) -> bool:
         """Return True if this dataset can have class labels, as a Dirichlet partition needs."""
         return True
 
@@ -168,7 +168,7 @@ class OnDisk(Source):
     copy. Only you can open the copy's folder.
     """
 
-    def with_paths(self, paths: Mapping[str, str]) -> Source:
+    def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         """Return a copy of this dataset config that points to other data files. Local.
 
         `paths` maps a config key, such as "train", to its new path. It is used after the files have
@@ -227,9 +227,9 @@ class ItemSource(Source):
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Open the PyTorch datasets on this rank and start its data-loading processes. Local."""
-        from hpctrain.data.sources.custom_dataset import load
+        from hpctrain.data.sources.custom_dataset import load_custom_dataset
 
-        return load(self, node, seed)
+        return load_custom_dataset(self, node, seed)
 
 
 class Digits(Source):
@@ -242,9 +242,9 @@ class Digits(Source):
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the bundled digits dataset into shared memory. Collective over the node."""
-        from hpctrain.data.sources.digits import load
+        from hpctrain.data.sources.digits import load_digits_dataset
 
-        return load(self, node, seed)
+        return load_digits_dataset(self, node, seed)
 
 
 class Idx(Images):
@@ -270,9 +270,9 @@ class Idx(Images):
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the IDX image and label files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.mnist_idx import load
+        from hpctrain.data.sources.mnist_idx import load_idx_dataset
 
-        return load(self, node, seed)
+        return load_idx_dataset(self, node, seed)
 
 
 class CifarBinary(Images):
@@ -290,9 +290,9 @@ class CifarBinary(Images):
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the CIFAR-10 binary files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.cifar import load
+        from hpctrain.data.sources.cifar import load_cifar10
 
-        return load(self, node, seed)
+        return load_cifar10(self, node, seed)
 
 
 class ImageFolder(OnDisk, Images):
@@ -337,9 +337,9 @@ class ImageFolder(OnDisk, Images):
 
         Collective over the node.
         """
-        from hpctrain.data.sources.image_folder import load
+        from hpctrain.data.sources.image_folder import load_image_folder
 
-        return load(self, node, seed)
+        return load_image_folder(self, node, seed)
 
 
 class ArrayFiles(OnDisk, ItemSource):
@@ -364,14 +364,16 @@ class ArrayFiles(OnDisk, ItemSource):
 
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return the function that opens the array files as datasets, and its arguments."""
-        from hpctrain.data.sources.array_files import open_arrays
+        from hpctrain.data.sources.array_files import open_array_datasets
 
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
-        return open_arrays, (self.root, *names)
+        return open_array_datasets, (self.root, *names)
 
-    def with_paths(self, paths: Mapping[str, str]) -> Source:
+    def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         suffixes = {key: "".join(getattr(self, key).partition(":")[1:]) for key in paths}
-        return super().with_paths({key: path + suffixes[key] for key, path in paths.items()})
+        return super().with_data_file_paths(
+            {key: path + suffixes[key] for key, path in paths.items()}
+        )
 
 
 class NamedColumns(Source):
@@ -424,21 +426,21 @@ class NamedColumns(Source):
     """Class names in the order of the model's outputs; by default the target column's values."""
 
     @model_validator(mode="after")
-    def _check_key_combinations(self) -> NamedColumns:
+    def _check_split_and_mean_std(self) -> NamedColumns:
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
         if (len(self.mean), len(self.target_mean)) != (len(self.std), len(self.target_std)):
             raise ValueError("give mean and std for the same columns")
         return self
 
-    def _has_labels(self) -> bool:
+    def _has_class_labels(self) -> bool:
         return self.task != "regression"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the CSV or Parquet table into shared memory. Collective over the node."""
-        from hpctrain.data.sources.tabular import load
+        from hpctrain.data.sources.tabular import load_tabular_dataset
 
-        return load(self, node, seed)
+        return load_tabular_dataset(self, node, seed)
 
 
 class Text(OnDisk):
@@ -488,14 +490,14 @@ class Text(OnDisk):
             raise ValueError("give test or test_fraction, not both")
         return self
 
-    def _has_labels(self) -> bool:
+    def _has_class_labels(self) -> bool:
         return False
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the text as token sequences for language modelling. Collective over the node."""
-        from hpctrain.data.sources.text import load
+        from hpctrain.data.sources.text import load_text_dataset
 
-        return load(self, node, seed)
+        return load_text_dataset(self, node, seed)
 
 
 class Libsvm(Source):
@@ -524,14 +526,14 @@ class Libsvm(Source):
             raise ValueError("give test or test_fraction, not both")
         return self
 
-    def _has_labels(self) -> bool:
+    def _has_class_labels(self) -> bool:
         return self.task != "regression"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the LIBSVM files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.libsvm import load
+        from hpctrain.data.sources.libsvm import load_libsvm
 
-        return load(self, node, seed)
+        return load_libsvm(self, node, seed)
 
 
 class Synthetic(Source):
@@ -571,14 +573,14 @@ class Synthetic(Source):
             raise ValueError(f'hidden belongs to task = "mlp"; got task = "{self.task}"')
         return self
 
-    def _has_labels(self) -> bool:
+    def _has_class_labels(self) -> bool:
         return self.task != "linear"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Generate the synthetic dataset in shared memory. Collective over the node."""
-        from hpctrain.data.sources.synthetic import load
+        from hpctrain.data.sources.synthetic import generate_synthetic_dataset
 
-        return load(self, node, seed)
+        return generate_synthetic_dataset(self, node, seed)
 
 
 class CustomData(ItemSource):
@@ -606,7 +608,7 @@ class CustomData(ItemSource):
     _in_pairs: bool = PrivateAttr(default=False)
 
     @model_validator(mode="after")
-    def _check_field_names(self) -> CustomData:
+    def _check_input_target_fields(self) -> CustomData:
         if bool(self.inputs) != bool(self.targets):
             raise ValueError("inputs and targets name fields of the items: give both or neither")
         if self.inputs and self.collate:
@@ -615,7 +617,7 @@ class CustomData(ItemSource):
             )
         return self
 
-    def with_pair_items(self) -> Source:
+    def with_input_target_pairs(self) -> Source:
         """Return a copy of this config that converts dict items to (input, target) pairs. Local.
 
         Built-in models need such pairs. Nothing is converted with a custom `collate` function or
@@ -647,6 +649,6 @@ DataConfig = Annotated[
     | Libsvm
     | Synthetic
     | CustomData,
-    KindUnion("data"),
+    TaggedConfigUnion("data"),
 ]
 """The [data] section: the union of all dataset configurations, selected by `kind`."""

@@ -8,7 +8,7 @@ from typing import Literal
 
 
 @dataclass(frozen=True)
-class PublishedFile:
+class DownloadableFile:
     """URL, size and checksum of one downloadable dataset file."""
 
     path: str
@@ -20,12 +20,12 @@ class PublishedFile:
 
 
 @dataclass(frozen=True)
-class PublishedSet:
+class DownloadableDataset:
     """The name, description and files of an example dataset that `hpctrain data` can download."""
 
     name: str
     description: str
-    files: tuple[PublishedFile, ...]
+    files: tuple[DownloadableFile, ...]
 
     @property
     def size_bytes(self) -> int:
@@ -40,23 +40,25 @@ _CHAR_RNN = (
 )
 
 
-def _fashion_file(name: str, size_bytes: int, md5: str) -> PublishedFile:
-    return PublishedFile(f"fashion-mnist/{name}", f"{_ZALANDO}/{name}", size_bytes, "md5", md5)
+def _fashion_mnist_file(name: str, size_bytes: int, md5: str) -> DownloadableFile:
+    return DownloadableFile(f"fashion-mnist/{name}", f"{_ZALANDO}/{name}", size_bytes, "md5", md5)
 
 
-def _libsvm_file(name: str, size_bytes: int, sha256: str) -> PublishedFile:
-    return PublishedFile(f"libsvm/{name}", f"{_LIBSVM}/{name}", size_bytes, "sha256", sha256)
+def _libsvm_download_file(name: str, size_bytes: int, sha256: str) -> DownloadableFile:
+    return DownloadableFile(f"libsvm/{name}", f"{_LIBSVM}/{name}", size_bytes, "sha256", sha256)
 
 
 # Addresses and MD5 sums: the table "Get the Data" in the README of zalandoresearch/fashion-mnist.
 _FASHION_MNIST = (
-    _fashion_file("train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"),
-    _fashion_file("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
-    _fashion_file("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
-    _fashion_file("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
+    _fashion_mnist_file(
+        "train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"
+    ),
+    _fashion_mnist_file("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
+    _fashion_mnist_file("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
+    _fashion_mnist_file("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
 )
 # MD5 sum: the table "Download" of https://www.cs.toronto.edu/~kriz/cifar.html, binary version.
-_CIFAR_10 = PublishedFile(
+_CIFAR_10 = DownloadableFile(
     "cifar10/cifar-10-binary.tar.gz",
     "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",
     170_052_171,
@@ -64,7 +66,7 @@ _CIFAR_10 = PublishedFile(
     "c32a1d4ab5d03f1284b67883e8d87530",
 )
 # The publisher gives no checksum. This one is of the file in the commit that the address names.
-_SHAKESPEARE = PublishedFile(
+_SHAKESPEARE = DownloadableFile(
     "text/tinyshakespeare.txt",
     f"{_CHAR_RNN}/data/tinyshakespeare/input.txt",
     1_115_394,
@@ -74,25 +76,27 @@ _SHAKESPEARE = PublishedFile(
 # The publisher gives no checksums. These are of copies of the files, and equal the sums that
 # other projects have recorded for their downloads from these addresses.
 _A9A = (
-    _libsvm_file(
+    _libsvm_download_file(
         "a9a", 2_329_875, "f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"
     ),
-    _libsvm_file(
+    _libsvm_download_file(
         "a9a.t", 1_164_628, "1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"
     ),
 )
-_W8A = _libsvm_file(
+_W8A = _libsvm_download_file(
     "w8a", 3_478_238, "6a9fa8fd5f524303240a5db07d4b3d4a51e8b7b4b20a914105d8e3e8c81640f2"
 )
 
 DATASETS = {
     data_set.name: data_set
     for data_set in (
-        PublishedSet("fashion-mnist", "70,000 images of clothes (Zalando)", _FASHION_MNIST),
-        PublishedSet("cifar10", "60,000 colour images (A. Krizhevsky)", (_CIFAR_10,)),
-        PublishedSet("tinyshakespeare", "plays by Shakespeare (A. Karpathy)", (_SHAKESPEARE,)),
-        PublishedSet("a9a", "48,842 census records (LIBSVM Data)", _A9A),
-        PublishedSet("w8a", "49,749 web pages (LIBSVM Data)", (_W8A,)),
+        DownloadableDataset("fashion-mnist", "70,000 images of clothes (Zalando)", _FASHION_MNIST),
+        DownloadableDataset("cifar10", "60,000 colour images (A. Krizhevsky)", (_CIFAR_10,)),
+        DownloadableDataset(
+            "tinyshakespeare", "plays by Shakespeare (A. Karpathy)", (_SHAKESPEARE,)
+        ),
+        DownloadableDataset("a9a", "48,842 census records (LIBSVM Data)", _A9A),
+        DownloadableDataset("w8a", "49,749 web pages (LIBSVM Data)", (_W8A,)),
     )
 }
 
@@ -110,7 +114,7 @@ has no character that the training text lacks. In the data folder:
   cat books/valid/*.txt | LC_ALL=C tr -cd '\\n -~' > {NOVELS_FILES[1]}"""
 
 
-def find_dataset_name(paths: Collection[str]) -> str | None:
+def find_dataset_name_by_path(paths: Collection[str]) -> str | None:
     """Return the name of the example dataset that one of these files belongs to, or None. Local.
 
     The paths are relative to the data folder. Error messages use the name to suggest a download.

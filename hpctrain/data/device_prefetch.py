@@ -12,7 +12,7 @@ from hpctrain.data.nested_batch import BatchData
 
 
 @dataclass(frozen=True)
-class PendingTransfer:
+class PendingGpuCopy:
     """A micro-batch whose asynchronous host-to-GPU copy has been enqueued."""
 
     inputs: BatchData
@@ -31,7 +31,7 @@ class PendingTransfer:
         return self.inputs, self.targets
 
 
-class DeviceCopier:
+class AsyncGpuCopier:
     """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread. Local.
 
     Args:
@@ -43,7 +43,7 @@ class DeviceCopier:
         self._device, self._expand = device, expand
         self._stream = torch.cuda.Stream(device)
 
-    def set_thread_device(self) -> None:
+    def set_current_cuda_device(self) -> None:
         """Make the target GPU the calling thread's current CUDA device.
 
         A new thread defaults to GPU 0. Pinning memory or leaving a stream context would create a
@@ -51,9 +51,9 @@ class DeviceCopier:
         """
         torch.cuda.set_device(self._device)
 
-    def start_copy(self, inputs: BatchData, targets: BatchData) -> PendingTransfer:
+    def start_copy_to_gpu(self, inputs: BatchData, targets: BatchData) -> PendingGpuCopy:
         """Enqueue a non-blocking copy of a micro-batch from pinned memory to the GPU."""
-        self.set_thread_device()
+        self.set_current_cuda_device()
         with torch.cuda.stream(self._stream):
             inputs = inputs.to(self._device, non_blocking=True)
             if self._expand is not None:
@@ -61,4 +61,4 @@ class DeviceCopier:
             targets = targets.to(self._device, non_blocking=True)
             copied = torch.cuda.Event()
             copied.record(self._stream)
-        return PendingTransfer(inputs, targets, copied)
+        return PendingGpuCopy(inputs, targets, copied)

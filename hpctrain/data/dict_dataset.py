@@ -20,7 +20,7 @@ _KEYS = "data.inputs and data.targets"
 _LABEL_FIELDS = ("label", "labels", "target", "targets")
 
 
-class DictPairDataset(Dataset[tuple[Any, Any]]):
+class DictToPairDataset(Dataset[tuple[Any, Any]]):
     """A dataset wrapper that turns dictionary items into (input, target) pairs.
 
     uint8 images are scaled to the range 0 to 1.
@@ -71,7 +71,7 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
         return len(self.dataset)
 
     def __getitem__(self, row: int) -> tuple[Any, Any]:
-        return self._to_pair(self.dataset[row])
+        return self._to_input_target_pair(self.dataset[row])
 
     def __getitems__(self, rows: Sequence[int]) -> list[tuple[Any, Any]]:
         """Return the (input, target) pairs at several indices.
@@ -81,7 +81,7 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
         """
         fetch = getattr(self.dataset, "__getitems__", None)
         items = fetch(rows) if fetch else map(self.dataset.__getitem__, rows)
-        return [self._to_pair(item) for item in items]
+        return [self._to_input_target_pair(item) for item in items]
 
     @cached_property
     def targets(self) -> Any:
@@ -92,14 +92,16 @@ class DictPairDataset(Dataset[tuple[Any, Any]]):
         column = self.dataset.with_format("numpy", columns=[name])
         return column[name] if getattr(column[0][name], "shape", ()) else column[:][name]
 
-    def _to_pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
-        inputs, targets = (_select_fields(item, names) for names in (self._inputs, self._targets))
+    def _to_input_target_pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
+        inputs, targets = (
+            _select_item_fields(item, names) for names in (self._inputs, self._targets)
+        )
         if isinstance(inputs, dict):
             return {name: _scale_uint8_image(value) for name, value in inputs.items()}, targets
         return _scale_uint8_image(inputs), targets
 
 
-def infer_input_and_label(dataset: Any) -> tuple[str, str]:
+def infer_input_label_fields(dataset: Any) -> tuple[str, str]:
     """Guess which field of a dataset's dictionary items is the input and which is the label.
 
     The label is recognized by its name, such as "label" or "target". Returns the two field names,
@@ -124,14 +126,14 @@ def _as_list(names: FieldNames) -> list[str]:
     return [names] if isinstance(names, str) else names
 
 
-def _select_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
+def _select_item_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
     """Extract the named field or fields from a dataset item that is a dictionary.
 
     Several fields become one vector if all are scalars, and otherwise a dictionary.
     """
     if isinstance(names, str):
         return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]
-    values = {name: _select_fields(item, name) for name in names}
+    values = {name: _select_item_fields(item, name) for name in names}
     if any(getattr(value, "shape", ()) for value in values.values()):
         return values
     numbers = {name: math.nan if value is None else float(value) for name, value in values.items()}

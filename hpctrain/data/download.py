@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hpctrain import __version__
-from hpctrain.data.dataset_registry import PublishedFile
-from hpctrain.data.file_io import COMPRESSED, FileStream, compression_variants
+from hpctrain.data.dataset_registry import DownloadableFile
+from hpctrain.data.file_io import COMPRESSED, DecompressingReader, compressed_name_variants
 from hpctrain.errors import DataError, UsageError, WriteError
 
 TIMEOUT_S = 30.0
@@ -30,7 +30,7 @@ _ABANDONED_AFTER_S = 3600.0
 _BLOCK_BYTES = 1 << 18
 
 
-def resolve_url(file: PublishedFile, mirror: str | None) -> str:
+def resolve_download_url(file: DownloadableFile, mirror: str | None) -> str:
     """Return a dataset file's download URL, at its publisher or on a mirror. Local.
 
     Raises:
@@ -38,7 +38,7 @@ def resolve_url(file: PublishedFile, mirror: str | None) -> str:
     """
     if not mirror:
         return file.url
-    if not _is_base_url(mirror):
+    if not _is_valid_mirror_url(mirror):
         shown = mirror.rpartition("@")[2]  # without a password
         raise UsageError(
             f"the mirror {shown} must be a base URL without a login, a query or blanks, such as "
@@ -48,7 +48,7 @@ def resolve_url(file: PublishedFile, mirror: str | None) -> str:
     return f"{mirror.rstrip('/')}/{file.path}"
 
 
-def _is_base_url(text: str) -> bool:
+def _is_valid_mirror_url(text: str) -> bool:
     try:
         parts = urllib.parse.urlsplit(text)
         remote = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
@@ -59,20 +59,20 @@ def _is_base_url(text: str) -> bool:
     return (remote or local) and plain and "@" not in parts.netloc
 
 
-def find_verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
+def find_verified_download(file: DownloadableFile, folders: Iterable[Path]) -> Path | None:
     """Return the path of an already downloaded file with the right checksum, or None. Local.
 
     Only the first folder that holds a copy is checked. A file that is published uncompressed also
     counts if it has been compressed since.
     """
     published_compressed = Path(file.path).suffix in COMPRESSED
-    names = [file.path] if published_compressed else compression_variants(file.path)
+    names = [file.path] if published_compressed else compressed_name_variants(file.path)
     copies = ([f / name for name in names if os.path.exists(f / name)] for f in folders)
     for path in next(filter(None, copies), []):
         digest = hashlib.new(file.algorithm, usedforsecurity=False)
         with suppress(OSError, DataError):
             as_published = path.name == Path(file.path).name
-            with open(path, "rb") if as_published else FileStream(path) as stream:
+            with open(path, "rb") if as_published else DecompressingReader(path) as stream:
                 while block := stream.read(_BLOCK_BYTES):
                     digest.update(block)
             if digest.hexdigest() == file.checksum:
@@ -80,7 +80,9 @@ def find_verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | N
     return None
 
 
-def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int], None]) -> Path:
+def download(
+    file: DownloadableFile, url: str, folder: Path, advance: Callable[[int], None]
+) -> Path:
     """Download a dataset file into the data folder and verify its checksum. Local.
 
     Args:
@@ -100,8 +102,8 @@ def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int
     partial = target.with_name(f".{target.name}.part-{uuid.uuid4().hex}")
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        _remove_stale_partials(target)
-        with open(partial, "xb") as out, closing(_iter_verified_blocks(file, url)) as blocks:
+        _remove_abandoned_downloads(target)
+        with open(partial, "xb") as out, closing(_stream_and_verify_url(file, url)) as blocks:
             for block in blocks:
                 out.write(block)
                 advance(len(block))
@@ -119,14 +121,14 @@ def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int
     return target
 
 
-def _remove_stale_partials(target: Path) -> None:
+def _remove_abandoned_downloads(target: Path) -> None:
     for partial in target.parent.glob(f".{target.name}.part-*"):
         with suppress(OSError):
             if time.time() - partial.stat().st_mtime > _ABANDONED_AFTER_S:
                 partial.unlink()
 
 
-def _iter_verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
+def _stream_and_verify_url(file: DownloadableFile, url: str) -> Generator[bytes, None, None]:
     """Download a file and yield its bytes block by block.
 
     At the end it raises `DataError` if the file's size or checksum is wrong.

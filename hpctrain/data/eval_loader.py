@@ -8,10 +8,10 @@ from functools import partial
 import numpy as np
 import torch
 
-from hpctrain.data.device_prefetch import DeviceCopier, PendingTransfer
-from hpctrain.data.loader import prefetch_map
+from hpctrain.data.device_prefetch import AsyncGpuCopier, PendingGpuCopy
+from hpctrain.data.loader import map_with_prefetch
 from hpctrain.data.nested_batch import BatchData
-from hpctrain.data.spec import Samples, StoredSamples
+from hpctrain.data.spec import CompactDataset, Samples
 
 
 def iter_eval_batches(
@@ -29,20 +29,20 @@ def iter_eval_batches(
         processes: Number of data workers, as for `Loader`.
     """
     if device.type != "cuda":
-        yield from prefetch_map(partial(samples.batch, epoch=0), parts, processes)
+        yield from map_with_prefetch(partial(samples.batch, epoch=0), parts, processes)
         return
     read, expand = samples.batch, None
-    if isinstance(samples, StoredSamples):
-        read, expand = samples.stored, samples.expand
+    if isinstance(samples, CompactDataset):
+        read, expand = samples.read_raw_batch, samples.to_model_inputs
 
     def read_pinned(rows: np.ndarray) -> tuple[BatchData, BatchData]:
         torch.cuda.set_device(device)  # a new thread would pin memory through GPU 0
         inputs, targets = read(rows, epoch=0)
         return inputs.pin_memory(), targets.pin_memory()
 
-    copier, pending = DeviceCopier(device, expand), None
-    for inputs, targets in prefetch_map(read_pinned, parts, processes):
-        following: PendingTransfer = copier.start_copy(inputs, targets)
+    copier, pending = AsyncGpuCopier(device, expand), None
+    for inputs, targets in map_with_prefetch(read_pinned, parts, processes):
+        following: PendingGpuCopy = copier.start_copy_to_gpu(inputs, targets)
         if pending is not None:
             yield pending.wait()
         pending = following

@@ -18,7 +18,7 @@ from typing import IO, Any, NoReturn
 
 import numpy as np
 
-from hpctrain.data.dataset_registry import NOVELS, find_dataset_name
+from hpctrain.data.dataset_registry import NOVELS, find_dataset_name_by_path
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
@@ -33,7 +33,7 @@ _WORKING_DIRECTORY = "the working directory"
 
 
 @dataclass(frozen=True)
-class DataRoot:
+class DataSearchPath:
     """The folders in which dataset files are looked up when the config gives a relative path."""
 
     folders: Sequence[Path]
@@ -41,7 +41,9 @@ class DataRoot:
     """The setting that selected the first folder, for error messages."""
 
     @classmethod
-    def resolve(cls, configured: str, environment: Mapping[str, str] = os.environ) -> DataRoot:
+    def resolve(
+        cls, configured: str, environment: Mapping[str, str] = os.environ
+    ) -> DataSearchPath:
         """Choose the folders in which to look for dataset files. Local.
 
         They are the `data.root` setting if it is given, else $HPCTRAIN_DATA (if set) and the
@@ -65,25 +67,25 @@ class DataRoot:
         Raises:
             DataError: none exists; lists every path looked at and what to do.
         """
-        if path := self.first_existing(names):
+        if path := self.first_existing_path(names):
             return path
         places = "\n".join(f"  {path}" for path in self._candidate_paths(names))
         raise DataError(
             f"{description} not found. Looked for:\n{places}\nThe folder {self.folders[0]} "
-            f"comes from {self.chosen_by}. {self.format_missing_hint(names, key)}"
+            f"comes from {self.chosen_by}. {self.format_missing_file_hint(names, key)}"
         )
 
-    def first_existing(self, names: Sequence[str]) -> Path | None:
+    def first_existing_path(self, names: Sequence[str]) -> Path | None:
         """Return the first of the file `names` that exists in a data folder, or None. Local."""
         return next(filter(os.path.exists, self._candidate_paths(names)), None)
 
-    def format_missing_hint(self, names: Sequence[str], key: str) -> str:
+    def format_missing_file_hint(self, names: Sequence[str], key: str) -> str:
         """Return advice on how to get a missing file, with a download command if known. Local."""
         elsewhere = (
             "Set data.root or $HPCTRAIN_DATA to the folder that holds the data set, or name the "
             f"file with data.{key}."
         )
-        data_set = find_dataset_name(names)
+        data_set = find_dataset_name_by_path(names)
         if data_set is None:
             return elsewhere
         action = "For how to make it, run" if data_set == NOVELS else "To download it, run"
@@ -103,7 +105,7 @@ class DataRoot:
         return list(dict.fromkeys(paths))
 
 
-def compression_variants(name: str) -> list[str]:
+def compressed_name_variants(name: str) -> list[str]:
     """List the names that a data file may have: as given, uncompressed, .gz, .bz2 and .xz.
 
     Local.
@@ -121,8 +123,8 @@ def is_compressed(path: Path) -> bool:
     Raises:
         DataError: The file cannot be read.
     """
-    with FileStream(path).translate_errors():
-        return _select_opener(path) is not open
+    with DecompressingReader(path).wrap_read_errors():
+        return _detect_compression_opener(path) is not open
 
 
 def check_regular_file(path: Path) -> None:
@@ -131,7 +133,7 @@ def check_regular_file(path: Path) -> None:
         raise DataError(f"{path}: is a device, pipe or socket; it must be a regular file")
 
 
-def _select_opener(path: Path) -> Callable[[Path, str], Any]:
+def _detect_compression_opener(path: Path) -> Callable[[Path, str], Any]:
     """Return the `open` function for a file's compression format, from its magic bytes."""
     check_regular_file(path)
     with open(path, "rb") as file:
@@ -154,7 +156,7 @@ def strip_bom(path: Path, start: bytes) -> bytes:
     return start.removeprefix(codecs.BOM_UTF8)
 
 
-def check_memmap_intact(array: Any) -> None:
+def check_memmap_not_truncated(array: Any) -> None:
     """Check that the file behind a memory-mapped array has not been truncated. Local.
 
     Reading a truncated mapping kills the process with SIGBUS, so this runs before each batch; it
@@ -233,7 +235,7 @@ def walk_following_links(folder: Path) -> Iterator[tuple[str, list[str], list[st
         yield path, folders, names
 
 
-class FileStream:
+class DecompressingReader:
     """A file reader that decompresses transparently and tracks the offset for error messages.
 
     Not thread-safe.
@@ -245,9 +247,9 @@ class FileStream:
         """Number of decompressed bytes read so far."""
         self._file: IO[bytes] | None = None
 
-    def __enter__(self) -> FileStream:
-        with self.translate_errors():
-            self._file = _select_opener(self.path)(self.path, "rb")
+    def __enter__(self) -> DecompressingReader:
+        with self.wrap_read_errors():
+            self._file = _detect_compression_opener(self.path)(self.path, "rb")
         return self
 
     def __exit__(self, *_: Any) -> None:
@@ -261,7 +263,7 @@ class FileStream:
             DataError: the file is cut short or corrupt; names it and the offset.
         """
         assert self._file is not None
-        with self.translate_errors():
+        with self.wrap_read_errors():
             piece = self._file.read(limit_bytes or CHUNK_BYTES)
         self.offset += len(piece)
         return piece
@@ -293,7 +295,7 @@ class FileStream:
         while piece := self.read():
             yield piece
 
-    def check_eof(self, expected: str) -> None:
+    def check_at_end_of_file(self, expected: str) -> None:
         """Check that the whole file has been read.
 
         Raises:
@@ -306,7 +308,7 @@ class FileStream:
             )
 
     @contextmanager
-    def translate_errors(self) -> Iterator[None]:
+    def wrap_read_errors(self) -> Iterator[None]:
         """Convert I/O and decompression errors to a `DataError` with the file and offset."""
         unpacked = " of the unpacked data" if self.path.suffix in COMPRESSED else ""
         try:

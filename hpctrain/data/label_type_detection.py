@@ -22,7 +22,7 @@ def unwrap_subset(dataset: Any) -> Any:
     return dataset
 
 
-def get_targets(dataset: Any) -> Any:
+def get_dataset_targets(dataset: Any) -> Any:
     """Return all targets if the dataset stores them as one array or list, else None. Local."""
     from torch.utils.data import TensorDataset
 
@@ -54,7 +54,7 @@ def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndar
     return classes
 
 
-def label_range(labels: Any, ignored: int | None) -> tuple[int, int]:
+def min_max_class_label(labels: Any, ignored: int | None) -> tuple[int, int]:
     """Return the smallest and the largest class label, skipping the ignored index. Local.
 
     Labels are read in chunks, because segmentation maps can exceed the memory.
@@ -72,7 +72,7 @@ def label_range(labels: Any, ignored: int | None) -> tuple[int, int]:
     return min((low for low, _ in ranges), default=0), max((high for _, high in ranges), default=0)
 
 
-def regression_target_hint(values: Any) -> str:
+def diagnose_regression_targets(values: Any) -> str:
     """Return a warning if regression targets are constant or look like class labels. Local.
 
     Either suggests that the task is misconfigured. The result is "" if the targets look normal.

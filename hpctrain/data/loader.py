@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.data.device_prefetch import DeviceCopier, PendingTransfer
+from hpctrain.data.device_prefetch import AsyncGpuCopier, PendingGpuCopy
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves
 from hpctrain.data.sampler import GlobalBatchRange, GlobalBatchSampler
-from hpctrain.data.spec import Samples, StoredSamples
+from hpctrain.data.spec import CompactDataset, Samples
 from hpctrain.state import State, shard_bounds
 
 
@@ -35,9 +35,9 @@ class MicroBatches:
     """(B, ...) targets of all micro-batches."""
     size: int
     """Maximum number of samples per micro-batch."""
-    copier: DeviceCopier | None = None
+    copier: AsyncGpuCopier | None = None
     """Copies micro-batches to the GPU; None leaves them on the host."""
-    first_transfer: PendingTransfer | None = None
+    first_transfer: PendingGpuCopy | None = None
     """The first micro-batch's copy to the GPU, once started."""
 
     def __len__(self) -> int:
@@ -45,23 +45,23 @@ class MicroBatches:
 
     def __iter__(self) -> Iterator[tuple[BatchData, BatchData]]:
         if self.copier is None:
-            yield from map(self._micro_batch, range(len(self)))
+            yield from map(self._get_micro_batch, range(len(self)))
             return
-        pending = self.start_first_copy()
+        pending = self.prefetch_first_to_gpu()
         for index in range(1, len(self)):
-            following = self.copier.start_copy(*self._micro_batch(index))
+            following = self.copier.start_copy_to_gpu(*self._get_micro_batch(index))
             yield pending.wait()
             pending = following
         yield pending.wait()
 
-    def start_first_copy(self) -> PendingTransfer:
+    def prefetch_first_to_gpu(self) -> PendingGpuCopy:
         """Start copying the first micro-batch to the GPU, unless already started. Local."""
         if self.first_transfer is None:
             assert self.copier is not None
-            self.first_transfer = self.copier.start_copy(*self._micro_batch(0))
+            self.first_transfer = self.copier.start_copy_to_gpu(*self._get_micro_batch(0))
         return self.first_transfer
 
-    def _micro_batch(self, index: int) -> tuple[BatchData, BatchData]:
+    def _get_micro_batch(self, index: int) -> tuple[BatchData, BatchData]:
         rows = slice(*shard_bounds(len(self.targets), index, len(self)))
         return self.inputs[rows], self.targets[rows]
 
@@ -73,13 +73,13 @@ class MicroBatches:
             for tensor in iter_leaves(part.tree if isinstance(part, NestedBatch) else part)
         )
 
-    def split_in_two(self) -> MicroBatches:
+    def as_two_micro_batches(self) -> MicroBatches:
         """Return the same batch, divided into two micro-batches of about equal size. Local."""
         return replace(self, size=-(-len(self.targets) // 2), first_transfer=None)
 
 
 @dataclass(frozen=True)
-class Batch:
+class RankBatch:
     """The samples that one rank trains on in one step, split into micro-batches.
 
     It also records the epoch and how many samples the step has on this rank and on all ranks.
@@ -103,7 +103,7 @@ Key = TypeVar("Key")
 Result = TypeVar("Result")
 
 
-def prefetch_map(
+def map_with_prefetch(
     load: Callable[[Key], Result], keys: Sequence[Key], processes: int
 ) -> Iterator[Result]:
     """Yield `load(key)` for each key in order, loading ahead in background threads. Local.
@@ -122,7 +122,7 @@ def prefetch_map(
             yield result
 
 
-class Loader:
+class PrefetchingLoader:
     """The training data loader: returns this rank's batch for each step, reading ahead. Local.
 
     A `GlobalBatchSampler` decides the order of the samples, and background threads prefetch them.
@@ -153,14 +153,14 @@ class Loader:
         self._sampler, self._micro_batch = sampler, micro_batch
         self._depth = prefetch = max(prefetch, 2 * processes)
         self._read = samples.batch
-        self._copier: DeviceCopier | None = None
+        self._copier: AsyncGpuCopier | None = None
         if device is not None and device.type == "cuda":
             expand = None
-            if isinstance(samples, StoredSamples):
-                self._read, expand = samples.stored, samples.expand
-            self._copier = DeviceCopier(device, expand)
+            if isinstance(samples, CompactDataset):
+                self._read, expand = samples.read_raw_batch, samples.to_model_inputs
+            self._copier = AsyncGpuCopier(device, expand)
         self._pool = ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
-        self._prefetched: deque[tuple[GlobalBatchRange, Future[Batch]]] = deque()
+        self._prefetched: deque[tuple[GlobalBatchRange, Future[RankBatch]]] = deque()
         self._next_step: GlobalBatchRange | None = None
         """The only step whose first micro-batch may be copied to the GPU in advance."""
 
@@ -169,23 +169,23 @@ class Loader:
         """Number of training samples consumed so far, summed over all ranks and epochs."""
         return self._sampler.samples_seen
 
-    def count_samples(self, steps: int, batch_global: int) -> int:
+    def samples_in_next_steps(self, steps: int, batch_global: int) -> int:
         """Return the number of samples, over all ranks, that the next `steps` steps will use."""
-        return self._sampler.count_samples(steps, batch_global)
+        return self._sampler.samples_in_next_steps(steps, batch_global)
 
     @property
-    def never_single(self) -> bool:
+    def avoids_batches_of_one(self) -> bool:
         """True if no rank is ever given a batch of one sample, which would break batch norm."""
         return self._sampler.never_single
 
-    def check_min_rank_batch(self, batch_global: int) -> None:
+    def check_no_batch_of_one(self, batch_global: int) -> None:
         """Raise `ConfigError` if this global batch size leaves a rank with only one sample.
 
         This is checked only for models whose batch normalization cannot handle a single sample.
         """
-        self._sampler.check_min_rank_batch(batch_global)
+        self._sampler.check_no_batch_of_one(batch_global)
 
-    def next_batch(self, batch_global: int, samples_left: int | None = None) -> Batch:
+    def next_batch(self, batch_global: int, samples_left: int | None = None) -> RankBatch:
         """Return this rank's batch for the next step, blocking until it is ready.
 
         Args:
@@ -196,7 +196,7 @@ class Loader:
             ConfigError: batch_global or samples_left is below 1.
             Exception: whatever reading the samples raised, unchanged; the sampler has not advanced.
         """
-        step = self._sampler.plan_step(self._sampler.position, batch_global, samples_left)
+        step = self._sampler.compute_batch_range(self._sampler.position, batch_global, samples_left)
         self._next_step = step
         if self._pool is None:
             batch = self._load_batch(step)
@@ -204,9 +204,9 @@ class Loader:
             if not self._prefetched or self._prefetched[0][0] != step:
                 self._discard_prefetched()
                 self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
-            self._schedule_prefetch(batch_global, samples_left)
+            self._fill_prefetch_queue(batch_global, samples_left)
             batch = self._prefetched.popleft()[1].result()
-            self._start_next_copy()
+            self._prefetch_next_to_gpu()
         self._sampler.position = step.after
         return batch
 
@@ -232,13 +232,13 @@ class Loader:
         if self._pool is not None:
             self._pool.shutdown(wait=True)
 
-    def __enter__(self) -> Loader:
+    def __enter__(self) -> PrefetchingLoader:
         return self
 
     def __exit__(self, *_: Any) -> None:
         self.close()
 
-    def _schedule_prefetch(self, batch_global: int, samples_left: int | None) -> None:
+    def _fill_prefetch_queue(self, batch_global: int, samples_left: int | None) -> None:
         """Start loading upcoming batches in background threads until enough are queued."""
         assert self._pool is not None
         for step, _ in self._prefetched:
@@ -246,12 +246,12 @@ class Loader:
                 samples_left -= step.batch_global
         while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
             position = self._prefetched[-1][0].after
-            step = self._sampler.plan_step(position, batch_global, samples_left)
+            step = self._sampler.compute_batch_range(position, batch_global, samples_left)
             self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
             if samples_left is not None:
                 samples_left -= step.batch_global
 
-    def _start_next_copy(self) -> None:
+    def _prefetch_next_to_gpu(self) -> None:
         """Start copying the next step's first micro-batch to the GPU, to overlap with compute.
 
         If that batch has not been read yet, the thread that reads it starts the copy later.
@@ -259,18 +259,18 @@ class Loader:
         if self._copier is not None and self._prefetched:
             self._next_step, job = self._prefetched[0]
             if job.done() and not job.exception() and (micro := job.result().micro_batches):
-                micro.start_first_copy()
+                micro.prefetch_first_to_gpu()
 
     def _discard_prefetched(self) -> None:
         for _, job in self._prefetched:
             job.cancel()  # one that already runs ends by itself before the next one starts
         self._prefetched.clear()
 
-    def _load_batch(self, step: GlobalBatchRange) -> Batch:
+    def _load_batch(self, step: GlobalBatchRange) -> RankBatch:
         """Read this rank's samples for one training step and split them into micro-batches."""
         if self._copier is not None:
-            self._copier.set_thread_device()
-        local = self._sampler.rank_indices(step)
+            self._copier.set_current_cuda_device()
+        local = self._sampler.indices_for_this_rank(step)
         count = len(local.indices)
         micro_batches: MicroBatches | tuple[()] = ()
         if count:
@@ -282,6 +282,6 @@ class Loader:
                 size = min(3, count)
             micro_batches = MicroBatches(inputs, targets, size, self._copier)
             if self._copier is not None and step == self._next_step:
-                micro_batches.start_first_copy()
+                micro_batches.prefetch_first_to_gpu()
         sizes = local.batch_global, local.batch_replica, count
-        return Batch(local.epoch, *sizes, micro_batches, local.starts_epoch)
+        return RankBatch(local.epoch, *sizes, micro_batches, local.starts_epoch)

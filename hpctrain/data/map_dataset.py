@@ -12,16 +12,16 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from hpctrain.data.label_type_detection import get_targets, to_class_indices, unwrap_subset
+from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
-from hpctrain.data.sources.array_row_reader import ArrayPairDataset
+from hpctrain.data.sources.array_row_reader import OnDiskArrayDataset
 from hpctrain.data.spec import Spec
-from hpctrain.data.worker_processes import WorkerPool
+from hpctrain.data.worker_processes import DataWorkerPool
 from hpctrain.errors import DataError
 
 
 @dataclass(frozen=True)
-class ItemReader:
+class BatchCollator:
     """Reads dataset items by index and collates them into (inputs, targets) batches."""
 
     kind: str
@@ -41,13 +41,13 @@ class ItemReader:
             DataError: The items cannot be collated into tensors, or a file cannot be read.
         """
         items: list[Any] = []
-        is_array = isinstance(dataset, ArrayPairDataset)
+        is_array = isinstance(dataset, OnDiskArrayDataset)
         batched = is_array or hasattr(unwrap_subset(dataset), "__getitems__")
         with self.lock:
             try:
-                if isinstance(dataset, ArrayPairDataset) and not self.collate:
+                if isinstance(dataset, OnDiskArrayDataset) and not self.collate:
                     inputs, targets = dataset.read_batch(rows)
-                    return _cast_dtype(inputs), _cast_dtype(targets)
+                    return _cast_to_training_dtype(inputs), _cast_to_training_dtype(targets)
                 if batched:
                     items = dataset.__getitems__(rows)
                 else:
@@ -67,15 +67,17 @@ class ItemReader:
             batch = self.collate(items) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:
             raise DataError(
-                f'data.kind = "{self.kind}": {_describe_mismatched_item(items, rows) or error}; '
+                f'data.kind = "{self.kind}": {_explain_collate_failure(items, rows) or error}; '
                 "items must hold numbers, arrays or tensors of one shape, or data.collate must "
                 "name a function that makes a batch of them"
             ) from error
         if isinstance(batch, list | tuple) and len(batch) == 2:
-            return self._check_and_cast(batch[0], rows), self._check_and_cast(batch[1], rows)
-        return self._check_and_cast(batch, rows), NestedBatch(None, len(rows))
+            return self._validate_and_cast_batch(batch[0], rows), self._validate_and_cast_batch(
+                batch[1], rows
+            )
+        return self._validate_and_cast_batch(batch, rows), NestedBatch(None, len(rows))
 
-    def _check_and_cast(self, batch: Any, rows: Sequence[int]) -> BatchData:
+    def _validate_and_cast_batch(self, batch: Any, rows: Sequence[int]) -> BatchData:
         """Check that each tensor of a collated batch has one row per sample, and fix its dtype.
 
         Integers become int64 and half precision becomes float32.
@@ -88,12 +90,12 @@ class ItemReader:
                     "must hold tensors with one entry for each item"
                 )
         if isinstance(batch, Tensor):
-            return _cast_dtype(batch)
-        return NestedBatch(map_tensors(batch, _cast_dtype), len(rows))
+            return _cast_to_training_dtype(batch)
+        return NestedBatch(map_tensors(batch, _cast_to_training_dtype), len(rows))
 
 
 @dataclass(frozen=True)
-class DatasetSamples:
+class TorchDatasetAdapter:
     """Wraps selected items of a map-style PyTorch dataset, so that they can be read in batches.
 
     It implements the `Samples` protocol for the training or the validation split.
@@ -102,10 +104,10 @@ class DatasetSamples:
     dataset: Dataset[Any]
     rows: np.ndarray
     spec: Spec
-    reader: ItemReader
+    reader: BatchCollator
     name: str
     """The split's name: "training" or "held-out"."""
-    workers: WorkerPool | None = None
+    workers: DataWorkerPool | None = None
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -166,14 +168,14 @@ class DatasetSamples:
     @property
     def has_label_array(self) -> bool:
         """True if the dataset stores all targets, so labels are known without reading items."""
-        return get_targets(self.dataset) is not None
+        return get_dataset_targets(self.dataset) is not None
 
     def labels(self) -> np.ndarray | None:
         """Return each sample's class from the dataset's `targets`, or by reading all items."""
         if self.spec.task != "classification" or self.spec.many_labels:
             return None
         if self.has_label_array:
-            labels: np.ndarray = np.asarray(get_targets(self.dataset))[self.rows]
+            labels: np.ndarray = np.asarray(get_dataset_targets(self.dataset))[self.rows]
         else:
             labels = np.array([np.asarray(self.dataset[row][1]) for row in self.rows.tolist()])
         if labels.dtype.kind == "f":
@@ -182,7 +184,7 @@ class DatasetSamples:
         return labels.reshape(len(self.rows))
 
 
-def describe_item_structure(inputs: BatchData, targets: BatchData) -> str:
+def describe_non_pair_items(inputs: BatchData, targets: BatchData) -> str:
     """Explain, for an error message, why a dataset's items are not (input, target) tensor pairs.
 
     The text says what they are instead and which setting converts them. It is "" for such pairs.
@@ -220,7 +222,7 @@ def _pil_to_tensor(image: Any) -> Tensor:
     return (pixels[None] if pixels.ndim == 2 else pixels.movedim(2, 0)) / 255
 
 
-def _describe_mismatched_item(items: Sequence[Any], rows: Sequence[int]) -> str:
+def _explain_collate_failure(items: Sequence[Any], rows: Sequence[int]) -> str:
     """Explain, for an error message, why dataset items could not be stacked into a batch.
 
     It names the first item that holds None or differs in shape from the first one; "" if there is
@@ -238,7 +240,7 @@ def _describe_mismatched_item(items: Sequence[Any], rows: Sequence[int]) -> str:
     return ""
 
 
-def _cast_dtype(tensor: Tensor) -> Tensor:
+def _cast_to_training_dtype(tensor: Tensor) -> Tensor:
     """Cast integers to int64 and half precision to float32; keep other dtypes."""
     return tensor.to(_BATCH_DTYPES.get(tensor.dtype, torch.int64))
 

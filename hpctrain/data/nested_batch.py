@@ -36,15 +36,15 @@ class NestedBatch:
 
     def to(self, *args: Any, **kwargs: Any) -> NestedBatch:
         """Return the batch with `Tensor.to` applied to every tensor."""
-        return self._map(lambda tensor: tensor.to(*args, **kwargs))
+        return self._apply_to_tensors(lambda tensor: tensor.to(*args, **kwargs))
 
     def pin_memory(self) -> NestedBatch:
         """Return a copy of the batch in pinned host memory, for asynchronous GPU copies."""
-        return self._map(lambda tensor: tensor.pin_memory())
+        return self._apply_to_tensors(lambda tensor: tensor.pin_memory())
 
-    def promote_floats(self, dtype: torch.dtype) -> NestedBatch:
+    def promote_float_dtype(self, dtype: torch.dtype) -> NestedBatch:
         """Promote floating-point tensors to at least `dtype`; wider ones keep their dtype."""
-        return self._map(
+        return self._apply_to_tensors(
             lambda t: t.to(torch.promote_types(t.dtype, dtype)) if t.is_floating_point() else t
         )
 
@@ -58,7 +58,7 @@ class NestedBatch:
         """The device of the batch's first tensor; the CPU if it has none."""
         return next((tensor.device for tensor in iter_leaves(self.tree)), torch.device("cpu"))
 
-    def _map(self, transform: Callable[[Tensor], Tensor]) -> NestedBatch:
+    def _apply_to_tensors(self, transform: Callable[[Tensor], Tensor]) -> NestedBatch:
         return NestedBatch(map_tensors(self.tree, transform), self._size)
 
 

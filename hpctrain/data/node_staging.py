@@ -21,11 +21,11 @@ from typing import Any
 
 from hpctrain.data.config import OnDisk
 from hpctrain.data.file_io import walk_following_links
-from hpctrain.data.shared_memory import run_on_first_rank
+from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.private_tmpdir import make_private_dir
-from hpctrain.units import format_duration, format_size
+from hpctrain.units import format_bytes, format_duration
 
 _TMP_PREFIX = ".staging-"
 """Name prefix of a partly copied file, which the copying process keeps locked."""
@@ -34,7 +34,7 @@ _COPY_THREADS = 8
 _LOG_INTERVAL_S = 10.0
 
 
-def stage_data(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
+def stage_data_to_local_disk(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
     """Copy the data files to node-local storage and return a config that points to the copies.
 
     Collective over the node; its first rank copies.
@@ -53,10 +53,10 @@ def stage_data(source: Any, node: Communicator, log: Callable[[str], None]) -> A
 
     def copy_all() -> dict[str, str]:
         folder = _resolve_stage_dir(source.stage)
-        files = source.find_files()
-        return {key: str(_stage_path(path, folder, log)) for key, path in files.items()}
+        files = source.find_data_files()
+        return {key: str(_copy_to_stage_dir(path, folder, log)) for key, path in files.items()}
 
-    return source.with_paths(run_on_first_rank(node, copy_all))
+    return source.with_data_file_paths(run_on_local_rank_zero(node, copy_all))
 
 
 def _resolve_stage_dir(stage: str) -> Path:
@@ -69,7 +69,7 @@ def _resolve_stage_dir(stage: str) -> Path:
     return path.absolute()
 
 
-def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
+def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
     """Copy a dataset file or folder to the node-local disk, and return the path of the copy.
 
     The copy lies in a directory under `stage` that only this user can open.
@@ -84,17 +84,17 @@ def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
         private = make_private_dir(stage, f"hpctrain-data-{digest}")
         src, dst = source.parent, private / "files"
         target = dst / source.name
-        listing = _list_files(source) if source.is_dir() else {".": [source.name]}
-        _prepare_copy_dir(dst, listing, private / "copied.jsonl")
+        listing = _list_files_by_folder(source) if source.is_dir() else {".": [source.name]}
+        _prepare_stage_dir(dst, listing, private / "copied.jsonl")
         pairs = ((src / sub / n, dst / sub / n) for sub in listing for n in listing[sub])
-        pending = [(a, b) for a, b in pairs if not _is_up_to_date(a, b)]
+        pending = [(a, b) for a, b in pairs if not _is_copy_up_to_date(a, b)]
         sizes = {a: a.stat().st_size for a, _ in pending}
         total = sum(sizes.values())
-        size, free = format_size(total), shutil.disk_usage(private).free
+        size, free = format_bytes(total), shutil.disk_usage(private).free
         if total > free:
             raise DataError(
                 f"data.stage: {source} needs {size} more on {os.uname().nodename}, and "
-                f"{stage} has {format_size(free)} free; name a larger disk, or drop the key"
+                f"{stage} has {format_bytes(free)} free; name a larger disk, or drop the key"
             )
         started = logged = time.monotonic()
         done = 0
@@ -106,7 +106,7 @@ def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
                     done += sizes[jobs[job]]
                     if time.monotonic() - logged > _LOG_INTERVAL_S:
                         logged = time.monotonic()
-                        log(f"data.stage: {format_size(done)} of {size} copied")
+                        log(f"data.stage: {format_bytes(done)} of {size} copied")
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
@@ -117,13 +117,13 @@ def _stage_path(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
     return target
 
 
-def _list_files(folder: Path) -> dict[str, list[str]]:
+def _list_files_by_folder(folder: Path) -> dict[str, list[str]]:
     """Return the file names in each directory of a tree, keyed by path from the tree's parent."""
     tree = walk_following_links(folder)
     return {os.path.relpath(parent, folder.parent): names for parent, _, names in tree}
 
 
-def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
+def _prepare_stage_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
     """Prepare the node-local folder to which a dataset is copied.
 
     It creates the subdirectories and deletes previously copied files that the source no longer has.
@@ -152,15 +152,15 @@ def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest
         for path in (Path(parent, name) for name in names):
             name = os.path.relpath(path, copy)
             if path.name.startswith(_TMP_PREFIX):
-                if _is_abandoned(path):
+                if _is_abandoned_partial_copy(path):
                     path.unlink(missing_ok=True)
             elif name not in copied:
-                raise _foreign_file_error(path)
+                raise _unexpected_file_error(path)
             elif name not in expected:
                 path.unlink(missing_ok=True)
         for path in (Path(parent, name) for name in folders):
             if path.is_symlink():
-                raise _foreign_file_error(path)
+                raise _unexpected_file_error(path)
         if os.path.relpath(parent, copy) not in listing:
             with suppress(OSError):  # not empty
                 os.rmdir(parent)
@@ -168,14 +168,14 @@ def _prepare_copy_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest
         (copy / sub).mkdir(parents=True, exist_ok=True)
 
 
-def _foreign_file_error(path: Path) -> DataError:
+def _unexpected_file_error(path: Path) -> DataError:
     return DataError(
         f"data.stage: {path} lies in a copy of the data and was not copied by hpctrain; move it "
         "away, or name another folder"
     )
 
 
-def _is_up_to_date(source: Path, target: Path) -> bool:
+def _is_copy_up_to_date(source: Path, target: Path) -> bool:
     """Return True if `target` exists with the size and modification time of `source`."""
     if not target.exists():
         return False
@@ -183,7 +183,7 @@ def _is_up_to_date(source: Path, target: Path) -> bool:
     return (original.st_size, original.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
 
 
-def _is_abandoned(partial: Path) -> bool:
+def _is_abandoned_partial_copy(partial: Path) -> bool:
     """Return True if a partly copied file was left behind by a process that has died.
 
     The copying process keeps the file locked, so a file that can be locked is abandoned.
@@ -201,7 +201,7 @@ def _copy_atomically(source: Path, target: Path) -> None:
         with suppress(OSError):  # a disk without locks
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         shutil.copy2(source, partial)
-        if not _is_up_to_date(source, Path(partial)):
+        if not _is_copy_up_to_date(source, Path(partial)):
             raise DataError(f"data.stage: {source} changed while it was copied; start again")
         os.replace(partial, target)
     finally:

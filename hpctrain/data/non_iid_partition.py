@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.data.spec import Samples
-from hpctrain.data.stateless_rng import RngStream, make_generator
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.state import shard_bounds
 
@@ -53,7 +53,7 @@ def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -
     """
     order = np.arange(n_samples) if labels_N is None else np.argsort(labels_N, kind="stable")
     pieces = [order[slice(*shard_bounds(n_samples, rank, size))] for rank in range(size)]
-    return [_narrow_dtype(np.sort(piece), n_samples) for piece in pieces]
+    return [_to_compact_index_dtype(np.sort(piece), n_samples) for piece in pieces]
 
 
 def partition_dirichlet(
@@ -69,7 +69,7 @@ def partition_dirichlet(
             'data.partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
             '"iid"'
         )
-    rng = make_generator(RngStream.PARTITION, seed)
+    rng = make_seeded_generator(RngPurpose.PARTITION, seed)
     parts: list[list[np.ndarray]] = [[] for _ in range(size)]
     for label in np.unique(labels_N):
         members = rng.permutation(np.flatnonzero(labels_N == label))
@@ -77,7 +77,7 @@ def partition_dirichlet(
         cuts = np.round(np.cumsum(shares)[:-1] * len(members)).astype(np.int64)
         for part, piece in zip(parts, np.split(members, cuts), strict=True):
             part.append(piece)
-    return [_narrow_dtype(np.sort(np.concatenate(part)), len(labels_N)) for part in parts]
+    return [_to_compact_index_dtype(np.sort(np.concatenate(part)), len(labels_N)) for part in parts]
 
 
 def train_test_split(
@@ -97,7 +97,7 @@ def train_test_split(
         DataError: One of the two splits would be empty.
     """
     share = f"{fraction:g}" if labels_N is None else f"{fraction:g} of each class"
-    rng = make_generator(RngStream.SPLIT)
+    rng = make_seeded_generator(RngPurpose.SPLIT)
     is_test = np.zeros(n_samples, bool)
     labels_N = np.zeros(n_samples, np.int64) if labels_N is None else labels_N
     for label in np.unique(labels_N):
@@ -111,5 +111,5 @@ def train_test_split(
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
-def _narrow_dtype(indices: np.ndarray, n_samples: int) -> np.ndarray:
+def _to_compact_index_dtype(indices: np.ndarray, n_samples: int) -> np.ndarray:
     return indices.astype(np.uint32 if n_samples <= 2**32 else np.int64)

@@ -39,7 +39,7 @@ def _seed_global_rngs(bits: int) -> None:
     torch.default_generator.manual_seed(bits)
 
 
-class SeedingIndex:
+class WorkerSeedingIndex:
     """A sample index that carries an RNG seed to a `DataLoader` worker process.
 
     Unpickling it in the worker seeds the global RNGs there and yields the plain index. This makes

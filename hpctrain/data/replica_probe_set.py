@@ -10,8 +10,8 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.data.nested_batch import BatchData
-from hpctrain.data.spec import Samples, StoredSamples
-from hpctrain.data.stateless_rng import RngStream, make_generator
+from hpctrain.data.spec import CompactDataset, Samples
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
 
 
@@ -44,26 +44,26 @@ class Subset:
         return None if labels is None else labels[self._rows]
 
 
-class StoredSubset(Subset):
+class CompactDatasetSubset(Subset):
     """A subset of a dataset whose batches go to the GPU in a compact dtype, such as uint8."""
 
-    def __init__(self, base: StoredSamples, rows: np.ndarray) -> None:
+    def __init__(self, base: CompactDataset, rows: np.ndarray) -> None:
         super().__init__(base, rows)
         self._stored = base
 
-    def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+    def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         """Return a batch (inputs, targets) with unconverted inputs, such as uint8 images.
 
         They are smaller than float32 inputs, and so cheaper to copy to the GPU.
         """
-        return self._stored.stored(self._rows[indices], epoch)
+        return self._stored.read_raw_batch(self._rows[indices], epoch)
 
-    def expand(self, inputs: Tensor) -> Tensor:
+    def to_model_inputs(self, inputs: Tensor) -> Tensor:
         """Convert raw inputs, such as uint8 images, to the model's inputs, on the same device."""
-        return self._stored.expand(inputs)
+        return self._stored.to_model_inputs(inputs)
 
 
-def split_probe_set(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
+def hold_out_scoring_samples(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
     """Withhold `count` random training samples, on which the model replicas' losses are compared.
 
     Returns (remaining training samples, withheld samples).
@@ -77,10 +77,10 @@ def split_probe_set(samples: Samples, count: int, seed: int) -> tuple[Subset, Su
         raise ConfigError(
             f"sync.probe_samples = {count} takes all {len(samples)} training samples; keep some"
         )
-    picked = make_generator(RngStream.PROBE, seed).permutation(len(samples))[:count]
+    picked = make_seeded_generator(RngPurpose.PROBE, seed).permutation(len(samples))[:count]
     rest = np.ones(len(samples), bool)
     rest[picked] = False
     train, probe = np.flatnonzero(rest), np.sort(picked)
-    if isinstance(samples, StoredSamples):
-        return StoredSubset(samples, train), StoredSubset(samples, probe)
+    if isinstance(samples, CompactDataset):
+        return CompactDatasetSubset(samples, train), CompactDatasetSubset(samples, probe)
     return Subset(samples, train), Subset(samples, probe)

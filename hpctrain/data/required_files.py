@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpctrain.data import config
-from hpctrain.data.dataset_registry import find_dataset_name
-from hpctrain.data.file_io import COMPRESSED, DataRoot, compression_variants
+from hpctrain.data.dataset_registry import find_dataset_name_by_path
+from hpctrain.data.file_io import COMPRESSED, DataSearchPath, compressed_name_variants
 from hpctrain.errors import DataError
 
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
@@ -30,11 +30,16 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
     Raises:
         DataError: one is missing.
     """
-    root = DataRoot.resolve(source.root)
+    root = DataSearchPath.resolve(source.root)
     try:
-        return {key: root.find_file(*file, key=key) for key, file in _list_required(source).items()}
+        return {
+            key: root.find_file(*file, key=key)
+            for key, file in _list_required_files(source).items()
+        }
     except DataError as error:
-        pickled = isinstance(source, config.CifarBinary) and root.first_existing(_CIFAR_PICKLED)
+        pickled = isinstance(source, config.CifarBinary) and root.first_existing_path(
+            _CIFAR_PICKLED
+        )
         if pickled:
             raise DataError(
                 f"{pickled} is CIFAR-10's version for Python, whose files can run code when they "
@@ -46,37 +51,41 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
 
 def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
     """Return a message on the missing data files and how to get them, or None. Local."""
-    root = DataRoot.resolve(source.root, environment)
-    required = _list_required(source)
-    missing = {key: file for key, file in required.items() if not root.first_existing(file.paths)}
+    root = DataSearchPath.resolve(source.root, environment)
+    required = _list_required_files(source)
+    missing = {
+        key: file for key, file in required.items() if not root.first_existing_path(file.paths)
+    }
     if not missing:
         return None
     key, needed = next(iter(missing.items()))
     names = ", ".join(file.paths[0] for file in missing.values())
     relative = not os.path.isabs(os.path.expanduser(needed.paths[0]))
     folders = f" in {' or '.join(map(str, root.folders))}" if relative else ""
-    return f"data not found{folders}: {names}. {root.format_missing_hint(needed.paths, key)}"
+    return f"data not found{folders}: {names}. {root.format_missing_file_hint(needed.paths, key)}"
 
 
-def registered_dataset_name(source: config.Source) -> str | None:
+def example_dataset_name(source: config.Source) -> str | None:
     """Return the name of the example dataset that a dataset config uses, or None. Local.
 
     It is the name to pass to the download command, `hpctrain data`.
     """
-    files = _list_required(source).values()
-    return find_dataset_name([path for file in files for path in file.paths])
+    files = _list_required_files(source).values()
+    return find_dataset_name_by_path([path for file in files for path in file.paths])
 
 
-def _list_required(source: config.Source) -> dict[str, _RequiredFile]:
+def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
     """Return the files that a dataset configuration needs, by the key that names each."""
     if isinstance(source, config.Idx):
         keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
         return {
-            key: _RequiredFile(f"the {key.replace('_', ' ')}", _idx_paths(source.folder, name))
+            key: _RequiredFile(
+                f"the {key.replace('_', ' ')}", _idx_candidate_paths(source.folder, name)
+            )
             for key, name in _configured_paths(source, *keys).items()
         }
     if isinstance(source, config.CifarBinary):
-        paths = [source.path] if source.path else _cifar_paths()
+        paths = [source.path] if source.path else _cifar_candidate_paths()
         return {"path": _RequiredFile("CIFAR-10 (binary version)", paths)}
     if isinstance(source, config.ArrayFiles):
         arrays = _configured_paths(source, "inputs", "targets", "test_inputs", "test_targets")
@@ -91,13 +100,13 @@ def _list_required(source: config.Source) -> dict[str, _RequiredFile]:
         }
     if isinstance(source, config.NamedColumns):
         return {
-            key: _RequiredFile(f"the table of data.{key}", compression_variants(name))
+            key: _RequiredFile(f"the table of data.{key}", compressed_name_variants(name))
             for key, name in _configured_paths(source, *_SPLITS).items()
         }
     if isinstance(source, config.Text | config.Libsvm):
         content = "text" if isinstance(source, config.Text) else "examples"
         return {
-            key: _RequiredFile(f"the {_SPLITS[key]} {content}", compression_variants(name))
+            key: _RequiredFile(f"the {_SPLITS[key]} {content}", compressed_name_variants(name))
             for key, name in _configured_paths(source, *_SPLITS).items()
         }
     return {}
@@ -112,17 +121,17 @@ def _configured_paths(source: config.Source, *keys: str) -> dict[str, str]:
     return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
 
 
-def _idx_paths(folder: str, name: str) -> list[str]:
+def _idx_candidate_paths(folder: str, name: str) -> list[str]:
     """Return the paths at which to look for an MNIST-style IDX file.
 
     They include compressed versions, torchvision's raw/ folder and the ".idx" spelling of the name.
     """
     names = [name, name.replace("-idx", ".idx")]
     places = [Path(folder) / below / variant for below in ("", "raw") for variant in names]
-    paths = (path for place in places for path in compression_variants(str(place)))
+    paths = (path for place in places for path in compressed_name_variants(str(place)))
     return list(dict.fromkeys(paths))
 
 
-def _cifar_paths() -> list[str]:
+def _cifar_candidate_paths() -> list[str]:
     names = ["cifar-10-batches-bin", *(_CIFAR_ARCHIVE + ending for ending in ("", *COMPRESSED))]
     return names + [f"cifar10/{name}" for name in names]

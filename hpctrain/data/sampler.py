@@ -29,7 +29,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.data.stateless_rng import RngStream, make_generator
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State
 
@@ -62,7 +62,7 @@ class GlobalBatchRange:
 
 
 @dataclass(frozen=True)
-class RankIndices:
+class RankSampleIndices:
     """One rank's sample indices for a training step, with the step's batch sizes."""
 
     epoch: int
@@ -137,9 +137,11 @@ class GlobalBatchSampler:
     @property
     def samples_seen(self) -> int:
         """Number of samples consumed since the start, over all ranks and epochs."""
-        return self.position.epoch * self.n_samples + self._consumed(self.position.cursor)
+        return self.position.epoch * self.n_samples + self._samples_used(self.position.cursor)
 
-    def next_indices(self, batch_global: int, samples_left: int | None = None) -> RankIndices:
+    def next_batch_indices(
+        self, batch_global: int, samples_left: int | None = None
+    ) -> RankSampleIndices:
         """Return this rank's sample indices for the next step, and advance the sampler.
 
         Args:
@@ -149,12 +151,12 @@ class GlobalBatchSampler:
         Raises:
             ConfigError: batch_global or samples_left is below 1.
         """
-        step = self.plan_step(self.position, batch_global, samples_left)
-        indices = self.rank_indices(step)
+        step = self.compute_batch_range(self.position, batch_global, samples_left)
+        indices = self.indices_for_this_rank(step)
         self.position = step.after
         return indices
 
-    def plan_step(
+    def compute_batch_range(
         self, at: SamplerPosition, batch_global: int, samples_left: int | None = None
     ) -> GlobalBatchRange:
         """Compute which slice of the epoch's sample order forms the next global batch.
@@ -169,19 +171,21 @@ class GlobalBatchSampler:
                 f"a step takes at least one sample; got batch_global = {batch_global}, "
                 f"samples left = {samples_left}"
             )
-        bounds = self._cut_iid if self._counts_P is None else self._sharded_bounds
+        bounds = self._iid_batch_bounds if self._counts_P is None else self._sharded_batch_bounds
         start, stop = bounds(at.cursor, batch_global, samples_left)
-        before = self._consumed(start)
-        ends = self._consumed(stop) == self.n_samples
+        before = self._samples_used(start)
+        ends = self._samples_used(stop) == self.n_samples
         return GlobalBatchRange(
             start=SamplerPosition(at.epoch, start),
             stop=stop,
-            batch_global=self._consumed(stop) - before,
+            batch_global=self._samples_used(stop) - before,
             after=SamplerPosition(at.epoch + 1, 0) if ends else SamplerPosition(at.epoch, stop),
             starts_epoch=before == 0,
         )
 
-    def _cut_iid(self, start: int, batch_global: int, samples_left: int | None) -> tuple[int, int]:
+    def _iid_batch_bounds(
+        self, start: int, batch_global: int, samples_left: int | None
+    ) -> tuple[int, int]:
         """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
 
         This is for iid sampling, where all ranks draw from one shuffle of the whole dataset.
@@ -200,7 +204,7 @@ class GlobalBatchSampler:
             start = max(start - 1, 0)
         return start, stop
 
-    def _sharded_bounds(
+    def _sharded_batch_bounds(
         self, start: int, batch_global: int, samples_left: int | None
     ) -> tuple[int, int]:
         """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
@@ -210,26 +214,28 @@ class GlobalBatchSampler:
         """
         stop = min(start + batch_global, self._end)
         # Skip positions that belong only to ranks with exhausted shards.
-        while self._consumed(stop) == self._consumed(start):
+        while self._samples_used(stop) == self._samples_used(start):
             start, stop = stop, min(stop + batch_global, self._end)
-        before = self._consumed(start)
-        if samples_left is not None and self._consumed(stop) - before > samples_left:
+        before = self._samples_used(start)
+        if samples_left is not None and self._samples_used(stop) - before > samples_left:
             cursors = range(start, stop + 1)
-            stop = cursors[bisect_right(cursors, before + samples_left, key=self._consumed) - 1]
+            stop = cursors[bisect_right(cursors, before + samples_left, key=self._samples_used) - 1]
         if self.never_single:
-            while stop < self._end and (stop == start or self._has_single_sample_rank(start, stop)):
+            while stop < self._end and (
+                stop == start or self._any_rank_gets_one_sample(start, stop)
+            ):
                 stop += 1
         return start, stop
 
-    def _has_single_sample_rank(self, start: int, stop: int) -> bool:
+    def _any_rank_gets_one_sample(self, start: int, stop: int) -> bool:
         """Return True if a global batch would leave some rank with exactly one sample.
 
         Batch normalization cannot handle that. `start` and `stop` are the batch's offsets in the
         epoch.
         """
-        return 1 in self._consumed_P(stop) - self._consumed_P(start)
+        return 1 in self._samples_used_per_rank(stop) - self._samples_used_per_rank(start)
 
-    def rank_indices(self, step: GlobalBatchRange) -> RankIndices:
+    def indices_for_this_rank(self, step: GlobalBatchRange) -> RankSampleIndices:
         """Return the dataset indices of this rank's share of the global batch `step`.
 
         One background thread may call it.
@@ -244,8 +250,11 @@ class GlobalBatchSampler:
             cuts_P = start + (stop - start) * cuts_P // sharing
             firsts_P, lasts_P = cuts_P[:-1], cuts_P[1:]
         else:
-            firsts_P, lasts_P = self._consumed_P(start), self._consumed_P(stop)
-        return RankIndices(
+            firsts_P, lasts_P = (
+                self._samples_used_per_rank(start),
+                self._samples_used_per_rank(stop),
+            )
+        return RankSampleIndices(
             epoch,
             shuffled[firsts_P[self._rank] : lasts_P[self._rank]],
             step.batch_global,
@@ -253,7 +262,7 @@ class GlobalBatchSampler:
             step.starts_epoch,
         )
 
-    def count_samples(self, steps: int, batch_global: int) -> int:
+    def samples_in_next_steps(self, steps: int, batch_global: int) -> int:
         """Return the number of samples, over all ranks, that the next `steps` steps will use.
 
         Batches are short at the end of an epoch or of a shard.
@@ -268,20 +277,20 @@ class GlobalBatchSampler:
             return sum(first) + epochs * self.n_samples + sum(per_epoch[:rest])
         to_end = -(-(self._end - cursor) // batch_global)
         if steps < to_end:
-            return self._consumed(cursor + steps * batch_global) - self._consumed(cursor)
+            return self._samples_used(cursor + steps * batch_global) - self._samples_used(cursor)
         epochs, rest = divmod(steps - to_end, -(-self._end // batch_global))
         total = (epochs + 1) * self.n_samples
-        return total - self._consumed(cursor) + self._consumed(rest * batch_global)
+        return total - self._samples_used(cursor) + self._samples_used(rest * batch_global)
 
     def _iter_batch_sizes(self, at: SamplerPosition, batch_global: int) -> Iterator[int]:
         """Yield the global batch size of each step from position `at` to the epoch's end."""
         epoch = at.epoch
         while at.epoch == epoch:
-            step = self.plan_step(at, batch_global)
+            step = self.compute_batch_range(at, batch_global)
             yield step.batch_global
             at = step.after
 
-    def check_min_rank_batch(self, batch_global: int) -> None:
+    def check_no_batch_of_one(self, batch_global: int) -> None:
         """Check that this global batch size leaves no rank with exactly one sample. Local.
 
         Batch normalization cannot handle that. Nothing is checked unless `never_single` is set.
@@ -302,7 +311,7 @@ class GlobalBatchSampler:
             return  # fewer ranks share it
         shares_P = np.diff(batch_global * np.arange(self._size + 1) // self._size)
         if self._counts_P is not None:
-            shares_P = self._consumed_P(batch_global)
+            shares_P = self._samples_used_per_rank(batch_global)
         if 1 in shares_P:
             raise ConfigError(
                 f"batch.batch_global = {batch_global} on {self._size} rank(s) {why}: set it to "
@@ -315,7 +324,7 @@ class GlobalBatchSampler:
         The dataset size, seed and partition are included, so that a resume can verify them.
         """
         epoch, cursor = self.position.epoch, self.position.cursor
-        counters = {"epoch": epoch, "cursor": cursor, **self._fingerprint()}
+        counters = {"epoch": epoch, "cursor": cursor, **self._settings_to_match_on_resume()}
         if not self.asynchronous:
             return State(counters=counters)
         return State({"own": Placed(torch.tensor([epoch, cursor]), "per_rank", "reset")}, counters)
@@ -329,14 +338,14 @@ class GlobalBatchSampler:
             ConfigError: The checkpoint has another dataset size, seed or partition.
         """
         saved = state.counters
-        for name, current in self._fingerprint().items():
+        for name, current in self._settings_to_match_on_resume().items():
             if saved[name] != current:
                 raise ConfigError(_format_resume_mismatch(name, saved[name], current))
         self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())
 
-    def _fingerprint(self) -> dict[str, Counter]:
+    def _settings_to_match_on_resume(self) -> dict[str, Counter]:
         """Return the settings that determine the sample order: dataset size, seed and sharding.
 
         They must be the same when training resumes from a checkpoint.
@@ -349,11 +358,11 @@ class GlobalBatchSampler:
             "shards_crc32": self._shards_crc32,
         }
 
-    def _consumed(self, cursor: int) -> int:
+    def _samples_used(self, cursor: int) -> int:
         """Return how many samples all ranks together have used up to an offset in the epoch."""
-        return cursor if self._counts_P is None else int(self._consumed_P(cursor).sum())
+        return cursor if self._counts_P is None else int(self._samples_used_per_rank(cursor).sum())
 
-    def _consumed_P(self, cursor: int | np.ndarray) -> np.ndarray:
+    def _samples_used_per_rank(self, cursor: int | np.ndarray) -> np.ndarray:
         """Return how many samples of its data shard each rank has used up to an epoch offset."""
         turns_P = (cursor + self._size - 1 - np.arange(self._size)) // self._size
         assert self._counts_P is not None
@@ -370,10 +379,10 @@ class GlobalBatchSampler:
             if self._counts_P is None:
                 narrow = self.n_samples <= 2**32
                 entries = np.arange(self.n_samples, dtype=np.uint32 if narrow else np.int64)
-                make_generator(RngStream.ORDER, self._seed, epoch).shuffle(entries)
+                make_seeded_generator(RngPurpose.ORDER, self._seed, epoch).shuffle(entries)
             else:
                 entries = self._local_shard.copy()
-                rng = make_generator(RngStream.SHARD_ORDER, self._seed, epoch, self._rank)
+                rng = make_seeded_generator(RngPurpose.SHARD_ORDER, self._seed, epoch, self._rank)
                 rng.shuffle(entries)
             self._shuffled = (epoch, entries)
         return self._shuffled[1]

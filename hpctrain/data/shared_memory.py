@@ -20,8 +20,8 @@ import numpy as np
 from hpctrain import errors
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
-from hpctrain.transport.communicator import Communicator, SharedWindow
-from hpctrain.units import format_size
+from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
+from hpctrain.units import format_bytes
 
 
 def check_equal_sample_counts(data: DataSets, comm: Communicator) -> None:
@@ -55,7 +55,7 @@ Fill = Callable[[dict[str, np.ndarray]], dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class LoadPlan:
+class ArrayLoadPlan:
     """Describes how to load a dataset into shared memory without making a second copy.
 
     It holds the shapes of the arrays to allocate, and a function that then fills them in place.
@@ -74,7 +74,7 @@ class NodeSharedArrays:
 
     arrays: dict[str, np.ndarray]
     metadata: dict[str, Any]
-    windows: list[SharedWindow]
+    windows: list[SharedMemoryWindow]
 
 
 def available_memory_bytes(root: Path = Path("/")) -> int | None:
@@ -121,7 +121,9 @@ def _cgroup_free_bytes(root: Path) -> Iterator[int]:
                 continue  # no limit ("max"), or not visible from inside a container
 
 
-def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSharedArrays:
+def load_into_shared_memory(
+    node: Communicator, make_plan: Callable[[], ArrayLoadPlan]
+) -> NodeSharedArrays:
     """Load a dataset into shared memory on the node's rank 0 and map it on the other ranks.
 
     A node with one rank uses ordinary memory. An error on rank 0 is raised on all ranks. Collective
@@ -131,18 +133,20 @@ def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSh
         DataError: `make_plan` or its `fill` raised it, or the node has too little memory.
         BackendError: The shared memory cannot be allocated.
     """
-    plans: list[LoadPlan] = []
+    plans: list[ArrayLoadPlan] = []
 
     def plan_and_describe() -> dict[str, Any]:
         plan = make_plan()
         plans.append(plan)
-        _check_free_memory(_compute_offsets(plan.arrays)[1])
+        _check_free_memory(_compute_array_offsets(plan.arrays)[1])
         shapes = {name: [list(s), np.dtype(d).str] for name, (s, d) in plan.arrays.items()}
         return {"arrays": shapes, "facts": plan.metadata}
 
-    header = run_on_first_rank(node, plan_and_describe)
-    layout, nbytes = _compute_offsets({k: (tuple(s), d) for k, (s, d) in header["arrays"].items()})
-    windows: list[SharedWindow] = []
+    header = run_on_local_rank_zero(node, plan_and_describe)
+    layout, nbytes = _compute_array_offsets(
+        {k: (tuple(s), d) for k, (s, d) in header["arrays"].items()}
+    )
+    windows: list[SharedMemoryWindow] = []
     if node.size > 1 and nbytes:
         windows.append(node.window(nbytes if node.rank == 0 else 0))
         memory = windows[0].slices[0]
@@ -153,7 +157,7 @@ def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSh
         for name, (start, size, shape, dtype) in layout.items()
     }
     try:
-        metadata = run_on_first_rank(node, lambda: plans[0].fill(arrays))
+        metadata = run_on_local_rank_zero(node, lambda: plans[0].fill(arrays))
     except Exception:  # raised on all ranks or on none, so closing is collective
         for window in windows:
             window.close()
@@ -165,7 +169,9 @@ def load_shared(node: Communicator, make_plan: Callable[[], LoadPlan]) -> NodeSh
     return NodeSharedArrays(arrays, {**header["facts"], **metadata}, windows)
 
 
-def run_on_first_rank(node: Communicator, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+def run_on_local_rank_zero(
+    node: Communicator, work: Callable[[], dict[str, Any]]
+) -> dict[str, Any]:
     """Run `work` on the node's rank 0 and broadcast its result. Collective over the node.
 
     Raises:
@@ -199,12 +205,12 @@ def _check_free_memory(nbytes: int) -> None:
     free = available_memory_bytes()
     if free is not None and nbytes > free:
         raise errors.DataError(
-            f"the data set needs {format_size(nbytes)} and this node has {format_size(free)} "
+            f"the data set needs {format_bytes(nbytes)} and this node has {format_bytes(free)} "
             "free: take fewer samples (data.limit_train), or fetch its files again if it is smaller"
         )
 
 
-def _compute_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Shape, Any]], int]:
+def _compute_array_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Shape, Any]], int]:
     """Lay out several arrays one after the other, aligned, in one shared-memory buffer.
 
     Returns each array's (offset, bytes, shape, dtype), and the size of the buffer.

@@ -4,7 +4,7 @@ A training loop uses the global RNGs for two purposes. Dropout, noise and diffus
 differ between ranks, as they do between the samples of one process. A shuffle of the data must be
 identical, because each rank takes a slice of it: `torch.randperm(n)[rank::size]`. So must the
 initial weights of layers created during training. Only the function called distinguishes the two,
-not the generator or the call site. Therefore, while `ACTIVE_RNG` holds a `SharedRng`, functions
+not the generator or the call site. Therefore, while `ACTIVE_RNG` holds a `RankSyncedRng`, functions
 that shuffle or split, and those of `torch.nn.init`, use it instead of the global RNGs.
 
 Inside a model's forward pass a permutation counts as noise, such as a random mask, and uses the
@@ -36,7 +36,7 @@ _MASK = 2**24 - 1
 _FIRST_ARG_NAMES = ("n", "tensor", "x", "population")
 
 
-class RngSet:
+class TorchPythonNumpyRngs:
     """A torch CPU generator, a Python RNG and a NumPy RNG, saved and seeded together."""
 
     def __init__(
@@ -78,7 +78,7 @@ class RngSet:
         self.numpy.seed(bits % 2**32)
 
 
-GLOBAL_RNGS = RngSet(
+GLOBAL_RNGS = TorchPythonNumpyRngs(
     torch.default_generator,
     random.getstate.__self__,  # type: ignore[attr-defined] # they are its methods
     np.random.get_state.__self__,  # type: ignore[attr-defined] # noqa: NPY002
@@ -86,7 +86,7 @@ GLOBAL_RNGS = RngSet(
 """The global RNGs behind the functions of torch, `random` and `numpy.random`."""
 
 
-class SharedRng(RngSet):
+class RankSyncedRng(TorchPythonNumpyRngs):
     """Random generators that are kept identical on all ranks, for shuffles and weight init.
 
     Their use is tracked by a checksum, and they are reseeded if one rank's use diverges.
@@ -102,7 +102,7 @@ class SharedRng(RngSet):
         self._last_shuffle = 0, 0
         """(length, prior checksum) of the last dataset shuffle since the last check, or zeros."""
 
-    def record_use(self, size: int, *, order: bool) -> None:
+    def add_draw_to_checksum(self, size: int, *, order: bool) -> None:
         """Add a random draw of `size` values to the checksum that detects diverging ranks.
 
         Call it before the draw. `order` is True if the draw may be a shuffle of the dataset.
@@ -112,7 +112,7 @@ class SharedRng(RngSet):
             self._last_shuffle = size & _MASK, self._checksum
         self._checksum = hash((self._checksum, size)) & _MASK
 
-    def checksum_terms(self) -> list[int]:
+    def checksums_to_allreduce(self) -> list[int]:
         """Return the numbers to all-reduce in order to check that all ranks' RNGs still agree.
 
         They are this rank's checksums of its random draws, and their squares.
@@ -134,7 +134,7 @@ class SharedRng(RngSet):
         self._last_shuffle = 0, 0
         return same_prior or not same_length
 
-    def generator_for(self, device: torch.device) -> torch.Generator:
+    def generator_for_device(self, device: torch.device) -> torch.Generator:
         """Return a torch generator for `device` that is identical on all ranks."""
         if device.type == "cpu":
             return self.torch
@@ -142,19 +142,19 @@ class SharedRng(RngSet):
         return torch.Generator(device).manual_seed(int(bits))
 
 
-class _ThreadLocalRng(threading.local):
-    shared: SharedRng | None = None
+class _ThreadLocalSyncedRng(threading.local):
+    shared: RankSyncedRng | None = None
 
 
-ACTIVE_RNG = _ThreadLocalRng()
-"""Holds the calling thread's `SharedRng`; if that is None, shuffles use the global RNGs."""
+ACTIVE_RNG = _ThreadLocalSyncedRng()
+"""Holds the calling thread's `RankSyncedRng`; if that is None, shuffles use the global RNGs."""
 
 
 @functools.cache
 def patch_rng_functions() -> None:
     """Monkey-patch the shuffle and weight-init functions to give equal results on all ranks.
 
-    They then draw from the calling thread's active `SharedRng` instead of the global RNGs.
+    They then draw from the calling thread's active `RankSyncedRng` instead of the global RNGs.
 
     This covers `torch.randperm` (and so `random_split`), `torch.nn.init`, `random.shuffle`,
     `random.sample` of a whole population, `shuffle` and `permutation` of `numpy.random`, and the
@@ -164,14 +164,14 @@ def patch_rng_functions() -> None:
     fills = [fill for name, fill in vars(nn.init).items() if name.endswith("_") and name[0] != "_"]
     fills = [fill for fill in fills if "generator" in inspect.signature(fill).parameters]
     numpy: Any = np.random
-    patches = [(func, _wrap_torch_function(func)) for func in (torch.randperm, *fills)]
+    patches = [(func, _wrap_torch_rng_function(func)) for func in (torch.randperm, *fills)]
     for library, shuffles, seed in (
         ("torch", (), torch.manual_seed),
         ("python", (random.shuffle, random.sample), random.seed),
         ("numpy", (numpy.shuffle, numpy.permutation), numpy.seed),
     ):
-        patches += [(func, _wrap_shuffle(func, library)) for func in shuffles]
-        patches.append((seed, _wrap_seed(seed, library)))
+        patches += [(func, _wrap_shuffle_function(func, library)) for func in shuffles]
+        patches.append((seed, _wrap_seed_function(seed, library)))
     by_id = {id(original): function for original, function in patches}
     for module in list(sys.modules.values()):
         for name, value in list(getattr(module, "__dict__", {}).items()):
@@ -180,10 +180,10 @@ def patch_rng_functions() -> None:
     for sampler in (RandomSampler, WeightedRandomSampler):
         sampler.__iter__ = _wrap_sampler_iter(sampler.__iter__)  # type: ignore[method-assign]
     # A DataLoader worker has its own seeds.
-    os.register_at_fork(after_in_child=_deactivate_shared_rng)
+    os.register_at_fork(after_in_child=_deactivate_synced_rng)
 
 
-def _redirect_to_shared_rng(
+def _redirect_to_synced_rng(
     original: Any, draw: Callable[..., Any], applies: Callable[..., bool] = lambda *_, **__: True
 ) -> Any:
     """Wrap a random function so that it uses the RNG that is identical on all ranks.
@@ -205,24 +205,26 @@ def _redirect_to_shared_rng(
     return function
 
 
-def _wrap_torch_function(original: Any) -> Any:
+def _wrap_torch_rng_function(original: Any) -> Any:
     """Wrap `torch.randperm` or a `torch.nn.init` function to give equal results on all ranks."""
 
     def applies(*_: Any, generator: torch.Generator | None = None, **__: Any) -> bool:
         return generator is None or generator is torch.default_generator
 
-    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
+    def draw(shared: RankSyncedRng, *args: Any, **kwargs: Any) -> Any:
         arg = _first_argument(args, kwargs)
         tensor = arg if isinstance(arg, Tensor) else kwargs.get("out")
         device = kwargs.get("device") or torch.get_default_device()
         device = torch.device(device) if tensor is None else tensor.device
-        shared.record_use(tensor.numel() if arg is tensor else int(arg), order=arg is not tensor)
-        return original(*args, **kwargs | {"generator": shared.generator_for(device)})
+        shared.add_draw_to_checksum(
+            tensor.numel() if arg is tensor else int(arg), order=arg is not tensor
+        )
+        return original(*args, **kwargs | {"generator": shared.generator_for_device(device)})
 
-    return _redirect_to_shared_rng(original, draw, applies)
+    return _redirect_to_synced_rng(original, draw, applies)
 
 
-def _wrap_shuffle(original: Any, library: str) -> Any:
+def _wrap_shuffle_function(original: Any, library: str) -> Any:
     """Wrap a shuffle function of `random` or `numpy.random` to give equal results on all ranks."""
 
     def applies(*args: Any, **kwargs: Any) -> bool:
@@ -230,12 +232,12 @@ def _wrap_shuffle(original: Any, library: str) -> Any:
         # A partial sample is a batch, which may differ between ranks.
         return k is None or k == len(_first_argument(args, kwargs))
 
-    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
+    def draw(shared: RankSyncedRng, *args: Any, **kwargs: Any) -> Any:
         arg = _first_argument(args, kwargs)
-        shared.record_use(len(arg) if hasattr(arg, "__len__") else int(arg), order=True)
+        shared.add_draw_to_checksum(len(arg) if hasattr(arg, "__len__") else int(arg), order=True)
         return getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
 
-    return _redirect_to_shared_rng(original, draw, applies)
+    return _redirect_to_synced_rng(original, draw, applies)
 
 
 def _first_argument(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -246,16 +248,16 @@ def _first_argument(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return args[0] if args else next(kwargs[n] for n in _FIRST_ARG_NAMES if n in kwargs)
 
 
-def _wrap_seed(original: Any, library: str) -> Any:
+def _wrap_seed_function(original: Any, library: str) -> Any:
     """Wrap a function like `torch.manual_seed` to also seed the RNG that all ranks keep equal."""
 
-    def draw(shared: SharedRng, *args: Any, **kwargs: Any) -> Any:
+    def draw(shared: RankSyncedRng, *args: Any, **kwargs: Any) -> Any:
         if args or kwargs:  # without a seed, each rank would get different entropy
-            shared.record_use(zlib.crc32(repr((args, kwargs)).encode()), order=False)
+            shared.add_draw_to_checksum(zlib.crc32(repr((args, kwargs)).encode()), order=False)
             getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
         return original(*args, **kwargs)
 
-    return _redirect_to_shared_rng(original, draw)
+    return _redirect_to_synced_rng(original, draw)
 
 
 def _wrap_sampler_iter(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Iterator[int]]:
@@ -267,7 +269,7 @@ def _wrap_sampler_iter(original: Callable[[Any], Iterator[int]]) -> Callable[[An
     @functools.wraps(original)
     def __iter__(self: Any) -> Iterator[int]:
         if (shared := ACTIVE_RNG.shared) is not None and self.generator is None:
-            shared.record_use(len(self), order=True)
+            shared.add_draw_to_checksum(len(self), order=True)
             seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=shared.torch)
             self = copy.copy(self)
             self.generator = torch.Generator().manual_seed(int(seed))
@@ -287,5 +289,5 @@ def _in_forward_or_backward() -> bool:
     return False
 
 
-def _deactivate_shared_rng() -> None:
+def _deactivate_synced_rng() -> None:
     ACTIVE_RNG.shared = None

@@ -66,19 +66,19 @@ class Samples(Protocol):
 
 
 @runtime_checkable
-class StoredSamples(Samples, Protocol):
+class CompactDataset(Samples, Protocol):
     """Protocol for datasets that are copied to the GPU in compact form, such as uint8 images.
 
     `batch` is bitwise identical to `read_raw_batch` followed by `to_model_inputs` on the inputs.
     """
 
-    def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+    def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         """Return a batch (inputs, targets) with unconverted inputs, such as uint8 images.
 
         They are smaller than float32 inputs, and so cheaper to copy to the GPU.
         """
 
-    def expand(self, inputs: Tensor) -> Tensor:
+    def to_model_inputs(self, inputs: Tensor) -> Tensor:
         """Convert raw inputs, such as uint8 images, to the normalized inputs of the model.
 
         This happens on the device that they are on, without a host sync.

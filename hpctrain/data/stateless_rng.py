@@ -7,7 +7,7 @@ from enum import IntEnum
 import numpy as np
 
 
-class RngStream(IntEnum):
+class RngPurpose(IntEnum):
     """Names each use of random numbers in the data pipeline, such as shuffling or augmentation.
 
     The value is mixed into the seed, so that the uses are independent. Changing a value breaks
@@ -26,7 +26,7 @@ class RngStream(IntEnum):
     ITEM = 10
 
 
-def make_generator(purpose: RngStream, *key: int) -> np.random.Generator:
+def make_seeded_generator(purpose: RngPurpose, *key: int) -> np.random.Generator:
     """Return a reproducible NumPy PCG64 generator for one purpose, such as shuffling. Local.
 
     It is seeded by (purpose, *key), where the keys are integers such as the seed and the epoch.
@@ -38,7 +38,7 @@ def make_generator(purpose: RngStream, *key: int) -> np.random.Generator:
 
 
 def per_sample_seeds(
-    purpose: RngStream, seed: int, epoch: int, samples_B: np.ndarray
+    purpose: RngPurpose, seed: int, epoch: int, samples_B: np.ndarray
 ) -> np.ndarray:
     """Return a uint64 random seed for each sample, for example for its augmentation. Local.
 

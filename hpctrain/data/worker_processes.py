@@ -30,10 +30,10 @@ from torch.utils.data import Dataset
 
 from hpctrain import torch_compat
 from hpctrain.data.per_sample_seeding import temporary_seed
-from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.data.worker_signals import STOP_SIGNALS, stop_signals_blocked
-from hpctrain.errors import DataError, WorkerLost
-from hpctrain.transport.worker_sockets import check_tmpdir_length
+from hpctrain.errors import DataError, DataWorkerLostError
+from hpctrain.transport.worker_sockets import check_tmpdir_path_length
 
 _JOIN_TIMEOUT_S = 5.0
 
@@ -50,7 +50,7 @@ class _WorkerError:
     trace: str
 
 
-class WorkerPool:
+class DataWorkerPool:
     """A pool of data-loading processes, each of which reads one whole batch at a time.
 
     Args:
@@ -64,7 +64,7 @@ class WorkerPool:
     def __init__(
         self, count: int, make: ReaderFactory, arguments: Sequence[Any], seed: int, kind: str
     ) -> None:
-        check_tmpdir_length()
+        check_tmpdir_path_length()
         self._kind = kind
         self._idle: queue.SimpleQueue[Connection] = queue.SimpleQueue()
         context = torch.multiprocessing.get_context("forkserver")
@@ -99,7 +99,7 @@ class WorkerPool:
             reply = connection.recv()
         except (EOFError, OSError) as error:
             self._idle.put(connection)  # later callers get the same error and do not block
-            raise WorkerLost(
+            raise DataWorkerLostError(
                 f'data.kind = "{self._kind}": a worker died while it read items {rows[0]} to '
                 f"{rows[-1]}; the node may have run out of memory. Set data.workers lower"
             ) from error
@@ -138,16 +138,18 @@ def _worker_loop(
     torch.set_num_threads(1)
     # Make torch.utils.data.get_worker_info() work. default_collate checks it, and then collates
     # directly into shared memory.
-    torch_compat.set_worker_info(id=worker_id, num_workers=count, seed=seed, dataset=Dataset())
+    torch_compat.set_dataloader_worker_info(
+        id=worker_id, num_workers=count, seed=seed, dataset=Dataset()
+    )
     read: BatchReader | None = None
     with suppress(EOFError, OSError):
         while True:
             split, rows, epoch = connection.recv()
             try:
                 read = read or make(*args)
-                connection.send(_read_seeded(read, split, rows, epoch, seed))
+                connection.send(_read_with_per_item_seeds(read, split, rows, epoch, seed))
             except Exception as error:
-                connection.send(_WorkerError(_make_picklable(error), traceback.format_exc()))
+                connection.send(_WorkerError(_make_error_picklable(error), traceback.format_exc()))
 
 
 def _exit_with_parent() -> None:
@@ -158,17 +160,19 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
-def _read_seeded(read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int) -> Any:
+def _read_with_per_item_seeds(
+    read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int
+) -> Any:
     """Read a batch, reseeding the global RNGs before each sample.
 
     Random augmentations then depend only on the seed, the epoch and the sample's index.
     """
-    bits = per_sample_seeds(RngStream.ITEM, seed, epoch, np.asarray(rows)).tolist()
+    bits = per_sample_seeds(RngPurpose.ITEM, seed, epoch, np.asarray(rows)).tolist()
     with temporary_seed(bits[0]) as reseed:
-        return read(split, _ReseedingIndices(rows, bits, reseed), epoch)
+        return read(split, _RngReseedingIndexList(rows, bits, reseed), epoch)
 
 
-class _ReseedingIndices(list[int]):
+class _RngReseedingIndexList(list[int]):
     """A list of sample indices that reseeds the global RNGs before it yields each one."""
 
     def __init__(self, rows: list[int], bits: list[int], reseed: Callable[[int], None]) -> None:
@@ -181,7 +185,7 @@ class _ReseedingIndices(list[int]):
             yield row
 
 
-def _make_picklable(error: Exception) -> Exception:
+def _make_error_picklable(error: Exception) -> Exception:
     """Return the exception if it survives pickling, else a `DataError` with its text."""
     import pickle
 

@@ -35,7 +35,7 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 @contextmanager
-def shield_new_workers() -> Iterator[None]:
+def shield_workers_from_signals() -> Iterator[None]:
     """Protect DataLoader workers started in a `with` block from SIGTERM and similar signals.
 
     They must survive until the final checkpoint is written, and are killed at exit instead.

@@ -16,7 +16,7 @@ from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import Topology, format_ranks
 
 
-def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
+def run_system_info_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
     """Check the software, CPUs, GPUs and containers of all ranks for problems. Local.
 
     The checks use the system information that was already collected, and their results are returned
@@ -27,29 +27,29 @@ def run_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
         topology: The node placement of the same ranks.
     """
     return [
-        *software_checks.check_launcher(ranks),
+        *software_checks.check_launcher_world_size(ranks),
         *software_checks.check_mpi_library(ranks),
         *software_checks.check_mpi_thread_level(ranks),
-        *software_checks.check_torch(ranks),
-        *software_checks.check_horovod(ranks),
-        *software_checks.check_numba(ranks),
-        *software_checks.check_versions(ranks),
+        *software_checks.check_torch_importable(ranks),
+        *software_checks.check_horovod_build(ranks),
+        *software_checks.check_numba_importable(ranks),
+        *software_checks.check_versions_match(ranks),
         *node_checks.check_rank_placement(ranks, topology),
-        *topology_checks.check_topology(ranks, topology),
-        *node_checks.check_cpu_cores(ranks, topology),
-        *node_checks.check_gpus(ranks, topology),
+        *topology_checks.report_groups_and_switches(ranks, topology),
+        *node_checks.check_cpu_oversubscription(ranks, topology),
+        *node_checks.check_one_gpu_per_rank(ranks, topology),
         *node_checks.check_resource_limits(ranks),
-        *node_checks.check_tmpdir(ranks),
-        *node_checks.check_shared_memory(ranks),
-        *container_checks.check_container(ranks),
+        *node_checks.check_tmpdir_usable(ranks),
+        *node_checks.check_dev_shm_free_space(ranks),
+        *container_checks.check_container_image(ranks),
         *container_checks.check_user_namespaces(ranks, topology),
         *container_checks.check_user_site_packages(ranks),
-        *job_allocation.check_time_left(ranks),
-        *report_unknown_facts(ranks),
+        *job_allocation.check_remaining_walltime(ranks),
+        *report_missing_system_info(ranks),
     ]
 
 
-def report_unknown_facts(ranks: Sequence[Facts]) -> Iterable[Finding]:
+def report_missing_system_info(ranks: Sequence[Facts]) -> Iterable[Finding]:
     """Yield a note for each piece of system information that could not be collected.
 
     The note gives the error, and the ranks on which it occurred.

@@ -34,9 +34,9 @@ def measure_clock_offsets(comm: Communicator) -> list[ClockOffset]:
     offsets = []
     for leader, *_ in comm.topology.ranks_by_node[1:]:  # node 0 is that of rank 0
         if comm.rank == 0:
-            offsets.append(_probe_clock(comm, leader))
+            offsets.append(_estimate_peer_clock_offset(comm, leader))
         elif comm.rank == leader:
-            _reply_with_time(comm)
+            _send_local_time_to_rank0(comm)
     comm.barrier()
     return offsets
 
@@ -58,7 +58,7 @@ def check_clock_skew(clocks: Sequence[ClockOffset]) -> Iterator[Finding]:
         yield Finding("clocks", "ok", text, values={"ahead_s": values})
 
 
-def _probe_clock(comm: Communicator, peer: int) -> ClockOffset:
+def _estimate_peer_clock_offset(comm: Communicator, peer: int) -> ClockOffset:
     """Estimate a peer's clock offset from the fastest of several round trips. Runs on rank 0."""
     peer_time = np.zeros(1)
     best = ClockOffset(comm.topology.hosts[peer], 0.0, float("inf"))
@@ -74,7 +74,7 @@ def _probe_clock(comm: Communicator, peer: int) -> ClockOffset:
     return best
 
 
-def _reply_with_time(comm: Communicator) -> None:
+def _send_local_time_to_rank0(comm: Communicator) -> None:
     """Answer rank 0's requests with this node's current time, so it can measure clock skew."""
     request = np.zeros(1)
     for _ in range(_ROUNDS):

@@ -19,13 +19,13 @@ from typing import Any
 import hpctrain
 from hpctrain.doctor import job_allocation
 from hpctrain.doctor.filesystem_type import get_filesystem_info
-from hpctrain.doctor.import_check import probe_imports
+from hpctrain.doctor.import_check import try_imports_in_subprocess
 from hpctrain.doctor.system_info import ContainerInfo, Facts, GpuInfo, MpiInfo
 from hpctrain.runs import environment_info as recorded
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.launcher_env import LaunchInfo
+from hpctrain.transport.launcher_env import LauncherInfo
 from hpctrain.transport.openmpi_tuning import find_loaded_library
-from hpctrain.transport.worker_sockets import tmpdir_length
+from hpctrain.transport.worker_sockets import tmpdir_path_length
 
 _TOPOLOGY_ENVS = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
 _TRANSPORT_ENVS = (
@@ -55,8 +55,8 @@ _IDENTITY_UID_MAP = ["0", "0", "4294967295"]
 _IMAGE_LABELS = Path("/.singularity.d/labels.json")
 
 
-def collect_facts(
-    launch: LaunchInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
+def collect_rank_system_info(
+    launch: LauncherInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
 ) -> Facts:
     """Collect this rank's software versions, hardware and resource limits for diagnostics.
 
@@ -69,7 +69,7 @@ def collect_facts(
         first_on_node: True if this rank probes torch and Horovod on behalf of its node.
     """
     collectors: dict[str, Callable[[], Any]] = {
-        "versions": lambda: _collect_versions(first_on_node),
+        "versions": lambda: _collect_package_versions(first_on_node),
         "processor": recorded.get_cpu_model,
         "boot_id": lambda: Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
         "user_namespace": lambda: os.readlink("/proc/self/ns/user"),
@@ -78,13 +78,13 @@ def collect_facts(
         ),
         "cores": lambda: sorted(os.sched_getaffinity(0)),
         "cores_of_node": os.cpu_count,
-        "omp_threads": lambda: _parse_thread_count(environment.get("OMP_NUM_THREADS", "")),
+        "omp_threads": lambda: _parse_omp_num_threads(environment.get("OMP_NUM_THREADS", "")),
         "gpus": lambda: _collect_gpu_info(environment),
-        "fabric": _list_fabric_devices,
+        "fabric": _list_interconnect_devices,
         "memlock_bytes": lambda: resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
         "open_files": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "temporary": lambda: get_filesystem_info(Path(tempfile.gettempdir())),
-        "tmpdir_letters": tmpdir_length,
+        "tmpdir_letters": tmpdir_path_length,
         "shared_memory": lambda: get_filesystem_info(Path("/dev/shm")),
         "container": lambda: _detect_container(environment),
         "user_site": _find_user_site_packages,
@@ -93,7 +93,7 @@ def collect_facts(
         collectors["allocation"] = lambda: job_allocation.detect_job_allocation(environment)
     if first_on_node:
         stages = ("torch", "horovod", "mpi") if without_mpi else ("torch", "horovod")
-        collectors["probe"] = lambda: probe_imports((*stages, "numba"))
+        collectors["probe"] = lambda: try_imports_in_subprocess((*stages, "numba"))
     values: dict[str, Any] = {"versions": {}}
     unknown: dict[str, str] = {}
     for name, collector in collectors.items():
@@ -114,7 +114,7 @@ def collect_facts(
     )
 
 
-def add_mpi_facts(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
+def add_mpi_library_info(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
     """Return a copy of a rank's system information, with details of the running MPI. Local.
 
     Args:
@@ -138,8 +138,8 @@ def add_mpi_facts(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str
     return facts.model_copy(update={"mpi": mpi, "rank": rank})
 
 
-def _collect_versions(first_on_node: bool) -> dict[str, str | None]:
-    versions = recorded.get_versions()
+def _collect_package_versions(first_on_node: bool) -> dict[str, str | None]:
+    versions = recorded.get_package_versions()
     # Once per node: git reads many files, and the ranks of a node read the same ones.
     state = recorded.get_git_state(Path(hpctrain.__file__).parent) if first_on_node else None
     if state:
@@ -159,7 +159,7 @@ def _collect_gpu_info(environment: Mapping[str, str]) -> GpuInfo:
     return GpuInfo(devices=devices, visible=visible, torch_count=len(ids), seen=ids, near=near)
 
 
-def _list_fabric_devices() -> list[str]:
+def _list_interconnect_devices() -> list[str]:
     """Return the node's InfiniBand and Slingshot (cxi) devices, such as "infiniband/mlx5_0"."""
     folders = filter(Path.is_dir, (Path("/sys/class/infiniband"), Path("/sys/class/cxi")))
     return [f"{kind.name}/{entry.name}" for kind in folders for entry in sorted(kind.iterdir())]
@@ -185,7 +185,7 @@ def _loaded_transport_libraries() -> list[str]:
     return [title for name, title in _LIBRARIES.items() if find_loaded_library(name)]
 
 
-def _parse_thread_count(text: str) -> int | None:
+def _parse_omp_num_threads(text: str) -> int | None:
     # OMP_NUM_THREADS="4,2" gives nested levels; the outer one counts.
     first = text.partition(",")[0].strip()
     return int(first) if first.isdigit() and int(first) > 0 else None

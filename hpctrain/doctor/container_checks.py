@@ -19,7 +19,7 @@ _SINGLE_COPY_ENVS = (
 )
 
 
-def check_container(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_container_image(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that all ranks run in the same container image, built for the loaded MPI library."""
     outside = [rank.rank for rank in ranks if rank.container is None]
     if len(outside) == len(ranks):

@@ -14,7 +14,7 @@ from hpctrain.errors import EXIT_BACKEND
 _NONZERO_RANK_DELAY_S = 5.0
 
 
-class DoctorTimeout:
+class AbortOnTimeoutTimer:
     """Timer that aborts all ranks if the cluster diagnostics (`hpctrain doctor`) hang.
 
     Before that, it prints which test was running.
@@ -34,7 +34,7 @@ class DoctorTimeout:
         self._rank, self._limit_s = rank, limit_s
         # The other ranks wait longer, so that usually only rank 0 prints the message.
         self._local_limit_s = limit_s + _NONZERO_RANK_DELAY_S * (rank > 0)
-        self._timer = threading.Timer(self._local_limit_s, self._report_and_abort)
+        self._timer = threading.Timer(self._local_limit_s, self._print_timeout_and_abort)
         self._timer.daemon = True
         self._timer.start()
 
@@ -43,7 +43,7 @@ class DoctorTimeout:
         self._timer.cancel()
 
     @contextmanager
-    def guard_mpi_init(self) -> Iterator[None]:
+    def limit_mpi_init_time(self) -> Iterator[None]:
         """Return a context manager that ends the process if MPI_Init hangs inside it. Local.
 
         No Python thread runs during MPI_Init, not even the timer. So a process that hangs there is
@@ -60,7 +60,7 @@ class DoctorTimeout:
         finally:
             faulthandler.cancel_dump_traceback_later()
 
-    def _report_and_abort(self) -> None:
+    def _print_timeout_and_abort(self) -> None:
         text = (
             f"hpctrain: doctor was not done after {self._limit_s:.0f} s: rank {self._rank} was at "
             f"{self.stage}; the ranks cannot reach each other, or a file system hangs. --limit "

@@ -55,11 +55,14 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
     import torch
 
     from hpctrain.trainer.device_setup import choose_device
-    from hpctrain.transport.backend_selection import choose_backend
+    from hpctrain.transport.backend_selection import choose_allreduce_backend
 
     try:
         device = choose_device("auto", comm)
-        if device.type == "cpu" or choose_backend("nccl", comm, device, "native")[0] != "nccl":
+        if (
+            device.type == "cpu"
+            or choose_allreduce_backend("nccl", comm, device, "native")[0] != "nccl"
+        ):
             return []
     except BackendError:
         return []  # another check reports it
@@ -84,7 +87,7 @@ def benchmark_device(
     import torch
     import torch.distributed as dist
 
-    from hpctrain.transport.nccl_reducer import init_distributed
+    from hpctrain.transport.nccl_reducer import init_torch_distributed
 
     target = torch.device(str(device))
     synchronize = torch.cuda.synchronize if target.type == "cuda" else torch.cpu.synchronize
@@ -113,7 +116,7 @@ def benchmark_device(
         optimizer.step()
 
     step_ms = 1e3 * time_call(train_step)
-    store = init_distributed(backend, comm, 120.0)
+    store = init_torch_distributed(backend, comm, 120.0)
     try:
         topology, vector = comm.topology, torch.zeros(n_bytes // 4, device=target)
         by_node = [list(ranks) for ranks in topology.ranks_by_node]
@@ -129,7 +132,7 @@ def benchmark_device(
     finally:
         dist.destroy_process_group()
         del store
-    host, network = topology.hosts[comm.rank], nccl_network.detected_network()
+    host, network = topology.hosts[comm.rank], nccl_network.get_nccl_network_name()
     speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, network)
     return [GpuSpeed(**fields) for fields in comm.allgather_json(vars(speed))]
 
@@ -163,10 +166,12 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     else:
         text = f"{models}, bfloat16: matrix products at {typical}, or near it"
         yield Finding("gpu_speed", "ok", text, values=values)
-    yield from _check_gpu_allreduce(speeds, ranks)
+    yield from _report_gpu_allreduce_speed(speeds, ranks)
 
 
-def _check_gpu_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+def _report_gpu_allreduce_speed(
+    speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]
+) -> Iterator[Finding]:
     """Report the lowest GPU all-reduce bandwidth measured within nodes and between nodes.
 
     Adds a hint if NCCL has fallen back to TCP between nodes.

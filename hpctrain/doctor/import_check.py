@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.compress.numba_fallback import numba_import_error
-from hpctrain.doctor.system_info import ImportProbeResult
+from hpctrain.doctor.system_info import ImportTestResult
 from hpctrain.errors import BackendError
 from hpctrain.transport.gpu_assignment import has_intel_gpu
 
@@ -24,7 +24,7 @@ _TIMEOUT_S = 60.0
 _MAX_ERROR_CHARS = 300
 
 
-def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
+def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
     """Test in a child process whether libraries can be imported without a crash or hang. Local.
 
     `stages` names them: "torch", "horovod", "mpi" or "numba".
@@ -49,13 +49,13 @@ def probe_imports(stages: Sequence[str]) -> ImportProbeResult:
         output = error.stdout.decode() if isinstance(error.stdout, bytes) else error.stdout or ""
         code, errors = None, ""
     except OSError as error:
-        return ImportProbeResult(problems={stage: str(error) for stage in stages})
-    return parse_probe_output(stages, output, code, errors)
+        return ImportTestResult(problems={stage: str(error) for stage in stages})
+    return parse_import_test_output(stages, output, code, errors)
 
 
-def parse_probe_output(
+def parse_import_test_output(
     stages: Sequence[str], output: str, code: int | None, errors: str
-) -> ImportProbeResult:
+) -> ImportTestResult:
     """Parse the output of the child process that test-imports libraries such as torch. Local.
 
     It prints one JSON line per library, so the first library without a line crashed or hung.
@@ -88,10 +88,10 @@ def parse_probe_output(
             problems[stage] = f"loading it ended the process: {errors.strip()[-_MAX_ERROR_CHARS:]}"
     for stage in missing[1:]:
         problems[stage] = f"not tried, as {missing[0]} failed"
-    return ImportProbeResult(**results, problems=problems)
+    return ImportTestResult(**results, problems=problems)
 
 
-def _probe_torch() -> dict[str, str | bool | None]:
+def _get_torch_build_info() -> dict[str, str | bool | None]:
     import torch
     import torch.distributed as dist
 
@@ -104,13 +104,13 @@ def _probe_torch() -> dict[str, str | bool | None]:
     }
 
 
-def _probe_horovod() -> dict[str, Any]:
-    from hpctrain.transport.horovod_reducer import get_build_info
+def _get_horovod_build_info() -> dict[str, Any]:
+    from hpctrain.transport.horovod_reducer import get_horovod_build_info
 
-    return get_build_info()
+    return get_horovod_build_info()
 
 
-def _probe_mpi() -> dict[str, str | None]:
+def _get_mpi_library_info() -> dict[str, str | None]:
     from hpctrain.transport.mpi import MPI
     from hpctrain.transport.openmpi_tuning import find_loaded_library
 
@@ -122,14 +122,19 @@ def _probe_mpi() -> dict[str, str | None]:
     }
 
 
-def _probe_numba() -> dict[str, str]:
+def _get_numba_version() -> dict[str, str]:
     if problem := numba_import_error():
         return {"problem": problem}
     return {"version": sys.modules["numba"].__version__}
 
 
-def _main(stages: Sequence[str]) -> None:
-    probes = dict(torch=_probe_torch, horovod=_probe_horovod, mpi=_probe_mpi, numba=_probe_numba)
+def _import_and_print_results(stages: Sequence[str]) -> None:
+    probes = dict(
+        torch=_get_torch_build_info,
+        horovod=_get_horovod_build_info,
+        mpi=_get_mpi_library_info,
+        numba=_get_numba_version,
+    )
     for stage in stages:
         content, problem = None, None
         try:
@@ -140,4 +145,4 @@ def _main(stages: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    _main(sys.argv[1:])
+    _import_and_print_results(sys.argv[1:])

@@ -21,18 +21,18 @@ def detect_job_allocation(environment: Mapping[str, str]) -> JobAllocation | Non
     """
     if job := environment.get("SLURM_JOB_ID"):
         end = environment.get("SLURM_JOB_END_TIME", "")
-        left, how = _time_left_from_env(end) or _query_time_left("slurm", job)
+        left, how = _walltime_left_from_env(end) or _query_walltime_left("slurm", job)
         text = environment.get("SLURM_JOB_NUM_NODES") or environment.get("SLURM_NNODES") or ""
         count = int(text) if text.isdigit() else None
         return JobAllocation(scheduler="SLURM", job=job, nodes=count, seconds_left=left, source=how)
     if job := environment.get("PBS_JOBID"):
-        left, how = _query_time_left("pbs", job)
+        left, how = _query_walltime_left("pbs", job)
         count = _count_nodefile_hosts(environment.get("PBS_NODEFILE", ""))
         return JobAllocation(scheduler="PBS", job=job, nodes=count, seconds_left=left, source=how)
     return None
 
 
-def check_time_left(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_remaining_walltime(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Report the job's remaining walltime, and warn if it is less than ten minutes."""
     allocation = ranks[0].allocation
     if allocation is None:
@@ -51,7 +51,7 @@ def check_time_left(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("time_left", "ok", text, values=values)
 
 
-def _time_left_from_env(end: str) -> tuple[float, str] | None:
+def _walltime_left_from_env(end: str) -> tuple[float, str] | None:
     """Return the job's remaining walltime in seconds, computed from SLURM_JOB_END_TIME.
 
     The variable's name is returned with it, for the report. Returns None if it is not set.
@@ -59,7 +59,7 @@ def _time_left_from_env(end: str) -> tuple[float, str] | None:
     return (int(end) - time.time(), "SLURM_JOB_END_TIME") if end.isdigit() else None
 
 
-def _query_time_left(scheduler: str, job: str) -> tuple[float | None, str]:
+def _query_walltime_left(scheduler: str, job: str) -> tuple[float | None, str]:
     """Ask SLURM or PBS for a job's remaining walltime in seconds.
 
     Returns the seconds and a phrase that names their source, or None and the error message.

@@ -28,7 +28,7 @@ _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all
 
 
 @dataclass(frozen=True)
-class BandwidthSample:
+class AllreduceTiming:
     """The measured time of an all-reduce of one message size over one group of ranks."""
 
     scope: str
@@ -44,12 +44,12 @@ class BandwidthSample:
     """Bytes sent by each network interface, as a share of the minimum that this rank must send."""
 
     @property
-    def mb_per_s(self) -> float:
+    def bus_bandwidth_mb_s(self) -> float:
         """All-reduce bus bandwidth in MB/s (10^6 bytes): 2(P-1)/P x bytes / time for P ranks."""
         return 2 * (self.size - 1) / self.size * self.n_bytes / self.seconds / 1e6
 
 
-def measure_bandwidth(comm: Communicator) -> list[BandwidthSample]:
+def measure_allreduce_bandwidth(comm: Communicator) -> list[AllreduceTiming]:
     """Time all-reduces within nodes, between nodes and over all ranks. Collective.
 
     All ranks get the samples of all groups. Between nodes, the first rank of each node takes part
@@ -59,7 +59,7 @@ def measure_bandwidth(comm: Communicator) -> list[BandwidthSample]:
         comm: All ranks.
     """
     node, cross = comm.node(), comm.cross()
-    local: list[BandwidthSample] = []
+    local: list[AllreduceTiming] = []
     if node.size > 1:
         local += _time_allreduces("node", node)
     comm.barrier()
@@ -72,11 +72,11 @@ def measure_bandwidth(comm: Communicator) -> list[BandwidthSample]:
     reported += [sample for sample in local if sample.scope == "cross" and cross.rank == 0]
     reported += [sample for sample in local if sample.scope == "world" and comm.rank == 0]
     gathered = comm.allgather_json([vars(sample) for sample in reported])
-    return [BandwidthSample(**fields) for of_rank in gathered for fields in of_rank]
+    return [AllreduceTiming(**fields) for of_rank in gathered for fields in of_rank]
 
 
-def check_bandwidth(
-    samples: Sequence[BandwidthSample], ranks: Sequence[Facts]
+def check_allreduce_bandwidth(
+    samples: Sequence[AllreduceTiming], ranks: Sequence[Facts]
 ) -> Iterator[Finding]:
     """Report the measured all-reduce bandwidth and latency, and warn if they are poor.
 
@@ -95,7 +95,7 @@ def check_bandwidth(
         groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
         speeds = ", ".join(
-            f"{format_memory(n)} {_format_bandwidth(sample.mb_per_s)}"
+            f"{format_memory(n)} {_format_bandwidth(sample.bus_bandwidth_mb_s)}"
             for n, sample in slowest.items()
             if n > 8
         )
@@ -105,16 +105,16 @@ def check_bandwidth(
             "ranks": big.size,
             "host": big.host,
             "algorithm": big.algorithm,
-            "bus_mb_per_s": {str(n): round(m.mb_per_s, 1) for n, m in slowest.items()},
+            "bus_mb_per_s": {str(n): round(m.bus_bandwidth_mb_s, 1) for n, m in slowest.items()},
             "seconds": {str(n): m.seconds for n, m in slowest.items()},
             "carried_by": big.interface_shares,
         }
-        level, fix = _assess_bandwidth(scope, small, big, ranks)
+        level, fix = _diagnose_slow_allreduce(scope, small, big, ranks)
         yield Finding(f"allreduce_{scope}", level, text, fix, values)
 
 
 def report_mpi_transport(
-    samples: Sequence[BandwidthSample], ranks: Sequence[Facts]
+    samples: Sequence[AllreduceTiming], ranks: Sequence[Facts]
 ) -> Iterator[Finding]:
     """Report the transport and the all-reduce algorithm that MPI appears to use."""
     first = ranks[0]
@@ -125,7 +125,7 @@ def report_mpi_transport(
     for scope in ("node", "cross"):
         in_scope = [sample for sample in big if sample.scope == scope]
         if in_scope:
-            parts.append(f"{_TITLES[scope]} {_describe_transport(scope, in_scope[0])}")
+            parts.append(f"{_TITLES[scope]} {_describe_mpi_transport(scope, in_scope[0])}")
     settings = [f"{name}={value}" for name, value in first.settings.items()]
     unset = "no transport set in the environment"
     parts.append(f"set: {join_truncated(settings, 6)}" if settings else unset)
@@ -138,7 +138,7 @@ def report_mpi_transport(
         yield Finding("algorithm", "ok", f"all-reduce: {' '.join(samples[0].algorithm.split())}")
 
 
-def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
+def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
     """Benchmark all-reduces of 8 bytes, 1 MiB and 4 MiB on one communicator. Collective."""
     samples = []
     for n_bytes in SIZES_BYTES:
@@ -165,13 +165,13 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[BandwidthSample]:
             if name in before and after[name] - before[name] > 0.05 * sent
         }
         host, seconds = comm.topology.hosts[0], float(median_s[0])
-        sample = BandwidthSample(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
+        sample = AllreduceTiming(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
         samples.append(sample)
     return samples
 
 
-def _assess_bandwidth(
-    scope: str, small: BandwidthSample, big: BandwidthSample, ranks: Sequence[Facts]
+def _diagnose_slow_allreduce(
+    scope: str, small: AllreduceTiming, big: AllreduceTiming, ranks: Sequence[Facts]
 ) -> tuple[Severity, str]:
     """Decide whether measured all-reduces are too slow, and return a severity and a fix.
 
@@ -179,7 +179,7 @@ def _assess_bandwidth(
     within a node.
     """
     fabric = next((rank.fabric[0] for rank in ranks if rank.fabric), None)
-    if scope == "cross" and fabric and big.mb_per_s < _TCP_MB_S:
+    if scope == "cross" and fabric and big.bus_bandwidth_mb_s < _TCP_MB_S:
         return "warning", (
             f"there is {fabric}, yet this is no more than TCP gives: use the site's MPI (in a "
             "container the bind model, docs/containers.md), or name its transport (UCX_TLS, "
@@ -193,7 +193,7 @@ def _assess_bandwidth(
     return "ok", ""
 
 
-def _describe_transport(scope: str, sample: BandwidthSample) -> str:
+def _describe_mpi_transport(scope: str, sample: AllreduceTiming) -> str:
     if sample.interface_shares:
         return f"over {'+'.join(sorted(sample.interface_shares))} (kernel TCP)"
     return "through shared memory" if scope == "node" else "past the kernel's network (RDMA)"

@@ -8,7 +8,7 @@ from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
 from hpctrain.doctor.system_info import Facts, FilesystemInfo
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.topology import Topology, format_ranges, format_ranks
+from hpctrain.transport.topology import Topology, format_int_ranges, format_ranks
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
 
@@ -57,11 +57,11 @@ def check_rank_placement(ranks: Sequence[Facts], topology: Topology) -> Iterator
         yield Finding("nodes", "warning", text, fix)
 
 
-def check_cpu_cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_cpu_oversubscription(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that the threads of each node's ranks do not oversubscribe the cores they may use."""
     crowded = []
     for members in topology.ranks_by_node:
-        if finding := _find_oversubscription([ranks[r] for r in members if ranks[r].cores]):
+        if finding := _find_cpu_oversubscription([ranks[r] for r in members if ranks[r].cores]):
             crowded.append(finding)
     yield from crowded[:4]
     if len(crowded) > 4:
@@ -77,7 +77,7 @@ def check_cpu_cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Find
         yield Finding("cores", "ok", text, values={"omp_num_threads": threads})
 
 
-def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
+def _find_cpu_oversubscription(members: Sequence[Facts]) -> Finding | None:
     """Return a warning if one node's ranks run more threads than they have cores, else None."""
     if not members:
         return None
@@ -92,7 +92,7 @@ def _find_oversubscription(members: Sequence[Facts]) -> Finding | None:
             names = format_ranks([member.rank for member in sharing])
             if threads > len(mask):
                 prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
-                bound = f"bound to core{'s' * (len(mask) > 1)} {format_ranges(mask)}"
+                bound = f"bound to core{'s' * (len(mask) > 1)} {format_int_ranges(mask)}"
                 text = f"{names} on {host}: {prefix}{bound} with {threads} threads in all"
                 values = {"host": host, "cores": list(mask), "threads": threads}
                 return Finding("cores", "warning", text, _BINDING_HINT, values)
@@ -118,7 +118,7 @@ def _has_intel_gpus(rank: Facts) -> bool:
     return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
 
 
-def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Check that every rank can use a GPU of its own, attached near its CPU cores."""
     with_gpus = [r for r in ranks if r.gpus and r.gpus.devices and not _has_intel_gpus(r)]
     if not with_gpus:
@@ -149,13 +149,13 @@ def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         member
         for members in topology.ranks_by_node
         for member, index in zip(
-            members, gpu_assignment.assign_gpus([visible[m] for m in members]), strict=True
+            members, gpu_assignment.assign_gpus_to_ranks([visible[m] for m in members]), strict=True
         )
         if index is None and member not in lacking
     ]
     if gpuless:
         first = ranks[gpuless[0]]
-        members = topology.ranks_on(topology.node_of[first.rank])
+        members = topology.ranks_on_node(topology.node_of[first.rank])
         shown = {gpu for member in members for gpu in visible[member]}
         yield Finding(
             "gpus",
@@ -166,20 +166,20 @@ def check_gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
             '--gpus-per-task=1); or set train.device = "cpu"',
             {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)},
         )
-    yield from _check_gpu_affinity(ranks, topology, visible)
+    yield from _check_gpu_cpu_affinity(ranks, topology, visible)
     if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
         text = f"one for each rank ({join_truncated(settings, 3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
 
 
-def _check_gpu_affinity(
+def _check_gpu_cpu_affinity(
     ranks: Sequence[Facts], topology: Topology, visible: Mapping[int, Sequence[str]]
 ) -> Iterator[Finding]:
     """Warn about ranks whose GPU is attached to CPU cores that the rank may not use."""
     far = []
     for members in topology.ranks_by_node:
-        assigned = gpu_assignment.assign_gpus([visible[member] for member in members])
+        assigned = gpu_assignment.assign_gpus_to_ranks([visible[member] for member in members])
         for member, index in zip(members, assigned, strict=True):
             rank = ranks[member]
             if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
@@ -194,7 +194,7 @@ def _check_gpu_affinity(
             "warning",
             f"{format_ranks([member for member, _ in far])}: the GPU is attached to other cores "
             f"than the rank may use (rank {first} on {ranks[first].host}: cores "
-            f"{format_ranges(ranks[first].cores or [])}, GPU at {format_ranges(near)})",
+            f"{format_int_ranges(ranks[first].cores or [])}, GPU at {format_int_ranges(near)})",
             "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none",
             {"ranks": [member for member, _ in far]},
         )
@@ -227,7 +227,7 @@ def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("limits", "ok", text, values=values)
 
 
-def check_tmpdir(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_tmpdir_usable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that the temporary directory (TMPDIR) suits MPI and DataLoader workers.
 
     It must be writable, on the node's own disk, have free space, and have a short path.
@@ -257,7 +257,7 @@ def check_tmpdir(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("temporary", "ok", _format_free_space(list(by_host.values())))
 
 
-def check_shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_dev_shm_free_space(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that /dev/shm, through which a node's ranks communicate, has enough free space."""
     by_host = {r.host: r.shared_memory for r in ranks if r.shared_memory}
     for host, info in by_host.items():

@@ -15,14 +15,14 @@ from hpctrain.doctor import tested_platforms
 from hpctrain.doctor.check_result import SEVERITIES, Finding, max_severity
 from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
-from hpctrain.transport.topology import Topology, format_count
+from hpctrain.transport.topology import Topology, format_count_with_noun
 
 _STYLES = {"ok": "green", "note": "cyan", "warning": "yellow", "fault": "bold red"}
 _FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True)
-class DoctorReport:
+class DiagnosticsReport:
     """The results of all cluster checks of `hpctrain doctor`, to be printed as text or JSON.
 
     It is assembled on rank 0, and includes the system information of every rank.
@@ -60,14 +60,14 @@ class DoctorReport:
         where = self.topology.describe() if started else f"{self.facts[0].host}, MPI not started"
         console.print(Text(f"hpctrain {hpctrain.__version__}: {where}"))
         console.print()
-        print_findings(self.findings, console)
+        print_check_results(self.findings, console)
         console.print()
-        console.print(Text(_format_summary(self.findings)))
+        console.print(Text(_format_severity_counts(self.findings)))
         if started and self.exit_code == EXIT_COMPLETE:
-            row = self._format_platform_row()
+            row = self._format_tested_platforms_row()
             console.print(Text(f"\n{tested_platforms.INVITATION}\n{row}"), soft_wrap=True)
 
-    def _format_platform_row(self) -> str:
+    def _format_tested_platforms_row(self) -> str:
         """Describe this cluster's hardware and MPI as a row of a Markdown table.
 
         Users can submit it for the documentation's list of tested platforms.
@@ -76,15 +76,15 @@ class DoctorReport:
         leaders = [self.facts[ranks[0]] for ranks in self.topology.ranks_by_node]
         count = sum(len(facts.gpus.devices) for facts in leaders if facts.gpus)
         library = first.mpi.library.partition(",")[0] if first.mpi else ""
-        return tested_platforms.format_platform_row(
+        return tested_platforms.format_markdown_table_row(
             first.processor or "unknown processor",
             f"{count}" if count else "",
             f"{first.launcher}, {library}",
-            f"{self.topology.size} on {format_count(len(leaders), 'node')}",
+            f"{self.topology.size} on {format_count_with_noun(len(leaders), 'node')}",
         )
 
 
-def print_findings(findings: Sequence[Finding], console: Console) -> None:
+def print_check_results(findings: Sequence[Finding], console: Console) -> None:
     """Print the result of each diagnostic check, with its suggested fix below it. Local.
 
     Lines are wrapped to the console's width.
@@ -113,7 +113,7 @@ def _wrap_text(text: str, head: str, indent: str, width: int) -> list[str]:
     )
 
 
-def _format_summary(findings: Sequence[Finding]) -> str:
+def _format_severity_counts(findings: Sequence[Finding]) -> str:
     counts = {level: sum(finding.level == level for finding in findings) for level in SEVERITIES}
     parts = [
         f"{counts[level]} {level}{'s' * (counts[level] > 1)}"

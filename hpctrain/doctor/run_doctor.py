@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
-from hpctrain.doctor.check_registry import run_checks
+from hpctrain.doctor.check_registry import run_system_info_checks
 from hpctrain.doctor.check_result import Finding
-from hpctrain.doctor.collect_system_info import add_mpi_facts, collect_facts
-from hpctrain.doctor.doctor_timeout import DoctorTimeout
-from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.collect_system_info import add_mpi_library_info, collect_rank_system_info
+from hpctrain.doctor.doctor_timeout import AbortOnTimeoutTimer
+from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
-from hpctrain.transport.abort import AbortGuard
+from hpctrain.transport.abort import AbortAllRanksGuard
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import LaunchInfo, launch_from_environment
+from hpctrain.transport.launcher_env import LauncherInfo, detect_launcher_from_env
 from hpctrain.transport.topology import Topology
 
 Result = TypeVar("Result")
@@ -38,10 +38,10 @@ class MpiContext:
 
     comm: Communicator
     facts: Mapping[str, str]
-    guard: AbortGuard
+    guard: AbortAllRanksGuard
 
 
-def init_mpi(launch: LaunchInfo) -> MpiContext:
+def init_mpi(launch: LauncherInfo) -> MpiContext:
     """Load and initialize MPI, after checking that the library matches the launcher. Collective.
 
     Raises:
@@ -68,7 +68,7 @@ def init_mpi(launch: LaunchInfo) -> MpiContext:
 
 def diagnose_single_process(
     facts: Facts, out: Path, problem: BackendError | None = None
-) -> DoctorReport:
+) -> DiagnosticsReport:
     """Check this process's software, hardware and storage without MPI, and return a report.
 
     Local.
@@ -78,14 +78,14 @@ def diagnose_single_process(
         out: The parent directory of run directories.
         problem: The error that kept MPI from starting under a launcher, if any.
     """
-    topology = Topology.from_labels([0], [facts.host])
-    findings = run_checks([facts], topology)
+    topology = Topology.from_node_labels([0], [facts.host])
+    findings = run_system_info_checks([facts], topology)
     if problem is not None:
         text, _, fix = str(problem).partition("What to do: ")
         findings.insert(0, Finding("launcher", "fault", text.strip(), fix))
-    if storage := storage_checks.probe_storage(out, None):
-        findings += storage_checks.check_storage(storage)
-    return DoctorReport(topology, (facts,), tuple(findings))
+    if storage := storage_checks.measure_storage_writes(out, None):
+        findings += storage_checks.check_output_filesystem(storage)
+    return DiagnosticsReport(topology, (facts,), tuple(findings))
 
 
 def diagnose_all_ranks(
@@ -94,7 +94,7 @@ def diagnose_all_ranks(
     mpi_info: Mapping[str, str],
     out: Path,
     on_stage: Callable[[str], None] = lambda stage: None,
-) -> DoctorReport | None:
+) -> DiagnosticsReport | None:
     """Check the software, storage, clocks, network and GPUs of all ranks. Collective.
 
     Args:
@@ -108,14 +108,14 @@ def diagnose_all_ranks(
         The report on rank 0, and None on the other ranks.
     """
     on_stage("gathering every rank's facts")
-    local = add_mpi_facts(facts, comm.rank, comm.size, mpi_info)
+    local = add_mpi_library_info(facts, comm.rank, comm.size, mpi_info)
     ranks = [Facts.model_validate(fields) for fields in comm.allgather_json(local.model_dump())]
     on_stage("the run folder's file system")
-    storage = storage_checks.probe_storage(out, comm)
+    storage = storage_checks.measure_storage_writes(out, comm)
     on_stage("comparing clocks")
     offsets = clock_skew.measure_clock_offsets(comm)
     on_stage("timing all-reduces")
-    samples = network_bandwidth.measure_bandwidth(comm)
+    samples = network_bandwidth.measure_allreduce_bandwidth(comm)
     speeds = []
     if all(rank.gpus and rank.gpus.torch_count for rank in ranks):
         on_stage("benchmarking the GPUs")
@@ -124,18 +124,22 @@ def diagnose_all_ranks(
         return None
     on_stage("the report")
     findings = [
-        *run_checks(ranks, comm.topology),
+        *run_system_info_checks(ranks, comm.topology),
         *clock_skew.check_clock_skew(offsets),
-        *storage_checks.check_storage(storage),
-        *network_bandwidth.check_bandwidth(samples, ranks),
+        *storage_checks.check_output_filesystem(storage),
+        *network_bandwidth.check_allreduce_bandwidth(samples, ranks),
         *network_bandwidth.report_mpi_transport(samples, ranks),
         *gpu_speed.check_gpu_speed(speeds, ranks),
     ]
-    return DoctorReport(comm.topology, tuple(ranks), tuple(findings))
+    return DiagnosticsReport(comm.topology, tuple(ranks), tuple(findings))
 
 
-def run_doctor(
-    out: Path, show: Callable[[DoctorReport], int], *, with_launcher: bool | None, limit_s: float
+def run_cluster_diagnostics(
+    out: Path,
+    show: Callable[[DiagnosticsReport], int],
+    *,
+    with_launcher: bool | None,
+    limit_s: float,
 ) -> int:
     """Run `hpctrain doctor`, which checks a cluster's software, nodes, network and storage.
 
@@ -152,37 +156,41 @@ def run_doctor(
     Raises:
         BackendError: MPI could not be initialized. Rank 0 prints its report instead of raising.
     """
-    launch = launch_from_environment()
+    launch = detect_launcher_from_env()
     launched = launch.family != "none" if with_launcher is None else with_launcher
-    deadline = DoctorTimeout(launch.rank, limit_s)
+    deadline = AbortOnTimeoutTimer(launch.rank, limit_s)
     first = launch.local_rank == 0 or (launch.local_rank is None and launch.rank == 0)
-    facts = collect_facts(launch, os.environ, without_mpi=not launched, first_on_node=first)
+    facts = collect_rank_system_info(
+        launch, os.environ, without_mpi=not launched, first_on_node=first
+    )
     if not launched:
         deadline.stage = "the run folder's file system"
         code = show(diagnose_single_process(facts, out))
         deadline.cancel()
         return code
     try:
-        with deadline.guard_mpi_init():
+        with deadline.limit_mpi_init_time():
             context = init_mpi(launch)
     except BackendError as problem:
         deadline.cancel()
         if launch.rank > 0:
             raise
         return show(diagnose_single_process(facts, out, problem))
-    deadline.abort = context.guard.abort
+    deadline.abort = context.guard.abort_all_ranks
 
     def set_stage(stage: str) -> None:
         deadline.stage = stage
 
     with context.guard.abort_on_error():
         report = diagnose_all_ranks(facts, context.comm, context.facts, out, set_stage)
-        code = print_on_rank0(context.comm, report, show)
+        code = print_and_share_exit_code(context.comm, report, show)
     deadline.cancel()
     return code
 
 
-def print_on_rank0(comm: Communicator, result: Result | None, show: Callable[[Result], int]) -> int:
+def print_and_share_exit_code(
+    comm: Communicator, result: Result | None, show: Callable[[Result], int]
+) -> int:
     """Print a result on rank 0, and broadcast the resulting exit code to all ranks. Collective.
 
     mpirun kills all ranks as soon as one exits with an error, so the others learn the code only

@@ -32,7 +32,7 @@ def format_mpi_version(library: str) -> str:
     return " ".join(line.partition(",")[0].replace("Version:", "").split())
 
 
-def check_launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_launcher_world_size(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that the launcher and the MPI library agree on the world size."""
     first = ranks[0]
     values = {"family": first.launcher_family, "launcher_size": first.launcher_size}
@@ -90,9 +90,9 @@ def check_mpi_thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("thread_level", "ok", "MPI_THREAD_MULTIPLE", values={"ranks": []})
 
 
-def check_torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_torch_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that torch imports on one rank of every node, and report its version and build."""
-    broken = _import_errors(ranks, "torch")
+    broken = _format_import_errors(ranks, "torch")
     for text in broken[:3]:
         yield Finding("torch", "fault", text, "repair the Python environment of that node")
     info = ranks[0].probe.torch if ranks[0].probe else None
@@ -102,12 +102,12 @@ def check_torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("torch", "ok", f"{info['version']}, {built}{nccl}", values=dict(info))
 
 
-def check_horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_horovod_build(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that Horovod imports and was built for the MPI family in use, and report its build."""
     if ranks[0].versions.get("horovod") is None:
         yield Finding("horovod", "note", "not installed", _BUILD_HOROVOD)
         return
-    broken = _import_errors(ranks, "horovod")
+    broken = _format_import_errors(ranks, "horovod")
     for text in broken[:3]:
         yield Finding("horovod", "warning", text, _BUILD_HOROVOD)
     probe = ranks[0].probe
@@ -130,7 +130,7 @@ def check_horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("horovod", "ok", text, values=dict(info))
 
 
-def check_numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_numba_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that numba imports on one rank of every node."""
     broken = [
         f"{format_ranks([rank.rank])} on {rank.host}: {problem}"
@@ -145,7 +145,7 @@ def check_numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("numba", "ok", info["version"], values=dict(info))
 
 
-def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
+def check_versions_match(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that package versions, the MPI library and the CPU model match on all ranks."""
     differing = 0
     rows = [(n, {r.rank: r.versions[n] for r in ranks if n in r.versions}) for n in _MUST_AGREE]
@@ -153,12 +153,12 @@ def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
     for name, by_rank in rows:
         if len(set(by_rank.values())) > 1:
             differing += 1
-            text = _format_mismatch(name, by_rank, ranks)
+            text = _format_version_mismatch(name, by_rank, ranks)
             fix = "give all nodes the same environment (one shared folder, module or image)"
             yield Finding("versions", "fault", text, fix, {"what": name, "by_rank": by_rank})
     processors = {r.rank: r.processor for r in ranks if r.processor}
     if len(set(processors.values())) > 1:
-        text = _format_mismatch("processor", processors, ranks)
+        text = _format_version_mismatch("processor", processors, ranks)
         fix = "sums may differ in their last bits, and the slowest rank sets the pace: ask the "
         fix += "scheduler for one kind of node if that matters"
         yield Finding("processors", "note", text, fix, {"by_rank": processors})
@@ -168,13 +168,15 @@ def check_versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("versions", "ok", f"the same on all ranks: {text}" if ranks[1:] else text)
 
 
-def _import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
+def _format_import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
     """Return an error message for each rank on which a test import of `library` failed."""
     errors = [(r, r.probe.problems.get(library)) for r in ranks if r.probe]
     return [f"rank {r.rank} on {r.host}: {error}" for r, error in errors if error is not None]
 
 
-def _format_mismatch(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
+def _format_version_mismatch(
+    name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]
+) -> str:
     """Describe how a version or CPU model differs between ranks, rarest value first. Local.
 
     Example: "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6".

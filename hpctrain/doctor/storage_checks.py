@@ -12,7 +12,7 @@ from statistics import median
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, get_filesystem_info
 from hpctrain.doctor.system_info import FilesystemInfo
-from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_duration, format_memory
 
@@ -25,7 +25,7 @@ _OUT_HINT = "--out FOLDER names another place, e.g. on the scratch file system"
 
 
 @dataclass(frozen=True)
-class StorageFacts:
+class StorageTestResult:
     """Results of test writes to the file system that will hold checkpoints and logs.
 
     They cover its type, free space and write times, and whether all nodes see the written file.
@@ -46,7 +46,7 @@ class StorageFacts:
     n_nodes: int
 
 
-def probe_storage(out: Path, comm: Communicator | None) -> StorageFacts | None:
+def measure_storage_writes(out: Path, comm: Communicator | None) -> StorageTestResult | None:
     """Test the file system for checkpoints: time writes, and check that all nodes see them.
 
     Rank 0 writes a test file, and one rank of each node looks for it. Collective.
@@ -68,7 +68,7 @@ def probe_storage(out: Path, comm: Communicator | None) -> StorageFacts | None:
     name = comm.broadcast_json(str(path) if path else "")
     visible = True
     if name and comm.topology.local_rank(comm.rank) == 0:
-        visible = _wait_for_file(Path(name))
+        visible = _wait_until_file_visible(Path(name))
     by_rank = comm.allgather_json(visible)
     _remove_test_file(path)
     if storage is None:
@@ -77,7 +77,7 @@ def probe_storage(out: Path, comm: Communicator | None) -> StorageFacts | None:
     return replace(storage, blind=tuple(blind), n_nodes=comm.topology.n_nodes)
 
 
-def check_storage(storage: StorageFacts) -> Iterator[Finding]:
+def check_output_filesystem(storage: StorageTestResult) -> Iterator[Finding]:
     """Check that the file system for checkpoints and logs is fit for training.
 
     It must be writable, shared by all nodes and persistent, and have enough space and speed.
@@ -112,7 +112,7 @@ def check_storage(storage: StorageFacts) -> Iterator[Finding]:
         yield Finding("run_folder", "ok", text, values=values)
 
 
-def _write_test_file(out: Path) -> tuple[StorageFacts, Path | None]:
+def _write_test_file(out: Path) -> tuple[StorageTestResult, Path | None]:
     """Measure how long it takes to write, fsync and rename a small and a large file. Local.
 
     Returns the measurements and the path of the file, which is kept so that other nodes can check
@@ -132,9 +132,9 @@ def _write_test_file(out: Path) -> tuple[StorageFacts, Path | None]:
         big_s = _time_durable_write(path, _BIG_BYTES)
     except OSError as error:
         _remove_test_file(path)
-        problem = f"cannot be written: {describe_error(error)}"
-        return StorageFacts(str(folder), problem, type_, free, 0.0, 0.0, (), 1), None
-    return StorageFacts(str(folder), "", type_, free, small_s, big_s, (), 1), path
+        problem = f"cannot be written: {format_os_error(error)}"
+        return StorageTestResult(str(folder), problem, type_, free, 0.0, 0.0, (), 1), None
+    return StorageTestResult(str(folder), "", type_, free, small_s, big_s, (), 1), path
 
 
 def _time_durable_write(path: Path, n_bytes: int) -> float:
@@ -144,7 +144,7 @@ def _time_durable_write(path: Path, n_bytes: int) -> float:
     return time.perf_counter() - began_s
 
 
-def _wait_for_file(path: Path) -> bool:
+def _wait_until_file_visible(path: Path) -> bool:
     """Wait a few seconds for the test file that rank 0 wrote to be visible on this node. Local.
 
     Returns whether it appeared at its full size. Network file systems show new files with a delay.

@@ -62,7 +62,7 @@ class MpiInfo(Table):
     """Loaded communication libraries, such as "ucx"; Open MPI also loads some it does not use."""
 
 
-class ImportProbeResult(Table):
+class ImportTestResult(Table):
     """The result of test-importing torch, Horovod, MPI and numba in a child process."""
 
     torch: dict[str, str | bool | None] | None = None
@@ -125,7 +125,7 @@ class Facts(Table):
     settings: dict[str, str] = Field(default_factory=dict)
     """Variables that choose MPI's transport."""
     allocation: JobAllocation | None = None
-    probe: ImportProbeResult | None = None
+    probe: ImportTestResult | None = None
     """The result of the import probe, on the first rank of each node."""
     mpi: MpiInfo | None = None
     """Details of the MPI library, or None if MPI was not initialized."""

@@ -9,7 +9,7 @@ import hpctrain
 INVITATION = "Not on docs/seen-on.md yet? Send this row, with what you saw, as an issue:"
 
 
-def format_platform_row(machine: str, gpus: str, launcher: str, ranks: str) -> str:
+def format_markdown_table_row(machine: str, gpus: str, launcher: str, ranks: str) -> str:
     """Return a Markdown table row that describes a tested platform, with today's date. Local.
 
     Args:

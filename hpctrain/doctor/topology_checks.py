@@ -9,18 +9,23 @@ from rich.tree import Tree
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.network_hierarchy import (
-    Hierarchy,
+    HardwareHierarchy,
+    NetworkSwitchPaths,
     SlurmTopologyAddress,
-    SwitchPaths,
-    find_switches,
+    resolve_switch_paths,
 )
-from hpctrain.transport.topology import Topology, format_count, format_ranges, format_ranks
+from hpctrain.transport.topology import (
+    Topology,
+    format_count_with_noun,
+    format_int_ranges,
+    format_ranks,
+)
 
 _MAX_DRAWN_NODES = 32
 _EDGE_NODES = 4
 
 
-def check_topology(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
+def report_groups_and_switches(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Report the number of per-node rank groups, and the switches that nodes are attached to.
 
     The network switches are known only under SLURM.
@@ -32,7 +37,7 @@ def check_topology(ranks: Sequence[Facts], topology: Topology) -> Iterator[Findi
     slurm = allocation is not None and allocation.scheduler == "SLURM"
     if topology.n_nodes == 1 or not (slurm or any(rank.topology for rank in ranks)):
         return
-    info = find_switches(
+    info = resolve_switch_paths(
         [SlurmTopologyAddress.from_env(rank.host, rank.topology) for rank in ranks], topology
     )
     if info.paths is None:
@@ -46,7 +51,9 @@ def check_topology(ranks: Sequence[Facts], topology: Topology) -> Iterator[Findi
         yield Finding("switches", "ok", text, values={"above": [list(a) for a in info.paths]})
 
 
-def build_topology_tree(hierarchy: Hierarchy, groups: Sequence[int], *, full: bool = False) -> Tree:
+def build_topology_tree(
+    hierarchy: HardwareHierarchy, groups: Sequence[int], *, full: bool = False
+) -> Tree:
     """Build a printable tree of the job's switches, nodes, NUMA domains, ranks and groups.
 
     NUMA domains appear only on nodes whose ranks are bound to several. Local.
@@ -57,24 +64,24 @@ def build_topology_tree(hierarchy: Hierarchy, groups: Sequence[int], *, full: bo
         full: Show every node, however many there are.
     """
     topology, switches = hierarchy.topology, hierarchy.switches
-    tree = Tree(f"{topology.describe()}, {format_count(len(set(groups)), 'group')}")
+    tree = Tree(f"{topology.describe()}, {format_count_with_noun(len(set(groups)), 'group')}")
     branches: dict[tuple[str, ...], Tree] = {(): tree}
     by_switch: dict[tuple[str, ...], list[int]] = {}
     for node in range(topology.n_nodes):
-        switch_path = switches.paths[topology.ranks_on(node)[0]] if switches.paths else ()
+        switch_path = switches.paths[topology.ranks_on_node(node)[0]] if switches.paths else ()
         by_switch.setdefault(switch_path, []).append(node)
     for switch_path, nodes in by_switch.items():
         for depth in range(1, len(switch_path) + 1):
             path = switch_path[:depth]
             if path not in branches:
                 count = sum(len(by_switch[other]) for other in by_switch if other[:depth] == path)
-                label = f"switch {path[-1]}  {format_count(count, 'node')}"
+                label = f"switch {path[-1]}  {format_count_with_noun(count, 'node')}"
                 branches[path] = branches[path[:-1]].add(label)
-        _add_node_branches(branches[switch_path], nodes, hierarchy, groups, full)
+        _add_nodes_to_tree(branches[switch_path], nodes, hierarchy, groups, full)
     return tree
 
 
-def topology_notes(topology: Topology, switches: SwitchPaths) -> list[str]:
+def explain_missing_topology(topology: Topology, switches: NetworkSwitchPaths) -> list[str]:
     """Return notes to print below the tree of switches, nodes and ranks. Local.
 
     They explain what is missing from it: the switches are unknown, or only one process was started.
@@ -86,8 +93,12 @@ def topology_notes(topology: Topology, switches: SwitchPaths) -> list[str]:
     return []
 
 
-def _add_node_branches(
-    tree: Tree, nodes: Sequence[int], hierarchy: Hierarchy, groups: Sequence[int], full: bool
+def _add_nodes_to_tree(
+    tree: Tree,
+    nodes: Sequence[int],
+    hierarchy: HardwareHierarchy,
+    groups: Sequence[int],
+    full: bool,
 ) -> None:
     """Add each compute node, with its ranks and NUMA domains, to a printable tree.
 
@@ -99,25 +110,27 @@ def _add_node_branches(
     if not full and len(nodes) > _MAX_DRAWN_NODES:
         n_hidden = len(nodes) - 2 * _EDGE_NODES
         shown = [*nodes[:_EDGE_NODES], *nodes[-_EDGE_NODES:]]
-    hosts = {node: topology.hosts[topology.ranks_on(node)[0]] for node in shown}
+    hosts = {node: topology.hosts[topology.ranks_on_node(node)[0]] for node in shown}
     width = max(len(host) for host in hosts.values())
-    labels = {node: format_ranks(topology.ranks_on(node)) for node in shown}
+    labels = {node: format_ranks(topology.ranks_on_node(node)) for node in shown}
     ranks_width = max(len(label) for label in labels.values())
     for index, node in enumerate(shown):
         if n_hidden and index == _EDGE_NODES:
             inside = nodes[_EDGE_NODES:-_EDGE_NODES]
-            ranks = sorted(rank for hidden in inside for rank in topology.ranks_on(hidden))
+            ranks = sorted(rank for hidden in inside for rank in topology.ranks_on_node(hidden))
             tree.add(f"... {n_hidden} more nodes, {format_ranks(ranks)} (--full draws them)")
-        in_groups = _format_groups(topology.ranks_on(node), groups)
+        in_groups = _format_rank_groups(topology.ranks_on_node(node), groups)
         branch = tree.add(f"{hosts[node]:<{width}}  {labels[node]:<{ranks_width}}  {in_groups}")
         for domain, ranks in _ranks_by_numa_domain(node, hierarchy).items():
-            branch.add(f"numa {domain}  {format_ranks(ranks)}  {_format_groups(ranks, groups)}")
+            branch.add(
+                f"numa {domain}  {format_ranks(ranks)}  {_format_rank_groups(ranks, groups)}"
+            )
 
 
-def _ranks_by_numa_domain(node: int, hierarchy: Hierarchy) -> dict[int, list[int]]:
+def _ranks_by_numa_domain(node: int, hierarchy: HardwareHierarchy) -> dict[int, list[int]]:
     """Return a node's ranks per NUMA domain; {} if some are unbound or all share one. Local."""
     by_domain: dict[int, list[int]] = {}
-    for rank in hierarchy.topology.ranks_on(node):
+    for rank in hierarchy.topology.ranks_on_node(node):
         domain = hierarchy.domains[rank]
         if domain is None:
             return {}
@@ -125,7 +138,7 @@ def _ranks_by_numa_domain(node: int, hierarchy: Hierarchy) -> dict[int, list[int
     return by_domain if len(by_domain) > 1 else {}
 
 
-def _format_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
+def _format_rank_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
     """Describe which group each of these ranks belongs to, as a label for display. Local.
 
     Examples: "group 0", or "0-1 in group 0; 2 in group 1".
@@ -135,4 +148,6 @@ def _format_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
         by_group.setdefault(groups[rank], []).append(rank)
     if len(by_group) == 1:
         return f"group {groups[ranks[0]]}"
-    return "; ".join(f"{format_ranges(part)} in group {group}" for group, part in by_group.items())
+    return "; ".join(
+        f"{format_int_ranges(part)} in group {group}" for group, part in by_group.items()
+    )

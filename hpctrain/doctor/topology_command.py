@@ -9,10 +9,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from hpctrain.doctor.run_doctor import init_mpi, print_on_rank0
+from hpctrain.doctor.run_doctor import init_mpi, print_and_share_exit_code
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import launch_from_environment
-from hpctrain.transport.network_hierarchy import Hierarchy, SlurmTopologyAddress, find_switches
+from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.transport.network_hierarchy import (
+    HardwareHierarchy,
+    SlurmTopologyAddress,
+    resolve_switch_paths,
+)
 from hpctrain.transport.numa import current_numa_domain
 from hpctrain.transport.topology import Topology
 
@@ -24,7 +28,7 @@ class TopologyReport:
     It also holds the group that each rank is assigned to.
     """
 
-    hierarchy: Hierarchy
+    hierarchy: HardwareHierarchy
     groups: tuple[int, ...]
     """The group number of each rank."""
 
@@ -66,20 +70,22 @@ def gather_topology(
     Args:
         comm: All ranks.
         environment: This rank's environment variables.
-        rule: The grouping rule, such as "node"; see `Hierarchy.group_ranks`.
+        rule: The grouping rule, such as "node"; see `HardwareHierarchy.group_ranks`.
 
     Raises:
         UsageError: On all ranks, if the rule cannot be applied.
     """
-    hierarchy = Hierarchy.discover(comm, environment)
+    hierarchy = HardwareHierarchy.gather_from_all_ranks(comm, environment)
     return TopologyReport(hierarchy, hierarchy.group_ranks(rule))
 
 
-def single_process_hierarchy() -> Hierarchy:
+def single_process_hardware_layout() -> HardwareHierarchy:
     """Return the network switches, node and NUMA domain of a process run without MPI. Local."""
-    topology = Topology.from_labels([0], [socket.gethostname()])
+    topology = Topology.from_node_labels([0], [socket.gethostname()])
     address = SlurmTopologyAddress.from_env(topology.hosts[0], os.environ)
-    return Hierarchy(topology, find_switches([address], topology), (current_numa_domain(),))
+    return HardwareHierarchy(
+        topology, resolve_switch_paths([address], topology), (current_numa_domain(),)
+    )
 
 
 def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> int:
@@ -95,11 +101,13 @@ def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> in
         UsageError: The rule cannot be applied.
         BackendError: MPI could not be initialized.
     """
-    launch = launch_from_environment()
+    launch = detect_launcher_from_env()
     if launch.family == "none":
-        hierarchy = single_process_hierarchy()
+        hierarchy = single_process_hardware_layout()
         return show(TopologyReport(hierarchy, hierarchy.group_ranks(rule)))
     context = init_mpi(launch)
     with context.guard.abort_on_error():
         report = gather_topology(context.comm, os.environ, rule)
-        return print_on_rank0(context.comm, report if context.comm.rank == 0 else None, show)
+        return print_and_share_exit_code(
+            context.comm, report if context.comm.rank == 0 else None, show
+        )

@@ -27,11 +27,11 @@ from hpctrain.exchange.config import (
 )
 
 __all__ = [
-    "ExchangeTable",
     "Auto",
     "Delayed",
     "Dense",
     "ExchangeConfig",
+    "ExchangeTable",
     "NoExchange",
     "PowerSgd",
     "Quantise",

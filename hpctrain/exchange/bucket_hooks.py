@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from hpctrain.errors import UsageError
-from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.models.flat import FlatModel
 
 
@@ -29,7 +29,7 @@ class ReadyBuckets:
     """
 
     def __init__(
-        self, flat: FlatModel, buckets: Sequence[Bucket], start: Callable[[int], None]
+        self, flat: FlatModel, buckets: Sequence[GradientBucket], start: Callable[[int], None]
     ) -> None:
         self._flat = flat
         self._buckets = buckets

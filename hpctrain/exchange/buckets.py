@@ -14,7 +14,7 @@ from itertools import pairwise
 
 
 @dataclass(frozen=True)
-class Bucket:
+class GradientBucket:
     """A contiguous range [start, stop) of the flat gradient that is communicated as one unit.
 
     `parameters` holds the indices of its parameters in model order.
@@ -30,7 +30,7 @@ class Bucket:
 
 def make_buckets(
     names: Sequence[str], sizes: Sequence[int], itemsize: int, bucket_bytes: int
-) -> list[Bucket]:
+) -> list[GradientBucket]:
     """Split the flat gradient into buckets of at most `bucket_bytes`. Local.
 
     Parameters are never split; one that is larger than a bucket gets a bucket of its own.
@@ -55,14 +55,14 @@ def make_buckets(
     for index, group in enumerate(groups):
         start = stop - sum(sizes[position] for position in group)
         name = names[group[0]] if len(group) == 1 else f"{names[group[0]]}..{names[group[-1]]}"
-        buckets.append(Bucket(index, start, stop, tuple(group), name))
+        buckets.append(GradientBucket(index, start, stop, tuple(group), name))
         stop = start
     return buckets
 
 
 def split_large_buckets(
-    buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int
-) -> list[Bucket]:
+    buckets: Sequence[GradientBucket], itemsize: int, bucket_bytes: int
+) -> list[GradientBucket]:
     """Split every gradient bucket that exceeds `bucket_bytes` into equal parts. Local.
 
     The parts of one parameter start together, but each is all-reduced separately.
@@ -73,14 +73,14 @@ def split_large_buckets(
         bucket_bytes: Size limit of every bucket.
     """
     max_elements = max(1, bucket_bytes // itemsize)
-    parts: list[Bucket] = []
+    parts: list[GradientBucket] = []
     for bucket in buckets:
         numel = bucket.stop - bucket.start
         count = max(1, -(-numel // max_elements))
         cuts = [bucket.stop - numel * part // count for part in range(count + 1)]
         for number, (stop, start) in enumerate(pairwise(cuts), start=1):
             name = bucket.name if count == 1 else f"{bucket.name}, part {number} of {count}"
-            parts.append(Bucket(len(parts), start, stop, bucket.parameters, name))
+            parts.append(GradientBucket(len(parts), start, stop, bucket.parameters, name))
     return parts
 
 
@@ -90,7 +90,7 @@ def make_topk_buckets(
     small: Sequence[bool],
     itemsize: int,
     bucket_bytes: int,
-) -> list[Bucket]:
+) -> list[GradientBucket]:
     """Split the flat gradient into buckets for top-k sparsification. Local.
 
     Large parameters are bucketed by size. All small ones, which are all-reduced without
@@ -114,5 +114,5 @@ def make_topk_buckets(
         positions = tuple(range(n_large, len(small)))
         start, stop = sum(sizes[:n_large]), sum(sizes)
         name = f"{len(positions)} small parameters"
-        buckets.append(Bucket(len(buckets), start, stop, positions, name))
+        buckets.append(GradientBucket(len(buckets), start, stop, positions, name))
     return buckets

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Literal
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
-from hpctrain.transport.communicator import Communicator, DenseReducer, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
 
 if TYPE_CHECKING:
-    from hpctrain.compress.error_feedback import LocalUpdateRule
+    from hpctrain.compress.error_feedback import PreTopkUpdateRule
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class ExchangeContext:
     """Configuration of the optimizer that runs after the exchange, or that the exchange applies
     itself. None in a custom training loop, which checks for inf and NaN just before its update.
     """
-    divisor: Callable[[], Generator[Handle, None, int]] | None = None
+    divisor: Callable[[], Generator[AsyncOpHandle, None, int]] | None = None
     """In a custom training loop, returns the number by which this step's gradient must be divided
     before it enters a residual. It yields handles until all ranks have started backward.
     """
@@ -47,7 +47,7 @@ class ExchangeContext:
 
     def local_rule(
         self, gives: Literal["update", "gradient"], parties: int, *, feedback: bool, masking: bool
-    ) -> LocalUpdateRule:
+    ) -> PreTopkUpdateRule:
         """Return the momentum and weight decay to apply to a gradient before top-k selection.
 
         They are the part of the optimizer's update rule that each node or rank runs on its own.
@@ -57,13 +57,13 @@ class ExchangeContext:
         the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is
         only error feedback. `parties` is the number of compression groups.
         """
-        from hpctrain.compress.error_feedback import LocalUpdateRule
+        from hpctrain.compress.error_feedback import PreTopkUpdateRule
 
         if gives == "gradient":
-            return LocalUpdateRule(feedback=feedback)
+            return PreTopkUpdateRule(feedback=feedback)
         if isinstance(self.optimiser, AdamW):
-            return LocalUpdateRule(self.optimiser.betas[0], feedback=feedback)
+            return PreTopkUpdateRule(self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
         weight_decay, masking = sgd.weight_decay / parties, masking and sgd.momentum > 0.0
-        return LocalUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)
+        return PreTopkUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.config_constraints import check_float32
+from hpctrain.exchange.config_constraints import check_dtype_is_float32
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.state import PieceLayout, Placed, State, StridedRange
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 from hpctrain.transport.communicator import Communicator
 
 HEADER = 2
@@ -54,18 +54,18 @@ class CompressedExchange(Exchange):
         Raises:
             ConfigError: the state was saved with other settings or another model.
         """
-        copy_state_into(self._kind, self.state(), state)
+        copy_checkpoint_into_state(self._kind, self.state(), state)
         self._steps = int(state.counters["steps"] or 0)
 
-    def _residual_state(self, residual_N: Tensor, segments: FlatSegments) -> Placed:
+    def _residual_checkpoint(self, residual_N: Tensor, segments: VectorSegmentPacker) -> Placed:
         """Prepare this rank's error-feedback residual for saving in a checkpoint. Local.
 
         The result records which `segments` of the flat gradient the residual belongs to.
         """
-        pieces = PieceLayout(self._comm.rank, self._comm.size, segments.spans)
+        pieces = FlatVectorLayout(self._comm.rank, self._comm.size, segments.spans)
         return Placed(residual_N, "pieces", "sum", pieces)
 
-    def _read_header(self, sum_N: Tensor) -> bool:
+    def _read_finite_flag_and_norm(self, sum_N: Tensor) -> bool:
         """Return False if the header of an all-reduced buffer shows inf or NaN on any rank. Local.
 
         Otherwise, store the norm of the error-feedback residuals, which the header also carries.
@@ -76,7 +76,7 @@ class CompressedExchange(Exchange):
         return True
 
 
-class FlatSegments:
+class VectorSegmentPacker:
     """Copies chosen slices of a flat vector into one contiguous buffer and back. Local.
 
     This lets scattered parameters be sent in one message.
@@ -96,15 +96,15 @@ class FlatSegments:
 
     def pack(self, vector_P: Tensor, out_N: Tensor) -> None:
         """Copy the segments of a flat vector into `out_N`, which may be on another device."""
-        for piece, packed in zip(self._slices, self._split_packed(out_N), strict=True):
+        for piece, packed in zip(self._slices, self._split_packed_buffer(out_N), strict=True):
             packed.copy_(vector_P[piece])
 
     def unpack(self, values_N: Tensor, vector_P: Tensor) -> None:
         """Copy a packed buffer back into the segments of a flat vector."""
-        for piece, packed in zip(self._slices, self._split_packed(values_N), strict=True):
+        for piece, packed in zip(self._slices, self._split_packed_buffer(values_N), strict=True):
             vector_P[piece].copy_(packed)
 
-    def _split_packed(self, packed_N: Tensor) -> Sequence[Tensor]:
+    def _split_packed_buffer(self, packed_N: Tensor) -> Sequence[Tensor]:
         """Return one view per segment of a packed buffer, which may have padding at its end."""
         return packed_N[: self.n].split_with_sizes([s.stop - s.start for s in self._slices])
 
@@ -118,12 +118,12 @@ def check_float32_model(kind: str, flat: FlatModel) -> None:
         ConfigError: the parameters have another dtype.
     """
     try:
-        check_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
+        check_dtype_is_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
 
-def copy_state_into(kind: str, live: State, saved: State) -> None:
+def copy_checkpoint_into_state(kind: str, live: State, saved: State) -> None:
     """Copy the tensors of a checkpointed state into those of the live state. Local.
 
     Raises:

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import PydanticKnownError
 
-from hpctrain.config_base import KindConfig, KindUnion, Table, Train
-from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO, check_float32
+from hpctrain.config_base import KindConfig, Table, TaggedConfigUnion, Train
+from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO, check_dtype_is_float32
 from hpctrain.optimiser import AdamW, Sgd
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from hpctrain.compress.sparse_codec import SparseEncoding
     from hpctrain.exchange.base import Exchange
     from hpctrain.exchange.build_context import ExchangeContext
-    from hpctrain.exchange.topk.dense_fallback import DenseFallback
-    from hpctrain.exchange.topk.density_cost_model import CostModel, TimeCost
+    from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
+    from hpctrain.exchange.topk.density_cost_model import MessageCostModel, StepTimeCostModel
     from hpctrain.optimiser import OptimiserConfig
     from hpctrain.transport.communicator import Communicator
 
@@ -244,19 +244,19 @@ class Tuned(Table):
             )
         return self
 
-    def build_cost_model(self, seconds: TimeCost) -> CostModel:
+    def build_cost_model(self, seconds: StepTimeCostModel) -> MessageCostModel:
         """Return the model of a message's cost that is used to tune the top-k density. Local.
 
         The key `cost` selects bits, packets, or the measured time model passed as `seconds`.
         """
-        from hpctrain.exchange.topk.density_cost_model import BitCost, PacketCost
+        from hpctrain.exchange.topk.density_cost_model import BitsCostModel, PacketCostModel
 
         header_bits = 8.0 * self.header_bytes
         if self.cost == "bits":
-            return BitCost(1.0, header_bits)
+            return BitsCostModel(1.0, header_bits)
         if self.cost == "packets":
             packet_bits = 8 * self.packet_bytes
-            return PacketCost(packet_bits + header_bits, header_bits, packet_bits)
+            return PacketCostModel(packet_bits + header_bits, header_bits, packet_bits)
         return seconds
 
 
@@ -408,7 +408,7 @@ class TopkSettings(Scoped):
 
         return SparseEncoding(self.index, self.values)
 
-    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback | None:
+    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback | None:
         """Create the object that switches gradient buckets between top-k and dense all-reduce.
 
         This default returns None, which means that top-k is always used. Local.
@@ -451,27 +451,27 @@ class Auto(TopkSettings):
 
         It raises ValueError if [train] or [optimiser] is incompatible with it. Local.
         """
-        if not self._uses_dense_exchange(optimiser):
+        if not self._uses_dense_allreduce(optimiser):
             super().require_fit(train, optimiser)
             return
-        check_float32(self.kind, train.dtype)
+        check_dtype_is_float32(self.kind, train.dtype)
         self._to_dense_config(f'optimiser.kind = "{optimiser.kind}"')
 
-    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseFallback:
+    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback:
         """Create the object that times top-k against a dense all-reduce for each bucket. Local.
 
         It then selects the faster of the two.
         """
-        from hpctrain.exchange.topk.dense_fallback import DenseFallback
+        from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 
-        return DenseFallback(self.hysteresis, self.retry_share, n_buckets, comm)
+        return DenseAllreduceFallback(self.hysteresis, self.retry_share, n_buckets, comm)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Set up automatic gradient compression for the configured optimizer. Collective.
 
         That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
         """
-        if context.optimiser and self._uses_dense_exchange(context.optimiser):
+        if context.optimiser and self._uses_dense_allreduce(context.optimiser):
             return self._to_dense_config(context.optimiser.kind).build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
@@ -492,7 +492,7 @@ class Auto(TopkSettings):
             return self.model_copy(update={"gives": "gradient"})
         return self._to_dense_config(optimiser)
 
-    def _uses_dense_exchange(self, optimiser: OptimiserConfig) -> bool:
+    def _uses_dense_allreduce(self, optimiser: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimiser, Sgd)
 
@@ -528,7 +528,7 @@ class PowerSgd(ExchangeTable):
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
-        check_float32(self.kind, train.dtype)
+        check_dtype_is_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that all-reduces low-rank PowerSGD factors of gradients. Collective.
@@ -565,7 +565,7 @@ class Quantise(ExchangeTable):
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
-        check_float32(self.kind, train.dtype)
+        check_dtype_is_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that sums sign- or QSGD-quantized gradients across ranks. Collective.
@@ -592,9 +592,9 @@ class Delayed(ExchangeTable):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that applies all-reduced gradients some steps late. Collective."""
-        from hpctrain.exchange.delayed_allreduce import DelayedExchange
+        from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
 
-        return DelayedExchange(context.flat, context.comm.duplicate(), self.delay)
+        return DelayedAllreduceExchange(context.flat, context.comm.duplicate(), self.delay)
 
 
 class NoExchange(ExchangeSettings):
@@ -608,13 +608,13 @@ class NoExchange(ExchangeSettings):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create a stand-in for the all-reduce that leaves each gradient on its own rank. Local."""
-        from hpctrain.exchange.no_exchange import LocalGradient
+        from hpctrain.exchange.no_exchange import NoCommunicationExchange
 
-        return LocalGradient(context.flat)
+        return NoCommunicationExchange(context.flat)
 
 
 ExchangeConfig = Annotated[
     Dense | Topk | Auto | PowerSgd | Quantise | Delayed | NoExchange | ExchangeTable,
-    KindUnion("exchange", default="dense"),
+    TaggedConfigUnion("exchange", default="dense"),
 ]
 """The [exchange] section: the union of all configuration classes, selected by `kind`."""

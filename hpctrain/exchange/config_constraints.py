@@ -6,7 +6,7 @@ WARMUP_STAGE_RATIO = 0.25
 """Top-k density of the first warm-up stage, and the ratio of each stage to the previous one."""
 
 
-def check_float32(kind: str, dtype: str) -> None:
+def check_dtype_is_float32(kind: str, dtype: str) -> None:
     """Check that the configured dtype is float32, as gradient compression requires. Local.
 
     `kind` names the method in the error message.

@@ -28,11 +28,11 @@ from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
 
-class DelayedExchange(Exchange):
+class DelayedAllreduceExchange(Exchange):
     """All-reduces each gradient in the background and applies it `delay` steps later.
 
     Args:
@@ -45,7 +45,7 @@ class DelayedExchange(Exchange):
 
     def __init__(self, flat: FlatModel, comm: Communicator, delay: int) -> None:
         self._flat, self._comm, self._delay = flat, comm, delay
-        self._in_flight: deque[tuple[Tensor, Handle | None]] = deque()
+        self._in_flight: deque[tuple[Tensor, AsyncOpHandle | None]] = deque()
         self._unused: deque[Sequence[int]] = deque()
         """Indices of the parameters that received no gradient, for each in-flight sum."""
         self._free_buffers: list[Tensor] = []
@@ -105,7 +105,7 @@ class DelayedExchange(Exchange):
 
     def close(self) -> None:
         """Wait for all in-flight all-reduces. Collective."""
-        self._wait_for_in_flight()
+        self._wait_for_all_allreduces()
 
     def state(self) -> State:
         """Return the all-reduced gradients that are not applied yet, for a checkpoint. Collective.
@@ -114,7 +114,7 @@ class DelayedExchange(Exchange):
 
         They are ordered oldest first, and are identical on all ranks.
         """
-        self._wait_for_in_flight()
+        self._wait_for_all_allreduces()
         sums = {f"sum.{i}": Placed(grads_P) for i, (grads_P, _) in enumerate(self._in_flight)}
         for index, unreached in enumerate(self._unused):
             if unreached:
@@ -148,7 +148,7 @@ class DelayedExchange(Exchange):
                 sum_P.zero_()
             self._in_flight.append((sum_P, None))
 
-    def _wait_for_in_flight(self) -> None:
+    def _wait_for_all_allreduces(self) -> None:
         for _, handle in self._in_flight:
             if handle is not None:
                 handle.wait()

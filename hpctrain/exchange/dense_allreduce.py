@@ -24,13 +24,13 @@ import torch
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
-from hpctrain.exchange.buckets import Bucket, make_buckets, split_large_buckets
+from hpctrain.exchange.buckets import GradientBucket, make_buckets, split_large_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import Communicator, DenseReducer
-from hpctrain.transport.dense_reducer import reducer_metrics
+from hpctrain.transport.dense_reducer import horovod_step_metrics
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Dense
@@ -57,10 +57,10 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
     if reducer and reducer.name == "nccl":
         nccl = cast("GpuReducer", reducer)
         nccl.averages = averages = context.divisor is not None and not scatter
-        nccl.warm_up([flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
+        nccl.warm_up_connections([flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
     if scatter:
         scattering = cast("ReduceScatterReducer | None", reducer)
-        return ShardedExchange(flat, buckets, scattering, context.comm, check_finite, residual)
+        return ShardedGradExchange(flat, buckets, scattering, context.comm, check_finite, residual)
     exchange = DenseExchange(flat, buckets, reducer, check_finite, residual)
     if averages:
         exchange.divided_by = context.comm.size
@@ -68,7 +68,7 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
 
 
 def _build_quantized_reducer(
-    config: Dense, buckets: Sequence[Bucket], context: ExchangeContext, *, scatter: bool
+    config: Dense, buckets: Sequence[GradientBucket], context: ExchangeContext, *, scatter: bool
 ) -> QuantizedReducer | GpuQuantizedReducer:
     """Create the gradient all-reduce in 4 or 16 bits with error feedback. Collective.
 
@@ -79,7 +79,7 @@ def _build_quantized_reducer(
 
     formats, topology = config.wire_bits, context.comm.topology
     names = [bucket.name for bucket in buckets]
-    nodes = [topology.ranks_on(node) for node in range(topology.n_nodes)]
+    nodes = [topology.ranks_on_node(node) for node in range(topology.n_nodes)]
     if len(nodes) == 1:
         nodes = [(rank,) for rank in nodes[0]]
     if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
@@ -112,7 +112,7 @@ class DenseExchange(Exchange):
     def __init__(
         self,
         flat: FlatModel,
-        buckets: list[Bucket],
+        buckets: list[GradientBucket],
         reducer: DenseReducer | None,
         check_finite: bool = True,
         residual: QuantizationResidual | None = None,
@@ -120,14 +120,14 @@ class DenseExchange(Exchange):
         self._flat, self._reducer, self._residual = flat, reducer, residual
         self._check_finite = check_finite or residual is not None
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
-        self._bucket_hooks = ReadyBuckets(flat, buckets, self._start_bucket)
+        self._bucket_hooks = ReadyBuckets(flat, buckets, self._start_bucket_allreduce)
         self.bucket_names = [bucket.name for bucket in buckets]
         self.algorithm = f"{reducer.name}: {reducer.algorithm}" if reducer else "none: one rank"
 
     @property
     def current(self) -> int:
         """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
-        return self._reducer.current if self._reducer else -1
+        return self._reducer.awaited_bucket_index if self._reducer else -1
 
     def arm(self, lr: float = 1.0) -> None:
         """Make the next backward pass start the buckets' all-reduces; `lr` is unused. Local."""
@@ -145,10 +145,10 @@ class DenseExchange(Exchange):
         """
         self._bucket_hooks.finish()
         if self._reducer is not None:
-            self._reducer.finish()
-        finite = not self._check_finite or self._is_sum_finite()  # may wait for the GPU
+            self._reducer.wait_for_all_buckets()
+        finite = not self._check_finite or self._is_reduced_grad_finite()  # may wait for the GPU
         if self._residual is not None:
-            self._residual.end_step()
+            self._residual.choose_next_step_bits()
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
@@ -157,7 +157,7 @@ class DenseExchange(Exchange):
         Without quantization there is nothing to do, as the gradient already holds the sum. Local.
         """
         if keep and self._residual is not None:
-            self._residual.commit_step([self._flat.slices[position] for position in unreached])
+            self._residual.commit_residual([self._flat.slices[position] for position in unreached])
         return unreached
 
     def scale_residual(self, factor: float) -> None:
@@ -206,7 +206,7 @@ class DenseExchange(Exchange):
 
     def tally(self) -> dict[str, float]:
         """Return the all-reduce backend's metrics of the last step, for metrics.jsonl. Local."""
-        return reducer_metrics(self._reducer)
+        return horovod_step_metrics(self._reducer)
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the reducer's threads. Collective."""
@@ -214,16 +214,16 @@ class DenseExchange(Exchange):
         if self._reducer is not None:
             self._reducer.close()
 
-    def _is_sum_finite(self) -> bool:
+    def _is_reduced_grad_finite(self) -> bool:
         """Return True if the all-reduced gradient contains no inf or NaN."""
         return all_finite(self._flat.grads_P)
 
-    def _start_bucket(self, index: int) -> None:
+    def _start_bucket_allreduce(self, index: int) -> None:
         if self._reducer is not None:
-            self._reducer.start(index, self._bucket_grads[index])
+            self._reducer.start_bucket_reduce(index, self._bucket_grads[index])
 
 
-class ShardedExchange(DenseExchange):
+class ShardedGradExchange(DenseExchange):
     """Reduce-scatters each gradient bucket for a sharded optimizer (ZeRO stage 1).
 
     Together with the all-gather of the updated parameters, it sends as many bytes as an all-reduce.
@@ -237,7 +237,7 @@ class ShardedExchange(DenseExchange):
     def __init__(
         self,
         flat: FlatModel,
-        buckets: list[Bucket],
+        buckets: list[GradientBucket],
         reducer: ReduceScatterReducer | None,
         comm: Communicator,
         check_finite: bool,
@@ -259,7 +259,7 @@ class ShardedExchange(DenseExchange):
         if self._scatter_reducer is not None:
             self._scatter_reducer.all_gather(self._params)
 
-    def _is_sum_finite(self) -> bool:
+    def _is_reduced_grad_finite(self) -> bool:
         """Return True if every rank's shard of the summed gradient is finite. Collective."""
         parts = [self._flat.grads_P[region] for region in self._local_slices]
         sums = [part.sum() for part in parts]  # read together, in one host sync
@@ -269,7 +269,7 @@ class ShardedExchange(DenseExchange):
         return bool(finite[0])
 
 
-def make_dense_buckets(config: Dense, flat: FlatModel) -> list[Bucket]:
+def make_dense_buckets(config: Dense, flat: FlatModel) -> list[GradientBucket]:
     """Split the model's gradient into buckets for a DDP-style all-reduce. Local.
 
     The result is identical on all ranks.

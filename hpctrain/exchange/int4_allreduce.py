@@ -33,16 +33,16 @@ from torch import Tensor
 from hpctrain.compress import quantised_allreduce as quantised
 from hpctrain.compress.error_feedback import ResidualBuffers
 from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
-from hpctrain.compress.quantised_allreduce import HandleGroup, split_by_owner
-from hpctrain.exchange.buckets import Bucket
+from hpctrain.compress.quantised_allreduce import CombinedRequest, split_into_rank_slices
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.compressed_base import check_float32_model, copy_state_into
+from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
 from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.topk.compression_groups import CompressionGroups
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
-from hpctrain.state import PieceLayout, Placed, State, StridedRange, shard_bounds
-from hpctrain.transport.communicator import Communicator, Handle
-from hpctrain.transport.half_allreduce import BucketAllreduce
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.half_allreduce import CpuBucketAllreduce
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _NODE_SCATTER_TAG, _NODE_GATHER_TAG = range(2)
@@ -84,16 +84,16 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         self.residual_N = self._next_N = torch.zeros(size, device=device)
         self._buffers, self._residual_sq = [self.residual_N], 0.0
 
-    def _begin_step(self) -> None:
+    def _select_bits_and_buffer(self) -> None:
         """Choose this step's bits per element, and a buffer for its rounding errors.
 
         Local, because it runs inside the backward pass.
         """
-        self._next_N = self._next_free_buffer()
+        self._next_N = self._unused_residual_buffer()
         if self._tuner:
-            self._bits = self._next_bits or self._tuner.next_step_bits()  # first call is local
+            self._bits = self._next_bits or self._tuner.next_bit_width()  # first call is local
 
-    def end_step(self) -> None:
+    def choose_next_step_bits(self) -> None:
         """Choose whether the next step's gradients are sent in 16 or in 4 bits. Collective.
 
         Call it once this step's all-reduces have completed.
@@ -102,9 +102,9 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         exchange only after the backward pass of the other ranks has ended.
         """
         if self._tuner:
-            self._next_bits = self._tuner.next_step_bits()
+            self._next_bits = self._tuner.next_bit_width()
 
-    def commit_step(self, unreached: Sequence[slice]) -> None:
+    def commit_residual(self, unreached: Sequence[slice]) -> None:
         """Keep this step's quantization errors, to be added to the next step's gradient. Local.
 
         Args:
@@ -127,8 +127,8 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         The sum of the residuals is conserved on a resume with another number of groups.
         """
         spans = tuple(StridedRange.contiguous(s.start, s.stop) for s, _ in self._regions)
-        residual_N = torch.cat([self.saved_residual_N[packed] for _, packed in self._regions])
-        placed = Placed(residual_N, "pieces", "sum", PieceLayout(*self._group, spans))
+        residual_N = torch.cat([self.snapshot_residual_N[packed] for _, packed in self._regions])
+        placed = Placed(residual_N, "pieces", "sum", FlatVectorLayout(*self._group, spans))
         bits = self._tuner.chosen_bits if self._tuner else self._bits
         return State({"residual": placed}, {"wire_bits": bits})
 
@@ -141,13 +141,13 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         self.residual_N.zero_()
         if state.tensors:
             live = self.state()
-            copy_state_into("dense", live, state)
+            copy_checkpoint_into_state("dense", live, state)
             parts = [self.residual_N[packed] for _, packed in self._regions]
             loaded = live.tensors["residual"].tensor.split([len(part) for part in parts])
             for part, values in zip(parts, loaded, strict=True):
                 part.copy_(values)
             if self._tuner:
-                self._tuner.resume_with_bits(int(state.counters["wire_bits"] or 0))
+                self._tuner.restore_chosen_bits(int(state.counters["wire_bits"] or 0))
                 self._next_bits = None
 
 
@@ -168,7 +168,7 @@ class QuantizedReducer(QuantizationResidual):
     def __init__(
         self,
         formats: Sequence[int],
-        buckets: Sequence[Bucket],
+        buckets: Sequence[GradientBucket],
         context: ExchangeContext,
         *,
         scatter: bool,
@@ -176,7 +176,7 @@ class QuantizedReducer(QuantizationResidual):
         flat, self._comm = context.flat, context.comm
         check_float32_model("dense", flat)
         self._scatter, self._divisor = scatter, context.divisor
-        self._param_gatherer = BucketAllreduce(self._comm.duplicate(), "native")
+        self._param_gatherer = CpuBucketAllreduce(self._comm.duplicate(), "native")
         """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
         self._groups = CompressionGroups(self._comm, by_node=several_nodes and not scatter)
@@ -184,7 +184,7 @@ class QuantizedReducer(QuantizationResidual):
         """The view of the flat gradient that receives each bucket's sum."""
         regions, size = [], 0
         for bucket in buckets:
-            start, stop = self._shard_bounds(bucket.stop - bucket.start, self._groups.shard_id)
+            start, stop = self._shard_range(bucket.stop - bucket.start, self._groups.shard_id)
             packed = slice(size, size := size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
         group = self._groups.index, self._groups.count
@@ -199,17 +199,17 @@ class QuantizedReducer(QuantizationResidual):
         self.algorithm = f"{description} an entry, to owners, and their sums to all"
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
         return self._pipeline.current
 
-    def start(self, index: int, bucket: Tensor) -> None:
+    def start_bucket_reduce(self, index: int, bucket: Tensor) -> None:
         """Start the quantized all-reduce of one bucket; call in index order. Collective."""
         if index == 0:
-            self._begin_step()
-        self._pipeline.start(index, self._reduce_bucket(index, AsyncHostCopy(bucket)))
+            self._select_bits_and_buffer()
+        self._pipeline.start(index, self._allreduce_bucket(index, AsyncHostCopy(bucket)))
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         """Wait for the all-reduces of all gradient buckets to complete. Collective.
 
         If the gradients are on a GPU, the sums are copied back to it.
@@ -219,7 +219,7 @@ class QuantizedReducer(QuantizationResidual):
         for target, sum_N in self._pending_copies:
             target.copy_(sum_N, non_blocking=True)
         self._pending_copies.clear()
-        self._groups.flush_traffic(self._comm.ledger, time.perf_counter() - began)
+        self._groups.report_bytes_sent(self._comm.ledger, time.perf_counter() - began)
 
     def all_gather(self, vectors: Sequence[Tensor]) -> None:
         """All-gather each rank's shard of each vector in place, unquantized. Collective."""
@@ -230,62 +230,66 @@ class QuantizedReducer(QuantizationResidual):
         self._pipeline.close()
 
     @property
-    def _codec(self) -> Int4Codec | Bfloat16Codec:
+    def _current_codec(self) -> Int4Codec | Bfloat16Codec:
         """The int4 or bfloat16 encoder with which gradients are sent in the current step."""
         return self._codecs[self._bits]
 
-    def _shard_bounds(self, n: int, shard: int | None) -> tuple[int, int]:
+    def _shard_range(self, n: int, shard: int | None) -> tuple[int, int]:
         """Return (start, stop) of one rank's share of a gradient bucket of n elements.
 
         The range is empty if `shard` is None, for a rank that has no share.
         """
         return (0, 0) if shard is None else shard_bounds(n, shard, self._groups.n_shards)
 
-    def _reduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[Handle]:
+    def _allreduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[AsyncOpHandle]:
         """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
         groups, shard = self._groups, self._groups.shard_id
         divisor = (yield from self._divisor()) if self._divisor else 1
         on_gpu = self._bucket_grads[index].is_cuda
         if on_gpu:
             yield source
-        sum_N = source.read()
+        sum_N = source.wait_and_get_tensor()
         if on_gpu:
             self._pending_copies.append((self._bucket_grads[index], sum_N))
-        parts = [sum_N[slice(*self._shard_bounds(len(sum_N), p))] for p in range(groups.n_shards)]
+        parts = [sum_N[slice(*self._shard_range(len(sum_N), p))] for p in range(groups.n_shards)]
         if groups.intra_comm.size > 1:
             yield from self._reduce_scatter_in_node(parts)
         # One buffer per part, holding the messages of all owners of its slices.
-        messages = [self._allocate_messages(part) for part in parts]
+        messages = [self._allocate_allgather_buffer(part) for part in parts]
         if shard is not None:
             packed = self._regions[index][1]
             acc_N = self._next_N[packed]
             torch.add(self.residual_N[packed], parts[shard], alpha=1 / divisor, out=acc_N)
-            slices = split_by_owner(acc_N, groups.count)
+            slices = split_into_rank_slices(acc_N, groups.count)
             rank = groups.inter_comm.rank
             if groups.count > 1:
-                yield from quantised.reduce_scatter(groups.inter_comm, self._codec, slices)
+                yield from quantised.reduce_scatter(groups.inter_comm, self._current_codec, slices)
             if self._scatter or groups.count == 1:
-                split_by_owner(parts[shard], groups.count)[rank].copy_(slices[rank])
+                split_into_rank_slices(parts[shard], groups.count)[rank].copy_(slices[rank])
                 slices[rank].zero_()
                 return
-            yield quantised.all_gather(groups.inter_comm, self._codec, slices, messages[shard][1])
+            yield quantised.all_gather(
+                groups.inter_comm, self._current_codec, slices, messages[shard][1]
+            )
         if groups.intra_comm.size > 1:
             yield self._allgather_in_node([buffer for buffer, _ in messages])
         for part, (_, by_owner) in zip(parts, messages, strict=True):
-            for message, target in zip(by_owner, split_by_owner(part, groups.count), strict=True):
-                self._codec.decode_add(message, target, overwrite=True)
+            for message, target in zip(
+                by_owner, split_into_rank_slices(part, groups.count), strict=True
+            ):
+                self._current_codec.decode_and_add(message, target, overwrite=True)
 
-    def _allocate_messages(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
+    def _allocate_allgather_buffer(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
         """Allocate the byte buffer into which a quantized part of a bucket is all-gathered.
 
         Returns the buffer, and its view for each of the nodes or ranks that send a slice.
         """
-        slices = split_by_owner(part_N, self._groups.count)
-        lengths = [self._codec.message_bytes(len(piece)) for piece in slices]
+        slices = split_into_rank_slices(part_N, self._groups.count)
+        lengths = [self._current_codec.message_bytes(len(piece)) for piece in slices]
         buffer = np.empty(sum(lengths), np.uint8)
         return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
 
-    def _reduce_scatter_in_node(self, parts: Sequence[Tensor]) -> Iterator[Handle]:
+    def _reduce_scatter_in_node(self, parts: Sequence[Tensor]) -> Iterator[AsyncOpHandle]:
         """Reduce-scatter a gradient bucket among the ranks of this node, in full precision.
 
         Each rank is left with the node's sum of its own part. Collective over the node.
@@ -302,11 +306,11 @@ class QuantizedReducer(QuantizationResidual):
             for owner, part in enumerate(parts)
             if owner != inside.rank
         ]
-        yield HandleGroup(handles)
+        yield CombinedRequest(handles)
         for received in arriving:
             parts[inside.rank].add_(received)
 
-    def _allgather_in_node(self, messages: Sequence[np.ndarray]) -> Handle:
+    def _allgather_in_node(self, messages: Sequence[np.ndarray]) -> AsyncOpHandle:
         """Start all-gathering the quantized gradient sums among the ranks of this node.
 
         Collective over the node.
@@ -318,4 +322,4 @@ class QuantizedReducer(QuantizationResidual):
                 continue
             peers = (rank for rank in range(inside.size) if rank != inside.rank)
             handles += [inside.isend(message, rank, _NODE_GATHER_TAG) for rank in peers]
-        return HandleGroup(handles)
+        return CombinedRequest(handles)

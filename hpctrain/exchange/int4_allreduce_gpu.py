@@ -16,12 +16,12 @@ from torch import Tensor
 
 from hpctrain.compress.int4 import dequantize_chunks, quantize_chunks
 from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
-from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
 from hpctrain.exchange.int4_allreduce import QuantizationResidual
 from hpctrain.transport import nccl_network
-from hpctrain.transport.communicator import GpuReducer, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, GpuReducer
 from hpctrain.transport.communicator_base import time_communication
 
 _DIVISOR_TIMEOUT_S = 0.002
@@ -42,12 +42,12 @@ class GpuQuantizedReducer(QuantizationResidual):
     """
 
     name = "few bits"
-    current = -1
+    awaited_bucket_index = -1
 
     def __init__(
         self,
         formats: Sequence[int],
-        buckets: Sequence[Bucket],
+        buckets: Sequence[GradientBucket],
         context: ExchangeContext,
         reducer: GpuReducer,
         groups: Sequence[Sequence[int]],
@@ -55,7 +55,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         flat, self._comm = context.flat, context.comm
         check_float32_model("dense", flat)
         self._reducer, self._divisor, self._divided_by = reducer, context.divisor, 1
-        self._links = links = reducer.make_collectives(groups)
+        self._links = links = reducer.make_two_level_collectives(groups)
         self._padded_slices: list[slice] = []
         """This rank's shard of each bucket in the residual, including the padding to full chunks.
         """
@@ -72,15 +72,15 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._in_flight = False
         bits = " or ".join(map(str, formats))
         self.algorithm = f"{bits} an entry, to owners, and their sums to all, by {reducer.name}"
-        self.algorithm += nccl_network.format_network_suffix(context.comm.topology.n_nodes)
+        self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
-        self._divisor_task: Generator[Handle, None, int] | None = None
+        self._divisor_task: Generator[AsyncOpHandle, None, int] | None = None
         """The all-reduce that gives this step's divisor, until it is complete."""
-        self._handle: Handle | None = None
-        self._warm_up(formats, buckets)
+        self._handle: AsyncOpHandle | None = None
+        self._warm_up_nccl(formats, buckets)
 
-    def start(self, index: int, bucket: Tensor) -> None:
+    def start_bucket_reduce(self, index: int, bucket: Tensor) -> None:
         """Start the quantized all-reduce of the next gradient bucket. Collective.
 
         It is deferred while the ranks are still agreeing on the number to divide gradients by.
@@ -89,19 +89,19 @@ class GpuQuantizedReducer(QuantizationResidual):
         after the backward pass of the other ranks has ended.
         """
         if index == 0:
-            self._begin_step()
+            self._select_bits_and_buffer()
             self._in_flight = True
             self._divisor_task = self._divisor() if self._divisor else None
         self._deferred.append((index, bucket))
-        if self._poll_divisor(wait=False):
-            self._queue_deferred_buckets()
+        if self._poll_gradient_divisor(wait=False):
+            self._launch_deferred_allreduces()
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         """Launch the remaining all-reduces, and make later GPU work wait for all. Collective."""
-        self._poll_divisor(wait=True)
-        self._queue_deferred_buckets()
+        self._poll_gradient_divisor(wait=True)
+        self._launch_deferred_allreduces()
         with time_communication(self._comm.ledger):
-            self._links.wait_stream()
+            self._links.wait_for_comm_stream()
         self._in_flight = False
 
     def close(self) -> None:
@@ -109,7 +109,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         if not self._in_flight:
             self._reducer.close()
 
-    def _warm_up(self, formats: Sequence[int], buckets: Sequence[Bucket]) -> None:
+    def _warm_up_nccl(self, formats: Sequence[int], buckets: Sequence[GradientBucket]) -> None:
         """Set up NCCL's connections by all-reducing zeros once before training. Collective.
 
         This is done for each bucket size and bit width. The error-feedback residual stays zero.
@@ -118,14 +118,14 @@ class GpuQuantizedReducer(QuantizationResidual):
         until all ranks have come. That must not happen inside backward.
         """
         by_size = {bucket.stop - bucket.start: index for index, bucket in enumerate(buckets)}
-        with self._links.side_stream():
+        with self._links.use_comm_stream():
             for self._bits in formats:
                 for size, index in by_size.items():
-                    self._reduce_bucket(index, self.residual_N.new_zeros(size))
-        self._links.wait_stream()
+                    self._allreduce_bucket(index, self.residual_N.new_zeros(size))
+        self._links.wait_for_comm_stream()
         self._bits = formats[0]
 
-    def _poll_divisor(self, *, wait: bool) -> bool:
+    def _poll_gradient_divisor(self, *, wait: bool) -> bool:
         """Return True once the ranks have agreed on the number to divide this step's gradient by.
 
         Each call advances the non-blocking all-reduce that computes it. Collective.
@@ -144,17 +144,17 @@ class GpuQuantizedReducer(QuantizationResidual):
                 self._divided_by, self._divisor_task, self._handle = int(end.value), None, None
         return True
 
-    def _queue_deferred_buckets(self) -> None:
+    def _launch_deferred_allreduces(self) -> None:
         """Launch the all-reduces of all waiting gradient buckets on the side stream. Collective.
 
         They are launched in bucket order.
         """
         for index, bucket in self._deferred:
-            with self._links.side_stream():
-                self._count_bytes(*self._reduce_bucket(index, bucket))
+            with self._links.use_comm_stream():
+                self._record_bytes_sent(*self._allreduce_bucket(index, bucket))
         self._deferred.clear()
 
-    def _reduce_bucket(self, index: int, bucket: Tensor) -> tuple[int, int]:
+    def _allreduce_bucket(self, index: int, bucket: Tensor) -> tuple[int, int]:
         """All-reduce one gradient bucket in place, quantized and with error feedback. Collective.
 
         Returns the bytes of one quantized message and of this rank's float32 part, for statistics.
@@ -167,17 +167,19 @@ class GpuQuantizedReducer(QuantizationResidual):
         torch.add(self.residual_N[packed], part, alpha=1 / self._divided_by, out=acc)
         slices = acc.view(links.n_groups, -1)
         local = slices[links.group_index].clone()
-        outgoing = self._encode(slices)
-        received = self._decode(links.all_to_all(outgoing))
+        outgoing = self._quantize(slices)
+        received = self._dequantize(links.all_to_all(outgoing))
         received[links.group_index] = local
         owned = slices[links.group_index : links.group_index + 1]
         owned[0] = received.sum(0)
-        gathered = links.all_gather(self._encode(owned), inside=False)
+        gathered = links.all_gather(self._quantize(owned), inside=False)
         acc[real.stop - packed.start :] = 0
-        bucket.copy_(self._decode(links.all_gather(gathered, inside=True)).view(-1)[: len(bucket)])
+        bucket.copy_(
+            self._dequantize(links.all_gather(gathered, inside=True)).view(-1)[: len(bucket)]
+        )
         return outgoing.shape[1], 4 * len(part)
 
-    def _encode(self, x_PN: Tensor) -> Tensor:
+    def _quantize(self, x_PN: Tensor) -> Tensor:
         """Quantize (slices, elements) to (slices, bytes); leave the rounding error in `x_PN`.
 
         Each row of the result holds the scales, then the codes.
@@ -190,7 +192,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         scales = scales_C.contiguous().view(torch.uint8).view(len(x_PN), -1)
         return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
 
-    def _decode(self, message_PB: Tensor) -> Tensor:
+    def _dequantize(self, message_PB: Tensor) -> Tensor:
         """Dequantize messages of shape (slices, bytes) to float32 (slices, elements)."""
         if self._bits == 16:
             return message_PB.view(torch.bfloat16).float()
@@ -199,7 +201,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         scales_C = scales.contiguous().view(torch.bfloat16).view(-1)
         return dequantize_chunks(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
 
-    def _count_bytes(self, message_bytes: int, part_bytes: int) -> None:
+    def _record_bytes_sent(self, message_bytes: int, part_bytes: int) -> None:
         """Add the bytes that this rank sent for one gradient bucket to the traffic statistics.
 
         Bytes within a node and between nodes are counted separately.

@@ -6,7 +6,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel, all_finite
 
 
-class LocalGradient(Exchange):
+class NoCommunicationExchange(Exchange):
     """A stand-in for the gradient all-reduce that only checks this rank's gradient. Local.
 
     It communicates nothing, and reports whether the gradient contains inf or NaN.

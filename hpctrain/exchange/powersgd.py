@@ -43,10 +43,10 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRankFactors, choose_factor_rank
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, FlatSegments
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.models.memory_format import view_as_matrix
+from hpctrain.models.memory_format import view_weight_as_matrix
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -67,13 +67,13 @@ class PowerSgdExchange(CompressedExchange):
         max_rank, rate = config.matrix_rank, config.min_compression_rate
         columns = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
-        grads = [view_as_matrix(grad) for grad, k in pairs if k]
+        grads = [view_weight_as_matrix(grad) for grad, k in pairs if k]
         ks = [k for k in columns if k]
         compressed = (position for position, k in enumerate(columns) if k)
         self._matrix_index = {position: matrix for matrix, position in enumerate(compressed)}
         regions = list(zip(flat.slices, columns, strict=True))
-        self._dense = FlatSegments(part for part, k in regions if not k)
-        self._matrices = FlatSegments(part for part, k in regions if k)
+        self._dense = VectorSegmentPacker(part for part, k in regions if not k)
+        self._matrices = VectorSegmentPacker(part for part, k in regions if k)
         n_p = sum(grad.shape[0] * k for grad, k in zip(grads, ks, strict=True))
         self._p_buffer = flat.grads_P.new_zeros(HEADER + self._dense.n + n_p)
         self._dense_N, p_N = self._p_buffer[HEADER:].split([self._dense.n, n_p])
@@ -91,18 +91,18 @@ class PowerSgdExchange(CompressedExchange):
         self._flat.adopt_gradients()
         grads_P, factors = self._flat.grads_P, self._factors
         residual_sq = vector_ops.dot(factors.residual_N, factors.residual_N)
-        factors.add_residual()
-        if self._is_dense_step:
+        factors.add_residuals_to_gradients()
+        if self._is_uncompressed_step:
             self._allreduce(0, grads_P)
             return all_finite(grads_P)
         self._dense.pack(grads_P, self._dense_N)
-        factors.compute_p()
+        factors.compute_p_factors()
         # Check explicitly: a matrix product may skip an inf where Q is zero.
         self._p_buffer[0], self._p_buffer[1] = float(not all_finite(grads_P)), residual_sq
         self._allreduce(0, self._p_buffer)
-        if not self._read_header(self._p_buffer):
+        if not self._read_finite_flag_and_norm(self._p_buffer):
             return False
-        factors.compute_q()
+        factors.compute_q_factors()
         self._allreduce(1, factors.q_sum_N)
         return all_finite(factors.q_sum_N)
 
@@ -116,11 +116,11 @@ class PowerSgdExchange(CompressedExchange):
         if not keep:
             return unreached
         unused = [self._matrix_index[p] for p in unreached if p in self._matrix_index]
-        with self._factors.preserve_matrices(unused):
-            if self._is_dense_step:
+        with self._factors.preserve_residuals_and_q(unused):
+            if self._is_uncompressed_step:
                 self._factors.residual_N.zero_()
             else:
-                self._factors.commit_step()
+                self._factors.reconstruct_gradients()
                 self._dense.unpack(self._dense_N, self._flat.grads_P)
         self._steps += 1
         return unreached
@@ -130,11 +130,11 @@ class PowerSgdExchange(CompressedExchange):
 
         The sum of the residuals is conserved on a resume with another world size.
         """
-        residual = self._residual_state(self._factors.residual_N, self._matrices)
+        residual = self._residual_checkpoint(self._factors.residual_N, self._matrices)
         return State({"residual": residual, "q": Placed(self._factors.q_N)}, {"steps": self._steps})
 
     @property
-    def _is_dense_step(self) -> bool:
+    def _is_uncompressed_step(self) -> bool:
         """True if this step all-reduces the uncompressed gradient."""
         return self._steps < self._start_step or self._comm.size == 1
 

@@ -39,11 +39,11 @@ import numpy as np
 import torch
 
 from hpctrain.compress.quantiser import Quantiser
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, FlatSegments
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Quantise
@@ -61,8 +61,8 @@ class QuantiseExchange(CompressedExchange):
         self._config = config
         is_quantized = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]
         pairs = list(zip(flat.slices, is_quantized, strict=True))
-        self._dense = FlatSegments(region for region, quantised in pairs if not quantised)
-        self._quantized = FlatSegments(region for region, quantised in pairs if quantised)
+        self._dense = VectorSegmentPacker(region for region, quantised in pairs if not quantised)
+        self._quantized = VectorSegmentPacker(region for region, quantised in pairs if quantised)
         self._packed_slices: dict[int, slice] = {}
         """The slice of each quantized parameter in the packed buffer, by parameter index."""
         offset = 0
@@ -100,7 +100,7 @@ class QuantiseExchange(CompressedExchange):
         if finite and self._comm.size > 1:
             rng = np.random.default_rng((self._comm.rank, self._steps))
             self._quantiser.encode(self._acc.numpy(), self._message, rng)
-        handles: list[Handle] = [
+        handles: list[AsyncOpHandle] = [
             self._comm.iallreduce(self._dense_buffer.numpy()),
             self._comm.iallgather(self._message, self._messages),
         ]
@@ -108,11 +108,11 @@ class QuantiseExchange(CompressedExchange):
             handle.wait()
         self.current = -1
         # All ranks take the same branch: they read the same header and the same messages.
-        if not self._read_header(self._dense_buffer):
+        if not self._read_finite_flag_and_norm(self._dense_buffer):
             return False
         total_N, acc_N = self._total.numpy(), self._acc.numpy()
         if self._comm.size > 1:
-            return self._quantiser.sum_messages(self._messages, total_N, self._comm.rank, acc_N)
+            return self._quantiser.decode_and_sum(self._messages, total_N, self._comm.rank, acc_N)
         total_N[:] = acc_N
         acc_N[:] = 0.0
         return True
@@ -143,5 +143,5 @@ class QuantiseExchange(CompressedExchange):
         counters: dict[str, Counter] = {"steps": self._steps}
         if not self._config.feedback:
             return State(counters=counters)
-        residual = self._residual_state(self._residual[: self._quantized.n], self._quantized)
+        residual = self._residual_checkpoint(self._residual[: self._quantized.n], self._quantized)
         return State({"residual": residual}, counters)

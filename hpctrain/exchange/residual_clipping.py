@@ -43,12 +43,14 @@ class ResidualClipping:
 
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
-        self.enabled = _has_residual(exchange.state())
+        self.enabled = _state_has_residual(exchange.state())
         self._usual_factor = 1.0
         self._factor: float | AsyncHostCopy | None = None
         """The clipping factor of the last update, until `scale_if_outlier` has used it."""
 
-    def record_clipping(self, before: float | Tensor | None, limit: float | Tensor | None) -> None:
+    def record_gradient_clipping(
+        self, before: float | Tensor | None, limit: float | Tensor | None
+    ) -> None:
         """Record that a gradient of norm `before` was clipped to `limit`; None if it was not.
 
         This does not wait for a GPU. Only the last call before `scale_if_outlier` counts.
@@ -59,7 +61,7 @@ class ResidualClipping:
             factor = limit / before
             self._factor = AsyncHostCopy(factor) if isinstance(factor, Tensor) else factor
 
-    def scale_if_outlier(self) -> None:
+    def scale_residual_if_outlier(self) -> None:
         """Shrink the error-feedback residual if the last gradient was clipped unusually hard.
 
         Call it after the next forward pass: by then a GPU has computed the factor.
@@ -67,7 +69,11 @@ class ResidualClipping:
         observed, self._factor = self._factor, None
         if observed is None:
             return
-        factor = float(observed.read()) if isinstance(observed, AsyncHostCopy) else observed
+        factor = (
+            float(observed.wait_and_get_tensor())
+            if isinstance(observed, AsyncHostCopy)
+            else observed
+        )
         if factor < _OUTLIER_RATIO * self._usual_factor:
             self.exchange.scale_residual(factor / self._usual_factor)
             self._usual_factor *= _OUTLIER_RATIO
@@ -79,7 +85,7 @@ class ResidualClipping:
 
         The typical factor is the baseline against which outlier gradients are detected.
         """
-        self.scale_if_outlier()
+        self.scale_residual_if_outlier()
         state = self.exchange.owed()
         if not self.enabled:
             return state
@@ -99,7 +105,7 @@ class ResidualClipping:
         usual = tensors.pop(_USUAL_KEY, None)
         self.exchange.load_state(State(tensors, state.counters))
         self._usual_factor, self._factor = 1.0 if usual is None else float(usual.tensor), None
-        if _has_residual(state) and not state.counters.get(_ENABLED_KEY):
+        if _state_has_residual(state) and not state.counters.get(_ENABLED_KEY):
             self.enabled = False
 
 
@@ -112,13 +118,13 @@ class CustomLoopResidualClipping(ResidualClipping):
     _unclipped_norm: Tensor | None = None
     """The sampled norm of the gradient after the last backward pass, without the loss scale."""
 
-    def after_backward(self, flat: FlatModel, loss_scale: float) -> None:
+    def record_unclipped_norm(self, flat: FlatModel, loss_scale: float) -> None:
         """Record the averaged gradient's norm before the training loop can clip it."""
         if self.enabled:
-            self._unclipped_norm = _sampled_norm(flat.grads_P) / loss_scale
+            self._unclipped_norm = _sampled_gradient_norm(flat.grads_P) / loss_scale
 
     @torch.no_grad()
-    def before_update(self, flat: FlatModel, optimizer: Any) -> None:
+    def infer_clipping_factor(self, flat: FlatModel, optimizer: Any) -> None:
         """Work out by how much the user's loop has clipped the gradient, just before the update.
 
         The norm of the gradient that `optimizer` will use is compared with that after backward.
@@ -128,22 +134,22 @@ class CustomLoopResidualClipping(ResidualClipping):
         for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
             if parameter.grad is not None and not flat.owns_gradient(parameter):
                 flat.adopt_gradient(parameter)
-        norm = _sampled_norm(flat.grads_P)
+        norm = _sampled_gradient_norm(flat.grads_P)
         # A GradScaler leaves it to a fused optimizer to divide by the loss scale.
         if (loss_scale := getattr(optimizer, "grad_scale", None)) is not None:
             norm = norm / loss_scale
-        self.record_clipping(self._unclipped_norm, norm)
+        self.record_gradient_clipping(self._unclipped_norm, norm)
 
     def replace_exchange(self, exchange: Exchange) -> None:
         """Point to the new gradient communication object, rebuilt after parameters were added."""
         self.exchange, self._unclipped_norm = exchange, None
 
 
-def _has_residual(state: State) -> bool:
+def _state_has_residual(state: State) -> bool:
     return any(placed.pieces for placed in state.tensors.values())
 
 
-def _sampled_norm(gradient_P: Tensor) -> Tensor:
+def _sampled_gradient_norm(gradient_P: Tensor) -> Tensor:
     """Return the float64 norm of an evenly spaced gradient sample, on its device. Local.
 
     Clipping by norm scales all elements alike, so a sample shows the factor at almost no cost.

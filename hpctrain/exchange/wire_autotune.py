@@ -58,10 +58,10 @@ class WireDtypeTuner:
         self._formats, self._comm = tuple(formats), comm.duplicate()
         self.chosen_bits = self._formats[0]
         """Bits per element for the steps between trials."""
-        self._schedule = self._generate_schedule(_SETTLING_STEPS)
+        self._schedule = self._generate_bits_per_step(_SETTLING_STEPS)
         self._step_start: float | None = None
 
-    def resume_with_bits(self, bits: int) -> None:
+    def restore_chosen_bits(self, bits: int) -> None:
         """Continue with the gradient bit width that was saved in a checkpoint. Local.
 
         It is ignored if it is not one of the candidates. The timing schedule starts again.
@@ -69,10 +69,10 @@ class WireDtypeTuner:
         known = bits in self._formats
         if known:
             self.chosen_bits = bits
-        self._schedule = self._generate_schedule(_MIN_TRIAL_GAP if known else _SETTLING_STEPS)
+        self._schedule = self._generate_bits_per_step(_MIN_TRIAL_GAP if known else _SETTLING_STEPS)
         self._step_start = None
 
-    def next_step_bits(self) -> int:
+    def next_bit_width(self) -> int:
         """Return the bits per gradient element for the next step, and time the step just ended.
 
         Collective at the end of each round of a trial, otherwise local.
@@ -82,7 +82,7 @@ class WireDtypeTuner:
             return next(self._schedule)
         return self._schedule.send(self._step_start - before)
 
-    def _generate_schedule(self, wait: int) -> Generator[int, float, None]:
+    def _generate_bits_per_step(self, wait: int) -> Generator[int, float, None]:
         """Yield the gradient bit width for each step, and receive that step's duration.
 
         It alternates between the best width so far and timing trials of all candidates. The first
@@ -91,14 +91,14 @@ class WireDtypeTuner:
         while True:
             for _ in range(wait):
                 yield self.chosen_bits
-            seconds, steps = yield from self._run_trial()
+            seconds, steps = yield from self._time_bit_widths()
             fastest_s = min(seconds.values())
             limit_s = _MAX_SLOWDOWN * fastest_s
             self.chosen_bits = next(bits for bits in seconds if seconds[bits] <= limit_s)
             lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
             wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
 
-    def _run_trial(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
+    def _time_bit_widths(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
         """Time training steps with each candidate gradient bit width, yielding the width to use.
 
         Returns the median step time of each width, and the number of steps that it was timed for.

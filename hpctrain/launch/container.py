@@ -39,9 +39,9 @@ def apptainer_exec_argv(
         program: "apptainer" or "singularity", or a path of one.
         binds: Folders to bind-mount, each SRC[:DST[:OPTS]].
         flags: More flags of `exec`, passed on unchanged.
-        gpu: "--nv", "--rocm" or None, see `detect_gpu_flag`.
+        gpu: "--nv", "--rocm" or None, see `detect_apptainer_gpu_flag`.
         sharens: Let the ranks of a node share one user namespace, so that shared memory between
-            them works. None: enable it if the program is apptainer; see `supports_sharens`.
+            them works. None: enable it if the program is apptainer; see `supports_shared_namespace`.
     """
     argv = [program, "exec"]
     if Path(program).name == "apptainer" if sharens is None else sharens:
@@ -63,7 +63,7 @@ def apptainer_build_argv(
     binds: Sequence[str] = (),
     flags: Sequence[str] = (),
 ) -> list[str]:
-    """Return the `apptainer build` command line, to be run in `ImageSource.folder`. Local, pure.
+    """Return the `apptainer build` command line, to be run in `ContainerBuildContext.folder`. Local, pure.
 
     Args:
         definition: Path of the definition file.
@@ -84,7 +84,7 @@ def apptainer_build_argv(
     return [*argv, *flags, image, definition]
 
 
-def detect_gpu_flag(devices: Path = Path("/dev")) -> str | None:
+def detect_apptainer_gpu_flag(devices: Path = Path("/dev")) -> str | None:
     """Return Apptainer's flag for this machine's GPUs (--nv or --rocm), or None without GPUs.
 
     Local.
@@ -119,7 +119,7 @@ def find_container_runtime(preferred: str | None = None, *, required: bool = Tru
     return runtime or names[0]
 
 
-def supports_sharens(program: str) -> bool:
+def supports_shared_namespace(program: str) -> bool:
     """Return True if the container runtime is an Apptainer version that has the flag --sharens.
 
     That flag lets a node's ranks share one user namespace, so that shared memory between them
@@ -135,7 +135,9 @@ def supports_sharens(program: str) -> bool:
     return version is not None and (int(version[1]), int(version[2])) >= MIN_SHARENS_VERSION
 
 
-def runtime_cache_env(program: str, environ: Mapping[str, str] | None = None) -> dict[str, str]:
+def container_cache_dir_env(
+    program: str, environ: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Return environment variables that move the container runtime's cache out of $HOME. Local.
 
     The result is empty if the user has set the cache folder already. Otherwise the folder is

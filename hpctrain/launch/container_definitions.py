@@ -20,7 +20,7 @@ _WHEEL_IMAGE_SOURCE = _PACKAGE_DIR / "launch" / "image_source"
 
 
 @dataclass(frozen=True)
-class ImageSource:
+class ContainerBuildContext:
     """The source files that a container image is built from."""
 
     folder: Path
@@ -30,7 +30,7 @@ class ImageSource:
     """Build arguments that give the path of the package, if it is not inside `folder`."""
 
 
-def find_image_source(checkout: Path | None = None) -> ImageSource:
+def find_container_build_context(checkout: Path | None = None) -> ContainerBuildContext:
     """Locate the Apptainer definition files and the package to build a container image from.
 
     They are taken from the source tree `checkout` if given, else from the running installation.
@@ -40,10 +40,10 @@ def find_image_source(checkout: Path | None = None) -> ImageSource:
         UsageError: the folder is not a checkout, or the installation is incomplete.
     """
     if checkout is None and _has_definition_files(_WHEEL_IMAGE_SOURCE):
-        return ImageSource(_WHEEL_IMAGE_SOURCE, (f"package={_PACKAGE_DIR}",))
+        return ContainerBuildContext(_WHEEL_IMAGE_SOURCE, (f"package={_PACKAGE_DIR}",))
     folder = checkout or _PACKAGE_DIR.parent
     if _has_definition_files(folder):
-        return ImageSource(folder.absolute())
+        return ContainerBuildContext(folder.absolute())
     if checkout:
         raise UsageError(
             f"--source {checkout}: no checkout of hpctrain, which has containers/hpctrain.def and "

@@ -108,7 +108,9 @@ def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]
     return _parse_labels(result.stdout)
 
 
-def check_image_mpi(image: Path, family: MpiFamily, program: str = "apptainer") -> str | None:
+def check_image_mpi_matches(
+    image: Path, family: MpiFamily, program: str = "apptainer"
+) -> str | None:
     """Check that a container image and the host's launcher both use Open MPI, or both MPICH. Local.
 
     Measured on a mismatch: MPICH's mpiexec with an Open MPI image starts N jobs of one rank and

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hpctrain.launch.container import apptainer_exec_argv
-from hpctrain.launch.job_spec import Job, path_argument, shell_quote
+from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import shell_join
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.site_profile import SitE
 
 _UNPACK_IMAGE_SCRIPT = r"""
 # Preemption sends SIGTERM to every process of the job, which kills Apptainer's shared namespace and
@@ -60,7 +60,9 @@ fi
 """
 
 
-def render_container_launch(job: Job, site: Site, find_preemptible: Sequence[str]) -> list[str]:
+def render_container_launch(
+    job: BatchJob, site: SitE, find_preemptible: Sequence[str]
+) -> list[str]:
     """Return the lines of a batch job script that make each rank run in an Apptainer container.
 
     They append `apptainer exec` to the bash array `launch`, which holds the launcher's command
@@ -82,7 +84,7 @@ def render_container_launch(job: Job, site: Site, find_preemptible: Sequence[str
     )
     cut = command.index(gpu_placeholder)
     program, options = command[:cut], command[cut + 1 : -1]
-    lines = [f"image={shell_quote(path_argument(job.container))}"]
+    lines = [f"image={shell_quote(disambiguate_path_arg(job.container))}"]
     if site.preemptible is None and find_preemptible:
         lines += [*find_preemptible, *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]
     elif site.preemptible:

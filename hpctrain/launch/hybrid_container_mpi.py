@@ -71,7 +71,7 @@ def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily
     return ["srun", *([f"--mpi={mpi_plugin}"] if mpi_plugin else []), "-n", str(ranks)], mpi
 
 
-def find_bind_folders(
+def find_folders_to_mount(
     arguments: Sequence[str], environ: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> list[str]:
     """Return the host folders that must be bind-mounted for a training command in a container.

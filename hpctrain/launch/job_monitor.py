@@ -8,21 +8,21 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
-from hpctrain.runs.metrics.jsonl import parse_line
-from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.metrics.jsonl import parse_json_line
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.schedulers.base import Scheduler
-from hpctrain.runs.schedulers.commands import try_query
+from hpctrain.runs.schedulers.commands import try_query_scheduler
 from hpctrain.runs.schedulers.registry import SCHEDULERS, detect_scheduler
 from hpctrain.runs.status import RunStatus, is_running, read_status
-from hpctrain.runs.text_escaping import escape_line
+from hpctrain.runs.text_escaping import escape_to_single_line
 
 _SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 _MAX_SCANNED_ROWS = 2_000
 """Number of recent metrics rows to read, so that a refresh takes no longer on a long run."""
 
 
-def render_watch_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
+def render_live_status_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
     """Render a training run's status, loss curve and queue state as text, for `hpctrain watch`.
 
     It also returns whether the run or its batch job is still active. Local.
@@ -75,7 +75,7 @@ def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
 
 
 def _format_pending_job(run: Path, queue_state: str) -> str:
-    return f"run    {escape_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
+    return f"run    {escape_to_single_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
 
 
 def stop_run(run: Path) -> str:
@@ -88,9 +88,13 @@ def stop_run(run: Path) -> str:
     (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
     cancelled = []
     if scheduler and name:
-        jobs = [job for job in scheduler.list_pending_jobs(name, cluster) if job.targets_run(run)]
+        jobs = [
+            job
+            for job in scheduler.list_pending_jobs(name, cluster)
+            if job.writes_to_run_folder(run)
+        ]
         for job in jobs:
-            if try_query(*scheduler.cancel_command(job.id, job.cluster)) is not None:
+            if try_query_scheduler(*scheduler.cancel_command(job.id, job.cluster)) is not None:
                 cancelled.append(job.id)
     messages = [f"{run}: its job {id_} waited in the queue and is cancelled" for id_ in cancelled]
     status = read_status(run)
@@ -164,7 +168,7 @@ def _find_scheduler(run: Path) -> tuple[Scheduler | None, str]:
     directives = "\n".join(line for line in lines if line.startswith(("#SBATCH", "#PBS")))
     # A login node may have the commands of both schedulers; the detection then prefers SLURM.
     scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else detect_scheduler()
-    return scheduler, scheduler.parse_cluster(directives) if scheduler else ""
+    return scheduler, scheduler.parse_cluster_name(directives) if scheduler else ""
 
 
 def _query_queue_state(run: Path, status: RunStatus | None) -> str | None:
@@ -188,12 +192,12 @@ def _read_recent_losses(metrics_path: Path) -> tuple[list[float], str]:
     losses: deque[float] = deque()
     last_warning = ""
     try:
-        for index, (_, raw) in enumerate(read_reversed(metrics_path)):
-            row = sanitize_line(parse_line(raw)) or {}
+        for index, (_, raw) in enumerate(read_lines_reversed(metrics_path)):
+            row = drop_mistyped_fields(parse_json_line(raw)) or {}
             if row.get("kind") == "step" and row.get("loss") is not None:
                 losses.appendleft(row["loss"])
             elif row.get("kind") == "note" and not last_warning:
-                last_warning = escape_line(row.get("text"))
+                last_warning = escape_to_single_line(row.get("text"))
             if index > _MAX_SCANNED_ROWS:
                 break
     except OSError:

@@ -12,23 +12,23 @@ from pydantic import ValidationError
 
 from hpctrain.config.loader import load_config, merge_config_layers
 from hpctrain.config.resume_check import find_run_config, is_run_complete
-from hpctrain.config.toml_write import tree_to_toml
+from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
-from hpctrain.launch.hybrid_container_mpi import find_bind_folders
-from hpctrain.launch.job_spec import HpctrainExecutable, Job, find_hpctrain_executable
+from hpctrain.launch.hybrid_container_mpi import find_folders_to_mount
+from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
-from hpctrain.launch.site_profile import Site, find_site_profiles, load_site
-from hpctrain.launch.submit import numbered_path
-from hpctrain.launch.submit_options import JobOptions, SubmitRequest
-from hpctrain.launch.sweep_grid import GridPoint, expand_grid
+from hpctrain.launch.site_profile import SitE, find_site_profile_files, load_site_profile
+from hpctrain.launch.submit import versioned_file_path
+from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
+from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import parse_duration_option
 
 
-def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
+def build_job_from_request(request: SubmitRequest) -> tuple[SitE, BatchJob]:
     """Build a batch job's specification from the `hpctrain submit` options and cluster defaults.
 
     The defaults come from the cluster's settings file (site profile), which is returned too. Local.
@@ -46,9 +46,9 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         )
     if request.ddp and not request.program:
         raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
-    site_name, site = _resolve_site(request)
+    site_name, site = _load_requested_site_profile(request)
     seeds = job_spec.parse_seeds(request.seeds)
-    runs = expand_grid(request.grid, seeds)
+    runs = expand_search_grid(request.grid, seeds)
     name = request.name or _job_name_from_out(request.out)
     if not name:
         argv, path = request.program, request.config
@@ -66,24 +66,24 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         if budget := loaded.run.train.budget:
             budgets[str(run.run_folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
-    variables = job_spec.parse_environment(request.env)
+    variables = job_spec.parse_env_assignments(request.env)
     container, rank_env = request.container, site.environment | variables
-    gpu_kind, gpus_per_node = job_spec.parse_gpus(request.gpus_per_node)
+    gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
     folder = f"runs/{name}.job"
     memory = request.mem
     if memory is None:
         memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # SLURM's default unit is MB
-    options = {field.name: getattr(site, field.name) for field in fields(JobOptions)}
-    job = Job(
+    options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
+    job = BatchJob(
         **{**options, **request.job_options},
         name=name,
         out=str(out),
         folder=folder,
-        script=numbered_path(folder, "job.sh", 1),
+        script=versioned_file_path(folder, "job.sh", 1),
         limit_s=job_spec.parse_time_limit(request.time),
-        after_stop=_resolve_after_stop(request.after_stop, site),
-        config=numbered_path(folder, "config.toml", 1) if request.config else "",
-        config_text=tree_to_toml(merge_config_layers(request.config)[0]) if request.config else "",
+        after_stop=_resolve_requeue_mode(request.after_stop, site),
+        config=versioned_file_path(folder, "config.toml", 1) if request.config else "",
+        config_text=dict_to_toml(merge_config_layers(request.config)[0]) if request.config else "",
         user_argv=request.program,
         ddp=request.ddp,
         overrides=tuple(request.set),
@@ -91,9 +91,9 @@ def resolve_job(request: SubmitRequest) -> tuple[Site, Job]:
         ranks_per_node=request.ranks_per_node or max(gpus_per_node, 1),
         gpus_per_node=gpus_per_node,
         gpu_kind=gpu_kind or (site.gpu_kind if gpus_per_node else ""),
-        memory=job_spec.parse_memory(memory) if memory else "",
+        memory=job_spec.parse_memory_size(memory) if memory else "",
         container=container,
-        binds=_find_container_binds(request, runs, out, rank_env) if container else (),
+        binds=_find_container_mounts(request, runs, out, rank_env) if container else (),
         stages_data=staged,
         environment=variables,
         directives=tuple(request.directive),
@@ -119,7 +119,7 @@ def script_name(argv: Sequence[str]) -> str:
     return Path(argv[0]).stem
 
 
-def _resolve_site(request: SubmitRequest) -> tuple[str, Site]:
+def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, SitE]:
     """Load the cluster settings (site profile) that --site, --scheduler and --launcher select.
 
     Returns the profile's name and the profile.
@@ -130,22 +130,22 @@ def _resolve_site(request: SubmitRequest) -> tuple[str, Site]:
     if name is None and scheduler is None:
         raise UsageError(
             f"give --scheduler {' or '.join(SCHEDULERS)}, or a site profile: --site "
-            + ", ".join(sorted(find_site_profiles()))
+            + ", ".join(sorted(find_site_profile_files()))
         )
     name = name or f"generic-{scheduler}"
-    site = load_site(name)
+    site = load_site_profile(name)
     if scheduler not in (None, site.scheduler):
         raise UsageError(f"--scheduler {scheduler}: --site {name} is one of {site.scheduler}")
     if launcher is None:
         return name, site
     try:
-        return name, Site.model_validate({**site.model_dump(), "launcher": launcher})
+        return name, SitE.model_validate({**site.model_dump(), "launcher": launcher})
     except ValidationError as error:
         reason = error.errors()[0]["msg"].removeprefix("Value error, ")
         raise UsageError(f"--launcher {launcher} at --site {name}: {reason}") from None
 
 
-def _resolve_after_stop(requested: str | None, site: Site) -> ResumeMode:
+def _resolve_requeue_mode(requested: str | None, site: SitE) -> ResumeMode:
     """Return what a batch job does when training stops early: requeue, submit a new job, or exit.
 
     The value of --after-stop is checked against the cluster's scheduler, which supplies the
@@ -158,8 +158,8 @@ def _resolve_after_stop(requested: str | None, site: Site) -> ResumeMode:
     raise UsageError(f"--after-stop {requested}: {site.scheduler} knows {', '.join(allowed)}")
 
 
-def _find_container_binds(
-    request: SubmitRequest, runs: Sequence[GridPoint], out: Path, variables: Mapping[str, str]
+def _find_container_mounts(
+    request: SubmitRequest, runs: Sequence[GridSearchTrial], out: Path, variables: Mapping[str, str]
 ) -> tuple[str, ...]:
     """Return the host folders that must be bind-mounted into a batch job's container.
 
@@ -169,7 +169,7 @@ def _find_container_binds(
     overrides = (*request.set, *(text for run in runs for text in run.overrides))
     argv += [f"--set={text}" for text in overrides]
     # The temporary folder of a login node is not that of the job.
-    return tuple(find_bind_folders(argv, {**os.environ, **variables, "TMPDIR": ""}))
+    return tuple(find_folders_to_mount(argv, {**os.environ, **variables, "TMPDIR": ""}))
 
 
 def _job_name_from_out(out: Path | None) -> str | None:

@@ -12,14 +12,14 @@ from dataclasses import dataclass
 
 from hpctrain import errors
 from hpctrain.launch.container_job_script import render_container_launch
-from hpctrain.launch.job_spec import Job, path_argument, shell_quote
+from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import (
-    rank_environment,
-    render_site_setup,
+    env_vars_for_ranks,
+    render_modules_and_setup,
     shell_join,
     uses_open_mpi_mpirun,
 )
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.site_profile import SitE
 from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
@@ -37,7 +37,7 @@ _PERMANENT_EXIT_CODES = (
 
 
 @dataclass(frozen=True)
-class SchedulerSnippets:
+class SchedulerBashSnippets:
     """The scheduler-specific bash snippets of a job script; each sequence item is one line."""
 
     submit_command: str
@@ -77,14 +77,14 @@ class SchedulerSnippets:
     """Lines that set `preemptible` to a non-empty value if the job can be preempted."""
 
 
-def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> str:
+def assemble_job_script(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> str:
     """Build a complete batch job script from common sections and SLURM- or PBS-specific lines.
 
     Local.
     """
     blocks: list[Iterable[str]] = [
         ["#!/bin/bash", *_render_header_comment(job, site, snippets), *snippets.directives],
-        _render_editable_settings(job, snippets),
+        _render_editable_variables(job, snippets),
         [
             "cancelled=  # set when the job receives SIGTERM",
             "launcher_pid=",
@@ -94,14 +94,14 @@ def assemble_job_script(job: Job, site: Site, snippets: SchedulerSnippets) -> st
         _render_env_setup(job, site),
         _render_default_exports(job, site, snippets),
         _render_launch_command(job, site, snippets),
-        _render_run_and_wait(site),
+        _render_launch_and_wait(site),
         _render_exit_code_lookup(site, snippets),
         _render_requeue_logic(job, snippets),
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
 
 
-def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
+def _render_header_comment(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
     """Return a job script's opening comment: what it trains, and how to submit and stop it."""
     argv = job.user_argv
     subject = f"`{shell_join(argv)}`" if argv else shell_quote(job.config or job.out)
@@ -122,7 +122,7 @@ def _render_header_comment(job: Job, site: Site, snippets: SchedulerSnippets) ->
     return [f"# {line}" for line in lines]
 
 
-def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str]:
+def _render_editable_variables(job: BatchJob, snippets: SchedulerBashSnippets) -> list[str]:
     """Return the job script's bash variables that a user may edit: limits, seed, output folder."""
     lines = [
         f"limit_s={job.limit_s}  # the time limit above, in seconds",
@@ -136,17 +136,17 @@ def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str
         ]
     if job.after_stop == "chain":
         lines.append(f"script={shell_quote(job.script)}  # to resubmit; update it if you move it")
-    out = shell_quote(path_argument(job.out))
+    out = shell_quote(disambiguate_path_arg(job.out))
     failures = shell_quote(f"{job.script.removesuffix('.sh')}.failures")
     if job.seeds:
-        if job.is_array:
+        if job.is_job_array:
             lines.append(f"seeds=({' '.join(map(str, job.seeds))})")
             lines.append(f"seed=${{seeds[${snippets.array_index_var}]}}")
         else:
             lines.append(f"seed={job.seeds[0]}")
         out, failures = f'{out}-seed-"$seed"', f'{failures}-seed-"$seed"'
     if job.grid:
-        lines += _render_grid_selection(job, snippets)
+        lines += _render_array_task_overrides(job, snippets)
         out, failures = f'{out}-"$variant"', f'{failures}-"$variant"'
     lines.append(f"out={out}  # the run folder")
     if job.after_stop != "exit":
@@ -154,7 +154,7 @@ def _render_editable_settings(job: Job, snippets: SchedulerSnippets) -> list[str
     return lines
 
 
-def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
+def _render_array_task_overrides(job: BatchJob, snippets: SchedulerBashSnippets) -> list[str]:
     """Return the job script lines that select each array task's hyperparameters in a grid search.
 
     They set the bash variables `variant`, a name for the combination, and `settings`, its values.
@@ -169,22 +169,24 @@ def _render_grid_selection(job: Job, snippets: SchedulerSnippets) -> list[str]:
     return [f'case "${snippets.array_index_var}" in', *cases, "esac"]
 
 
-def _render_env_setup(job: Job, site: Site) -> list[str]:
+def _render_env_setup(job: BatchJob, site: SitE) -> list[str]:
     """Return job script lines that load modules, put hpctrain on PATH and export user variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
-    lines += render_site_setup(job, site)
+    lines += render_modules_and_setup(job, site)
     path, python_path = job.executable.path, job.executable.python_path
     if path and not job.container:
         lines.append(f'export PATH={shell_quote(path)}:"$PATH"  # the submitting hpctrain')
     if python_path and not job.container:
         search_path = shell_quote(python_path) + '"${PYTHONPATH:+:$PYTHONPATH}"'
         lines.append(f"export PYTHONPATH={search_path}  # hpctrain runs from its source folder")
-    env = rank_environment(job, site)
+    env = env_vars_for_ranks(job, site)
     lines += [f"export {name}={shell_quote(value)}" for name, value in env.items()]
     return [*lines, "set -u"]
 
 
-def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
+def _render_default_exports(
+    job: BatchJob, site: SitE, snippets: SchedulerBashSnippets
+) -> list[str]:
     """Return job script lines that set the job id and export defaults such as OMP_NUM_THREADS.
 
     A variable that the user has set is left alone.
@@ -197,7 +199,7 @@ def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -
     }
     if job.container:
         lines["PYTHONNOUSERSITE"] = "export PYTHONNOUSERSITE=1  # ignore the host's ~/.local"
-    user_env = rank_environment(job, site)
+    user_env = env_vars_for_ranks(job, site)
     allocation = f"{snippets.job_id[1:-1]} {snippets.node_count} $(($(date +%s) - SECONDS))"
     return [
         *snippets.identify_attempt,
@@ -206,7 +208,7 @@ def _render_default_exports(job: Job, site: Site, snippets: SchedulerSnippets) -
     ]
 
 
-def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) -> list[str]:
+def _render_launch_command(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
     """Return the job script lines that assemble the MPI launcher command and the training command.
 
     These are stored in the bash arrays `launch` and `train`.
@@ -229,7 +231,7 @@ def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) ->
         program = f"train+=(-- {shell_join(job.user_argv)})"
         return [*lines, 'train+=(--out="$out")', *snippets.walltime, program]
     if job.config:
-        lines.append(f"train+=({shell_quote(path_argument(job.config))})")
+        lines.append(f"train+=({shell_quote(disambiguate_path_arg(job.config))})")
     lines += [f"train+=(--set={shell_quote(text)})" for text in job.overrides]
     if job.seeds:
         lines.append('train+=(--set=seed="$seed")')
@@ -239,7 +241,7 @@ def _render_launch_command(job: Job, site: Site, snippets: SchedulerSnippets) ->
     return lines
 
 
-def _render_run_and_wait(site: Site) -> list[str]:
+def _render_launch_and_wait(site: SitE) -> list[str]:
     """Return job script lines that start the ranks, wait for the launcher, and kill a hung one."""
     return [
         "status_field() { # print a field of status.json, if this attempt has written the file",
@@ -276,7 +278,7 @@ def _render_run_and_wait(site: Site) -> list[str]:
     ]
 
 
-def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[str]:
+def _render_exit_code_lookup(site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
     """Return job script lines that store the exit code of training in the bash variable `rc`.
 
     The code that training wrote into status.json is preferred, since some MPI launchers hide it.
@@ -305,7 +307,7 @@ def _render_exit_code_lookup(site: Site, snippets: SchedulerSnippets) -> list[st
     ]
 
 
-def _render_requeue_logic(job: Job, snippets: SchedulerSnippets) -> list[str]:
+def _render_requeue_logic(job: BatchJob, snippets: SchedulerBashSnippets) -> list[str]:
     """Return job script lines that decide from training's exit code to exit, restart or requeue."""
     if job.after_stop == "exit":
         return [

@@ -17,11 +17,11 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.site_profile import ENV_NAME_PATTERN, GPU_TYPE_PATTERN
-from hpctrain.launch.submit_options import JobOptions, check_count
-from hpctrain.launch.sweep_grid import MAX_RUNS, GridPoint
+from hpctrain.launch.submit_options import JobResourceOptions, check_count_in_range
+from hpctrain.launch.sweep_grid import MAX_RUNS, GridSearchTrial
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.commands import CHAIN_VARIABLES
-from hpctrain.units import parse_seconds, parse_walltime
+from hpctrain.units import parse_duration_s, parse_walltime
 
 JOB_NAME_PATTERN = r"[A-Za-z][A-Za-z0-9._-]{0,63}"
 _MEMORY_PATTERN = r"(\d{1,9})(?:\s?([KMGT])(?:i?B)?)?"
@@ -45,7 +45,7 @@ class HpctrainExecutable:
 
 
 @dataclass(frozen=True)
-class Job(JobOptions):
+class BatchJob(JobResourceOptions):
     """Specification of a batch job: its command, resources and restart policy.
 
     Raises:
@@ -88,7 +88,7 @@ class Job(JobOptions):
     environment: Mapping[str, str] = field(default_factory=dict)
     directives: tuple[str, ...] = ()
     seeds: tuple[int, ...] = ()
-    grid: tuple[GridPoint, ...] = ()
+    grid: tuple[GridSearchTrial, ...] = ()
     """The runs of a grid search, one array task each; replaces `seeds`."""
     signal_lead_s: int = 0
     """Seconds before the time limit at which SLURM sends SIGUSR1; 0: the default."""
@@ -103,10 +103,10 @@ class Job(JobOptions):
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""
         allowed = "a letter, then up to 63 letters, digits, '.', '_', '-'"
-        _check_pattern("--name", self.name, JOB_NAME_PATTERN, allowed)
-        self.check_options()
-        check_count("--gpus-per-node", self.gpus_per_node, 0)
-        check_count("--ranks-per-node", self.ranks_per_node, 1)
+        _check_option_matches("--name", self.name, JOB_NAME_PATTERN, allowed)
+        self.validate_option_values()
+        check_count_in_range("--gpus-per-node", self.gpus_per_node, 0)
+        check_count_in_range("--ranks-per-node", self.ranks_per_node, 1)
         if self.min_nodes > self.nodes:
             raise UsageError(f"--min-nodes {self.min_nodes}: must be at most --nodes {self.nodes}")
         if not _MIN_TIME_LIMIT_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
@@ -127,7 +127,7 @@ class Job(JobOptions):
                 )
         for key in self.environment:
             allowed = "a name of letters, digits and _, before the first ="
-            _check_pattern("--env", key, ENV_NAME_PATTERN, allowed)
+            _check_option_matches("--env", key, ENV_NAME_PATTERN, allowed)
             if key in _RESERVED_ENV_VARS:
                 raise UsageError(f"--env {key}: the scheduler and hpctrain set this one themselves")
         texts = (self.config, self.out, self.container, *self.overrides, *self.user_argv)
@@ -142,7 +142,7 @@ class Job(JobOptions):
             raise UsageError(f"--seeds and --set {seed_sets[0]}: give one of the two")
 
     @property
-    def is_array(self) -> bool:
+    def is_job_array(self) -> bool:
         """True if the job is submitted as a job array, with one task per run."""
         return self.n_runs > 1
 
@@ -155,7 +155,7 @@ class Job(JobOptions):
         return max(len(self.seeds), len(self.grid), 1)
 
     @property
-    def array_range(self) -> str:
+    def job_array_index_range(self) -> str:
         """Index range of the job array in SLURM and PBS syntax: 0-99, or 0-99%10 if throttled."""
         throttle = f"%{self.at_once}" if 0 < self.at_once < self.n_runs else ""
         return f"0-{self.n_runs - 1}{throttle}"
@@ -166,7 +166,7 @@ class Job(JobOptions):
         return self.spare > 0 or 0 < self.min_nodes < self.nodes
 
     @property
-    def effective_signal_lead_s(self) -> int:
+    def signal_before_limit_s(self) -> int:
         """Seconds before the time limit at which SLURM sends SIGUSR1 to request a checkpoint.
 
         The default is 5 minutes, but at most a sixth of the limit. SLURM may send the signal up to
@@ -189,7 +189,7 @@ def shell_quote(text: str) -> str:
     return "$'" + "".join(parts) + "'"
 
 
-def path_argument(text: str) -> str:
+def disambiguate_path_arg(text: str) -> str:
     """Prefix a path with ./ if it could be mistaken for a flag or for mpirun's ":". Local, pure."""
     return f"./{text}" if text[:1] in ("-", ":") else text
 
@@ -206,7 +206,7 @@ def parse_time_limit(text: str) -> int:
             f"--time {text}: SLURM takes a number alone for minutes, PBS for seconds; write "
             f"{text}m or {text}s"
         )
-    for parse in (parse_walltime, parse_seconds):
+    for parse in (parse_walltime, parse_duration_s):
         with suppress(ValueError):
             return int(parse(text))
     raise UsageError(
@@ -234,7 +234,7 @@ def parse_seeds(text: str) -> tuple[int, ...]:
     return tuple(seeds)
 
 
-def parse_environment(texts: Sequence[str]) -> dict[str, str]:
+def parse_env_assignments(texts: Sequence[str]) -> dict[str, str]:
     """Parse the NAME=VALUE arguments of --env into a dictionary. Local.
 
     Raises:
@@ -267,7 +267,7 @@ def find_hpctrain_executable() -> HpctrainExecutable:
     return HpctrainExecutable((Path(sys.executable).name, "-m", "hpctrain"), folder, source)
 
 
-def parse_gpus(text: str) -> tuple[str, int]:
+def parse_gpu_type_and_count(text: str) -> tuple[str, int]:
     """Parse --gpus-per-node into a GPU type and a count: a100:4 is ("a100", 4), 4 is ("", 4).
 
     Local.
@@ -281,7 +281,7 @@ def parse_gpus(text: str) -> tuple[str, int]:
     return match[1] or "", int(match[2])
 
 
-def parse_memory(text: str) -> str:
+def parse_memory_size(text: str) -> str:
     """Convert a memory size such as 64gb to SLURM's notation, 64G. Local, pure.
 
     Raises:
@@ -297,7 +297,7 @@ def parse_memory(text: str) -> str:
     return f"{match[1]}{match[2].upper()}" if match[2] else "0"
 
 
-def _check_pattern(option: str, text: str, pattern: str, allowed: str) -> None:
+def _check_option_matches(option: str, text: str, pattern: str, allowed: str) -> None:
     """Raise a UsageError that describes the allowed values if `text` does not match."""
     if not re.fullmatch(pattern, text):
         raise UsageError(f"{option} {text!r}: {allowed}")

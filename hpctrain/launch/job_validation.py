@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from hpctrain.config.run_config import Run
-from hpctrain.config.topology_warnings import layout_warnings
-from hpctrain.launch.job_spec import Job
+from hpctrain.config.topology_warnings import job_layout_warnings
+from hpctrain.launch.job_spec import BatchJob
 
 _MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 
 
-def find_job_warnings(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
+def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield warnings where a training configuration does not suit the batch job that will run it.
 
     Examples are GPUs that are requested but unused, and missing data files. Local.
@@ -31,6 +31,8 @@ def find_job_warnings(run: Run, job: Job, environment: Mapping[str, str]) -> Ite
             "or add --set train.device=auto"
         )
     if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
-        yield from layout_warnings(run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0)
+        yield from job_layout_warnings(
+            run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0
+        )
     if missing := run.data.describe_missing_files(environment):
         yield missing

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hpctrain.launch.job_spec import Job, shell_quote
-from hpctrain.launch.mpirun_session_dir import render_mpirun_wrapper
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.job_spec import BatchJob, shell_quote
+from hpctrain.launch.mpirun_session_dir import render_mpirun_sigterm_guard
+from hpctrain.launch.site_profile import SitE
 
 
 def render_mpirun_command(
-    job: Job, site: Site, job_vars: tuple[str, ...], host_lines: list[str], *, remote_shell: bool
+    job: BatchJob,
+    site: SitE,
+    job_vars: tuple[str, ...],
+    host_lines: list[str],
+    *,
+    remote_shell: bool,
 ) -> list[str]:
     """Return the job script lines that build the mpirun command line in the bash array `launch`.
 
@@ -32,10 +37,10 @@ def render_mpirun_command(
         return lines + render_launcher_flags(job, site, '-ppn "$ranks_per_node"')
     lines += render_launcher_flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
     lines += render_env_forwarding(job, site, job_vars)
-    return lines + render_mpirun_wrapper(job, remote_shell=remote_shell)
+    return lines + render_mpirun_sigterm_guard(job, remote_shell=remote_shell)
 
 
-def render_launcher_flags(job: Job, site: Site, default: str) -> list[str]:
+def render_launcher_flags(job: BatchJob, site: SitE, default: str) -> list[str]:
     """Return job script lines that add rank placement and cluster-specific flags to the launcher.
 
     Local.
@@ -61,14 +66,14 @@ def shell_join(texts: Iterable[str]) -> str:
     return " ".join(shell_quote(text) for text in texts)
 
 
-def render_site_setup(job: Job, site: Site) -> list[str]:
+def render_modules_and_setup(job: BatchJob, site: SitE) -> list[str]:
     """Return job script lines that run `module load` and the cluster's other setup commands.
 
     Local, pure.
 
     For Open MPI's mpirun they also collect the names of newly exported variables, to forward them.
     """
-    lines = _site_setup_commands(job, site)
+    lines = _module_and_setup_commands(job, site)
     if not lines or not uses_open_mpi_mpirun(site):
         return lines
     collect_exports = (
@@ -77,12 +82,12 @@ def render_site_setup(job: Job, site: Site) -> list[str]:
     return ["old_exports=$(compgen -e)", *lines, collect_exports]
 
 
-def _site_setup_commands(job: Job, site: Site) -> list[str]:
+def _module_and_setup_commands(job: BatchJob, site: SitE) -> list[str]:
     modules = [f"module load {shell_join(site.modules)}"] if site.modules else []
     return [*modules, *site.setup, *(site.container_setup if job.container else ())]
 
 
-def uses_open_mpi_mpirun(site: Site) -> bool:
+def uses_open_mpi_mpirun(site: SitE) -> bool:
     """Return True if the cluster is configured to start ranks with Open MPI's mpirun.
 
     Local, pure.
@@ -90,7 +95,7 @@ def uses_open_mpi_mpirun(site: Site) -> bool:
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
-def render_env_forwarding(job: Job, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
+def render_env_forwarding(job: BatchJob, site: SitE, scheduler_vars: tuple[str, ...]) -> list[str]:
     """Return script lines that forward environment variables to other nodes with `mpirun -x`.
 
     Local.
@@ -101,10 +106,10 @@ def render_env_forwarding(job: Job, site: Site, scheduler_vars: tuple[str, ...])
         scheduler_vars: The scheduler's variables that rank 0 reads; it may run on another node than
             the script.
     """
-    job_vars = [*rank_environment(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
+    job_vars = [*env_vars_for_ranks(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
     names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars)]
     names += scheduler_vars
-    setup_exports = ' "${setup_exports[@]}"' if _site_setup_commands(job, site) else ""
+    setup_exports = ' "${setup_exports[@]}"' if _module_and_setup_commands(job, site) else ""
     return [
         f'for name in {shell_join(names)} "${{!HPCTRAIN_@}}"{setup_exports}; do',
         '    [ -z "${!name+set}" ] || launch+=(-x "$name")',
@@ -112,7 +117,7 @@ def render_env_forwarding(job: Job, site: Site, scheduler_vars: tuple[str, ...])
     ]
 
 
-def rank_environment(job: Job, site: Site) -> dict[str, str]:
+def env_vars_for_ranks(job: BatchJob, site: SitE) -> dict[str, str]:
     """Return the environment variables to export to all ranks of a batch job.
 
     They come from the cluster's settings file (site profile) and from --env. Local.

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hpctrain.launch.job_spec import Job, shell_quote
+from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.transport.openmpi_tuning import find_mca_param_files
 from hpctrain.transport.private_tmpdir import make_private_dir
 
@@ -81,7 +81,7 @@ fi
 """
 
 
-def render_mpirun_wrapper(job: Job, *, remote_shell: bool) -> list[str]:
+def render_mpirun_sigterm_guard(job: BatchJob, *, remote_shell: bool) -> list[str]:
     """Return script lines that block SIGTERM for mpirun and give it a private session folder.
 
     Local.
@@ -96,7 +96,7 @@ def render_mpirun_wrapper(job: Job, *, remote_shell: bool) -> list[str]:
     return text.strip().replace("FOLDER", shell_quote(job.folder)).splitlines()
 
 
-def session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
+def mpirun_session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return environment variables that give a local mpirun a private session directory. Local.
 
     The result is empty for other launchers, and if the site has configured a location. The

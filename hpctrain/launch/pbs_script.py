@@ -14,10 +14,10 @@ The design follows from behaviour measured on OpenPBS 23.06:
 from __future__ import annotations
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.job_script import SchedulerSnippets, assemble_job_script
-from hpctrain.launch.job_spec import Job
+from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
+from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.site_profile import SitE
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """
@@ -31,7 +31,7 @@ trap on_term TERM
 """
 
 
-def render_pbs_script(job: Job, site: Site) -> str:
+def render_pbs_script(job: BatchJob, site: SitE) -> str:
     """Generate the PBS batch script for a job. Local, pure.
 
     Raises:
@@ -45,8 +45,10 @@ def render_pbs_script(job: Job, site: Site) -> str:
         )
     if job.survives_node_failure:
         raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
-    launcher = _render_pals_command if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
-    snippets = SchedulerSnippets(
+    launcher = (
+        _render_cray_mpiexec_command if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
+    )
+    snippets = SchedulerBashSnippets(
         submit_command="qsub",
         directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
         array_index_var="PBS_ARRAY_INDEX",
@@ -79,7 +81,7 @@ def render_pbs_script(job: Job, site: Site) -> str:
     return assemble_job_script(job, site, snippets)
 
 
-def _qsub_options(job: Job, site: Site) -> list[str]:
+def _qsub_options(job: BatchJob, site: SitE) -> list[str]:
     """Return the options for the script's #PBS lines."""
     chunk = [
         f"{job.nodes}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
@@ -93,13 +95,13 @@ def _qsub_options(job: Job, site: Site) -> list[str]:
         f"-o {job.folder}/",
         "-j oe",
         *(["-k doe"] if site.direct_output else ()),
-        "-r n" if job.after_stop == "exit" and not job.is_array else "-r y",
+        "-r n" if job.after_stop == "exit" and not job.is_job_array else "-r y",
         f"-l select={':'.join(chunk)}",
         f"-l place={site.place}{':excl' if job.exclusive else ''}",
         f"-l walltime={format_hms(job.limit_s)}",
     ]
-    if job.is_array:
-        options.append(f"-J {job.array_range}")
+    if job.is_job_array:
+        options.append(f"-J {job.job_array_index_range}")
     if job.queue:
         options.append(f"-q {job.queue}")
     if job.account:
@@ -114,10 +116,10 @@ def _to_pbs_memory(text: str) -> str:
     return f"{text.lower()}b"
 
 
-def _render_follow_up_qsub(job: Job) -> list[str]:
+def _render_follow_up_qsub(job: BatchJob) -> list[str]:
     """Return PBS job script lines that submit another job, which resumes interrupted training."""
     set_next_env = 'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
-    if job.is_array:
+    if job.is_job_array:
         return [
             set_next_env,
             "# Resubmit only this task: PBS needs a range, and has no dependency on a single task.",
@@ -126,7 +128,7 @@ def _render_follow_up_qsub(job: Job) -> list[str]:
     return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
 
 
-def _render_pals_command(job: Job, site: Site) -> list[str]:
+def _render_cray_mpiexec_command(job: BatchJob, site: SitE) -> list[str]:
     """Return job script lines that build the command of Cray's MPI launcher (PALS mpiexec).
 
     The command is stored in the bash array `launch`.
@@ -135,7 +137,7 @@ def _render_pals_command(job: Job, site: Site) -> list[str]:
     return ['launch=(mpiexec -n "$ranks")', *render_launcher_flags(job, site, default)]
 
 
-def _render_mpirun_with_hostfile(job: Job, site: Site) -> list[str]:
+def _render_mpirun_with_hostfile(job: BatchJob, site: SitE) -> list[str]:
     """Return PBS job script lines that build the mpirun command.
 
     If the cluster's settings ask for it, they also write a host file from $PBS_NODEFILE.

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 MAX_REQUIREMENTS_BYTES = 16 * 2**20
 
@@ -77,7 +77,7 @@ def _find_local_path(line: str) -> str | None:
 def _read_requirements(file: Path) -> str:
     """Read a pip requirements file as pip does: UTF-8, or the UTF-16 that PowerShell writes."""
     try:
-        data = read_bounded(file, MAX_REQUIREMENTS_BYTES)
+        data = read_with_size_limit(file, MAX_REQUIREMENTS_BYTES)
     except OSError as error:
         reason = f"{file}: {error.strerror}" if error.strerror else str(error)
         raise UsageError(f"--requirements {reason}") from None

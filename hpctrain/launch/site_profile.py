@@ -14,11 +14,11 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, StringConstraints, ValidationError, model_validator
 
-from hpctrain.config.error_messages import format_suggestion, format_validation_errors
+from hpctrain.config.error_messages import format_did_you_mean, format_validation_errors
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Table
 from hpctrain.errors import ConfigError
-from hpctrain.launch.submit_options import JobOptions, resolve_aliases
+from hpctrain.launch.submit_options import JobResourceOptions, resolve_option_aliases
 
 ENV_NAME_PATTERN = r"^[A-Za-z_][A-Za-z0-9_]*$"
 """Names of environment variables that every shell can set."""
@@ -46,7 +46,7 @@ GPU_TYPE_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 """Pattern of a SLURM GPU type, such as a100 or nvidia_h100_80gb."""
 
 
-class Site(Table, JobOptions):
+class SitE(Table, JobResourceOptions):
     """The settings for submitting jobs on one cluster: scheduler, MPI launcher, modules and more.
 
     Such a site profile is read from a TOML file, and also gives defaults for the options of
@@ -109,7 +109,7 @@ class Site(Table, JobOptions):
     """Extra flags of `apptainer exec`, passed on unchanged."""
 
     @model_validator(mode="after")
-    def _check_launcher(self) -> Site:
+    def _check_launcher_compatible(self) -> SitE:
         """Check that the launcher is compatible with the scheduler and the MPI family."""
         required_scheduler = {"srun": "slurm", "mpiexec": "pbs"}.get(self.launcher, self.scheduler)
         if required_scheduler != self.scheduler:
@@ -122,7 +122,7 @@ class Site(Table, JobOptions):
         return self
 
 
-def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) -> Site:
+def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.environ) -> SitE:
     """Load and validate a cluster's job settings (site profile) from TOML, by name or path. Local.
 
     Args:
@@ -133,30 +133,30 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
         ConfigError: The profile is invalid, or does not exist; then it lists the known ones.
     """
     if name_or_path.lower().endswith(".toml"):
-        return _read_profile(Path(name_or_path))
-    paths = find_site_profiles(environment)
+        return _read_site_profile_toml(Path(name_or_path))
+    paths = find_site_profile_files(environment)
     if name_or_path not in paths:
-        hint = format_suggestion(name_or_path, sorted(paths))
+        hint = format_did_you_mean(name_or_path, sorted(paths))
         raise ConfigError(
             f"--site {name_or_path}: no such profile{hint}. Give one of these, the path of a .toml "
             "file, or put NAME.toml into $HPCTRAIN_SITES or ~/.config/hpctrain/sites"
         )
-    return _read_profile(paths[name_or_path])
+    return _read_site_profile_toml(paths[name_or_path])
 
 
-def find_site_profiles(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
+def find_site_profile_files(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
     """Find all TOML files with a cluster's job settings (site profiles); return them by name.
 
     Local.
     """
     profiles: dict[str, Path] = {}
-    for folder in _profile_search_path(environment):
+    for folder in _site_profile_search_path(environment):
         for path in sorted(folder.glob("*.toml")) if folder.is_dir() else ():
             profiles.setdefault(path.stem, path)
     return profiles
 
 
-def _profile_search_path(environment: Mapping[str, str]) -> Iterator[Path]:
+def _site_profile_search_path(environment: Mapping[str, str]) -> Iterator[Path]:
     if sites_dir := environment.get("HPCTRAIN_SITES"):
         yield Path(sites_dir)
     if home := environment.get("HOME"):
@@ -164,12 +164,12 @@ def _profile_search_path(environment: Mapping[str, str]) -> Iterator[Path]:
     yield _BUILT_IN_SITES_DIR
 
 
-def _read_profile(path: Path) -> Site:
+def _read_site_profile_toml(path: Path) -> SitE:
     try:
-        tree = resolve_aliases(parse_toml(read_config_text(path), str(path)))
+        tree = resolve_option_aliases(parse_toml(read_config_text(path), str(path)))
     except FileNotFoundError:
         raise ConfigError(f"{path}: no such file") from None
     try:
-        return Site.model_validate(tree)
+        return SitE.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(format_validation_errors(error, Site, tree, str(path), {})) from None
+        raise ConfigError(format_validation_errors(error, SitE, tree, str(path), {})) from None

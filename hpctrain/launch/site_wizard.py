@@ -14,9 +14,9 @@ from datetime import date
 from pathlib import Path
 
 from hpctrain.config.toml_write import format_toml_value
-from hpctrain.errors import BackendError, escape_controls
+from hpctrain.errors import BackendError, escape_control_chars
 from hpctrain.launch.hybrid_container_mpi import detect_mpi_family
-from hpctrain.launch.job_request import resolve_job
+from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.job_spec import find_hpctrain_executable
 from hpctrain.launch.submit import write_job_files
 from hpctrain.launch.submit_api import SubmittedJob
@@ -43,7 +43,7 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
         BackendError: The scheduler rejects the job; includes its message.
     """
     cpu_only = resources.gpus_per_node == "0"
-    site, job = resolve_job(
+    site, job = build_job_from_request(
         replace(
             resources,
             site=str(profile),
@@ -67,7 +67,7 @@ def read_job_output(job: SubmittedJob) -> str:
     return "\n".join(path.read_text(errors="replace") for path in job_logs)
 
 
-def parse_exit_code(log: str) -> int | None:
+def parse_job_log_exit_code(log: str) -> int | None:
     """Return the exit code that the job script wrote into its log, or None if it wrote none.
 
     Local.
@@ -76,7 +76,7 @@ def parse_exit_code(log: str) -> int | None:
     return int(codes[-1]) if codes else None
 
 
-def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -> str:
+def autodetect_site_profile(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Detect this cluster's scheduler, MPI and modules, and return them as a TOML settings file.
 
     The user can then edit this site profile; its comments list the queues and accounts. Local.
@@ -102,8 +102,8 @@ def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -
     if is_intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
         keys |= {"launcher": "mpirun", "mpi": "mpich"}
     else:
-        keys |= scheduler.detect_launcher(family, environment)
-    scheduler_keys, comments = scheduler.inspect_site(environment)
+        keys |= scheduler.detect_mpi_launcher(family, environment)
+    scheduler_keys, comments = scheduler.inspect_cluster(environment)
     keys |= scheduler_keys
     if modules:
         keys["modules"] = modules
@@ -118,7 +118,7 @@ def draft_site_profile(name: str, environment: Mapping[str, str] = os.environ) -
         lines.append("# No module was loaded. Load those that you need and run the command again.")
     if is_intel:
         lines += ["", "[environment]", 'MPI4PY_MPIABI = "mpich"  # Intel MPI is of this family']
-    lines += ["", *(f"# {escape_controls(row)}".rstrip() for row in comments)]
+    lines += ["", *(f"# {escape_control_chars(row)}".rstrip() for row in comments)]
     return "\n".join(lines) + "\n"
 
 

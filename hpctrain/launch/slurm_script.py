@@ -29,10 +29,10 @@ From SLURM's source code:
 from __future__ import annotations
 
 from hpctrain.errors import EXIT_STOPPED, UsageError
-from hpctrain.launch.job_script import SchedulerSnippets, assemble_job_script
-from hpctrain.launch.job_spec import Job, shell_quote
+from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
+from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.site_profile import SitE
 from hpctrain.units import format_hms
 
 _FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
@@ -78,7 +78,7 @@ _RESTART_IN_PLACE_LINES = (
 )
 
 
-def render_slurm_script(job: Job, site: Site) -> str:
+def render_slurm_script(job: BatchJob, site: SitE) -> str:
     """Generate the SLURM batch script for a job. Local, pure.
 
     Raises:
@@ -94,11 +94,11 @@ def render_slurm_script(job: Job, site: Site) -> str:
         f"nodes={job.nodes}  # nodes that train; the others are spares",
         f"min_nodes={job.min_nodes or job.nodes}  # fewest nodes to continue on after failures",
     )
-    task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_array else ""
-    job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_array else "$SLURM_JOB_ID"
+    task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_job_array else ""
+    job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_job_array else "$SLURM_JOB_ID"
     count_ranks = _SELECT_NODES_LINES if elastic else [_COUNT_RANKS]
     launcher = _render_srun_command if site.launcher == "srun" else _render_mpirun_command
-    snippets = SchedulerSnippets(
+    snippets = SchedulerBashSnippets(
         submit_command="sbatch",
         directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
         array_index_var="SLURM_ARRAY_TASK_ID",
@@ -135,7 +135,9 @@ def render_slurm_script(job: Job, site: Site) -> str:
             '    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || '
             f"rc={EXIT_STOPPED}",
         ),
-        stop_file_condition=' && [ -z "$made_stop_file" ]' if _needs_stop_file(job, site) else "",
+        stop_file_condition=' && [ -z "$made_stop_file" ]'
+        if _must_stop_ranks_via_file(job, site)
+        else "",
         restart_in_place=_RESTART_IN_PLACE_LINES if elastic else (),
         requeue=('retry scontrol requeue "$job"  # must come last: SLURM kills this script',),
         chain=(
@@ -153,7 +155,7 @@ def render_slurm_script(job: Job, site: Site) -> str:
     return assemble_job_script(job, site, snippets)
 
 
-def _needs_stop_file(job: Job, site: Site) -> bool:
+def _must_stop_ranks_via_file(job: BatchJob, site: SitE) -> bool:
     """Return True if the job script must stop training by creating a file instead of by SIGUSR1.
 
     Training watches for this STOP file in its output folder.
@@ -163,12 +165,12 @@ def _needs_stop_file(job: Job, site: Site) -> bool:
     return bool(job.container) or (site.launcher == "mpirun" and site.mpi == "mpich")
 
 
-def _render_usr1_trap(job: Job, site: Site) -> list[str]:
+def _render_usr1_trap(job: BatchJob, site: SitE) -> list[str]:
     """Return the bash trap that relays SLURM's time-limit warning (SIGUSR1) to the ranks.
 
     It forwards the signal, or creates the STOP file that training watches for.
     """
-    if not _needs_stop_file(job, site):
+    if not _must_stop_ranks_via_file(job, site):
         return ["""trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1"""]
     return [
         "made_stop_file=  # set if this script, not a user, created the STOP file",
@@ -176,15 +178,15 @@ def _render_usr1_trap(job: Job, site: Site) -> list[str]:
     ]
 
 
-def _sbatch_options(job: Job, site: Site) -> list[str]:
+def _sbatch_options(job: BatchJob, site: SitE) -> list[str]:
     """Return the options for the script's #SBATCH lines."""
     batch_only = "" if site.launcher == "srun" and not job.container else "B:"
     options = [
         f"--job-name={job.name}",
-        f"--output={job.folder}/slurm-{'%A_%a' if job.is_array else '%j'}.log",
+        f"--output={job.folder}/slurm-{'%A_%a' if job.is_job_array else '%j'}.log",
         "--open-mode=append",
         "--no-requeue" if job.after_stop == "exit" else "--requeue",
-        f"--signal={batch_only}USR1@{job.effective_signal_lead_s}",
+        f"--signal={batch_only}USR1@{job.signal_before_limit_s}",
         f"--nodes={job.nodes + job.spare}",
         *(["--no-kill"] if job.survives_node_failure else ()),
         f"--ntasks-per-node={job.ranks_per_node}",
@@ -195,8 +197,8 @@ def _sbatch_options(job: Job, site: Site) -> list[str]:
         option = "gres=gpu:" if site.gpu_request == "gres" else "gpus-per-node="
         kind = f"{job.gpu_kind}:" if job.gpu_kind else ""
         options.append(f"--{option}{kind}{job.gpus_per_node}")
-    if job.is_array:
-        options.append(f"--array={job.array_range}")
+    if job.is_job_array:
+        options.append(f"--array={job.job_array_index_range}")
     for name, value in (
         ("partition", job.queue),
         ("account", job.account),
@@ -211,7 +213,7 @@ def _sbatch_options(job: Job, site: Site) -> list[str]:
     return [*options, *site.directives, *job.directives]
 
 
-def _render_srun_command(job: Job, site: Site) -> list[str]:
+def _render_srun_command(job: BatchJob, site: SitE) -> list[str]:
     """Return the job script lines that build the srun command line in the bash array `launch`."""
     mpi = f" --mpi={shell_quote(site.srun_mpi)}" if site.srun_mpi else ""
     return [
@@ -230,6 +232,6 @@ def _render_srun_command(job: Job, site: Site) -> list[str]:
     ]
 
 
-def _render_mpirun_command(job: Job, site: Site) -> list[str]:
+def _render_mpirun_command(job: BatchJob, site: SitE) -> list[str]:
     """Return SLURM job script lines that build the mpirun command in the bash array `launch`."""
     return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))

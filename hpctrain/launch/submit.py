@@ -15,18 +15,18 @@ from pathlib import Path
 
 from hpctrain.errors import WriteError
 from hpctrain.launch import pbs_script, slurm_script
-from hpctrain.launch.container_image import check_image_mpi
-from hpctrain.launch.job_spec import Job
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.container_image import check_image_mpi_matches
+from hpctrain.launch.job_spec import BatchJob
+from hpctrain.launch.site_profile import SitE
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
-from hpctrain.runs.node_hours import read_node_seconds
+from hpctrain.runs.node_hours import read_used_node_seconds
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from hpctrain.units import format_duration, format_node_hours, parse_node_seconds
+from hpctrain.units import format_duration, format_node_hours, parse_node_hour_budget
 
 _SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_script.render_pbs_script}
 
 
-def render_job_script(job: Job, site: Site) -> str:
+def render_job_script(job: BatchJob, site: SitE) -> str:
     """Generate the text of the batch job script for the cluster's scheduler, SLURM or PBS.
 
     Local, pure.
@@ -37,7 +37,7 @@ def render_job_script(job: Job, site: Site) -> str:
     return _SCRIPT_RENDERERS[site.scheduler](job, site)
 
 
-def numbered_path(folder: str, name: str, number: int) -> str:
+def versioned_file_path(folder: str, name: str, number: int) -> str:
     """Return the path of a numbered version of a file, such as job-001.sh for job.sh.
 
     Local, pure.
@@ -46,7 +46,7 @@ def numbered_path(folder: str, name: str, number: int) -> str:
     return f"{folder}/{stem}-{number:03}.{suffix}"
 
 
-def write_numbered_file(
+def write_versioned_file(
     folder: str, name: str, text_for: Callable[[str], str], *, private: bool = False
 ) -> Path:
     """Write the next numbered version of a file unless the newest is identical; return its path.
@@ -64,16 +64,16 @@ def write_numbered_file(
     """
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        pattern = numbered_path(folder, name, 0).rpartition("/")[2].replace("000", "*")
+        pattern = versioned_file_path(folder, name, 0).rpartition("/")[2].replace("000", "*")
         names = (path.stem.partition("-")[2] for path in Path(folder).glob(pattern))
         newest = max((int(name) for name in names if name.isdigit()), default=0)
-        path = Path(numbered_path(folder, name, newest))
+        path = Path(versioned_file_path(folder, name, newest))
         if newest and _read_if_permitted(path) == text_for(str(path)).encode():
             if private:
                 with suppress(PermissionError):  # owned by another user
                     path.chmod(PRIVATE_MODE)
             return path
-        path = Path(numbered_path(folder, name, newest + 1))
+        path = Path(versioned_file_path(folder, name, newest + 1))
         mode = PRIVATE_MODE if private else 0o666
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
@@ -94,27 +94,27 @@ def _read_if_permitted(path: Path) -> bytes | None:
         return None
 
 
-def write_job_files(job: Job, site: Site) -> Path:
+def write_job_files(job: BatchJob, site: SitE) -> Path:
     """Write a snapshot of the job's configuration and its script; return the script's path. Local.
 
     Raises:
         WriteError: the folder cannot be written.
     """
     if job.config_text:
-        config = write_numbered_file(job.folder, "config.toml", lambda _: job.config_text)
+        config = write_versioned_file(job.folder, "config.toml", lambda _: job.config_text)
         job = replace(job, config=str(config))
     private = bool(job.environment or job.user_argv)
 
     def script_for(path: str) -> str:
         return render_job_script(replace(job, script=path), site)
 
-    return write_numbered_file(job.folder, "job.sh", script_for, private=private)
+    return write_versioned_file(job.folder, "job.sh", script_for, private=private)
 
 
-def duplicate_job_warning(job: Job, site: Site) -> str | None:
+def duplicate_job_warning(job: BatchJob, site: SitE) -> str | None:
     """Return a warning if a job of the same name is already in the queue, else nothing. Local."""
     scheduler = SCHEDULERS[site.scheduler]
-    cluster = scheduler.parse_cluster("\n".join([*site.directives, *job.directives]))
+    cluster = scheduler.parse_cluster_name("\n".join([*site.directives, *job.directives]))
     queued = scheduler.describe_job(name=job.name, cluster=cluster)
     return queued and (
         f"a job called {job.name} was in the queue already: {queued}. If it trains {job.out} too, "
@@ -122,7 +122,7 @@ def duplicate_job_warning(job: Job, site: Site) -> str | None:
     )
 
 
-def format_remaining_budget(job: Job) -> str | None:
+def format_remaining_budget(job: BatchJob) -> str | None:
     """Describe the used and remaining node-hour budget of a job's runs; None without a budget.
 
     Local.
@@ -132,8 +132,8 @@ def format_remaining_budget(job: Job) -> str | None:
     """
     if not job.budgets:
         return None
-    budget_s = sum(map(parse_node_seconds, job.budgets.values()))
-    used_s = sum(read_node_seconds(Path(folder)) for folder in job.budgets)
+    budget_s = sum(map(parse_node_hour_budget, job.budgets.values()))
+    used_s = sum(read_used_node_seconds(Path(folder)) for folder in job.budgets)
     left_s, nodes = max(budget_s - used_s, 0.0), job.nodes + job.spare
     subject = f"{len(job.budgets)} runs" if len(job.budgets) > 1 else next(iter(job.budgets))
     return (
@@ -142,7 +142,7 @@ def format_remaining_budget(job: Job) -> str | None:
     )
 
 
-def single_core_warning(job: Job) -> str | None:
+def one_core_per_gpu_warning(job: BatchJob) -> str | None:
     """Return a warning if GPU ranks get only one CPU core each, the default, else None. Local."""
     if not job.gpus_per_node or job.cpus_per_rank > 1:
         return None
@@ -152,7 +152,7 @@ def single_core_warning(job: Job) -> str | None:
     )
 
 
-def check_job_image(job: Job, site: Site) -> str | None:
+def check_job_container_mpi(job: BatchJob, site: SitE) -> str | None:
     """Check that a batch job's container image has the cluster's kind of MPI: Open MPI or MPICH.
 
     The check is skipped if the image cannot be read on this node. Local.
@@ -167,4 +167,4 @@ def check_job_image(job: Job, site: Site) -> str | None:
     if not image.exists() or not shutil.which(site.container):
         reason = f"no {site.container} here" if image.exists() else "no such file here"
         return f"{job.container} is not checked: {reason}. hpctrain checks its MPI when it starts."
-    return check_image_mpi(image, site.mpi, site.container)
+    return check_image_mpi_matches(image, site.mpi, site.container)

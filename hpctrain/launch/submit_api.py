@@ -15,8 +15,8 @@ from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch import job_monitor, submit_options
 from hpctrain.launch import submit as launch
-from hpctrain.launch.job_request import resolve_job
-from hpctrain.launch.submit_options import JobOptions, SubmitRequest, iter_option_specs
+from hpctrain.launch.job_request import build_job_from_request
+from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest, iter_option_specs
 from hpctrain.runs import status_text
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.runs.status import RunStatus, read_status
@@ -126,11 +126,11 @@ def submit(
     Raises:
         HpctrainError: With the command line's message; `error.exit_code` is its exit code.
     """
-    options = _validate_options(submit_options.resolve_aliases(options))
+    options = _validate_submit_kwargs(submit_options.resolve_option_aliases(options))
     if isinstance(command, str):
         raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
     if isinstance(config, Mapping):
-        config = _write_config(config, options)
+        config = _write_config_as_toml(config, options)
     flags = [
         f"--{name.replace('_', '-')}={item}"
         for name, value in options.items()
@@ -143,9 +143,9 @@ def submit(
         command=("hpctrain", "submit", *([str(config)] if config else []), *flags)
         + (("--", *command) if command else ()),
     )
-    site, job = resolve_job(submit_request)
+    site, job = build_job_from_request(submit_request)
     if job.container:
-        launch.check_job_image(job, site)
+        launch.check_job_container_mpi(job, site)
     script = launch.write_job_files(job, site)
     folder = Path(job.out)
     old_status = read_status(folder)
@@ -155,9 +155,11 @@ def submit(
     return SubmittedJob(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
 
 
-def _validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
+def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
     """Check the keyword arguments of `submit`, drop the None values, and convert types."""
-    types = {spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobOptions)}
+    types = {
+        spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobResourceOptions)
+    }
     if unknown := [name for name in options if name not in types]:
         raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(types)}")
     if options.get("seeds") or options.get("grid"):
@@ -176,7 +178,7 @@ def _validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return validated
 
 
-def _write_config(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
+def _write_config_as_toml(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
     """Write a configuration dictionary as a TOML file into the job's folder; return its path."""
     run = load_config_from_dict(config).run
     config_name = run.name if "name" in config else None
@@ -189,4 +191,4 @@ def _write_config(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path
             "submit({...}): a job does not see the functions of this notebook or script: put them "
             "into a file beside it, such as mine.py, import mine, and give mine.net"
         )
-    return launch.write_numbered_file(f"runs/{name}.job", "config.toml", lambda _: text)
+    return launch.write_versioned_file(f"runs/{name}.job", "config.toml", lambda _: text)

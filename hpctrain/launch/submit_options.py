@@ -1,8 +1,8 @@
 """Declares the options of `hpctrain submit` once, as annotated dataclass fields.
 
 The command's options and the arguments of `hpctrain.submit` are generated from `SubmitRequest` and
-`JobOptions`. The fields of `JobOptions` are also keys of a site profile, which supply defaults, and
-fields of `Job`, from which each scheduler that supports an option writes it into its script.
+`JobResourceOptions`. The fields of `JobResourceOptions` are also keys of a site profile, which supply defaults, and
+fields of `BatchJob`, from which each scheduler that supports an option writes it into its script.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class CliOption:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobOptions:
+class JobResourceOptions:
     """The nodes, cores, queue, account and restart limits that are requested for a batch job.
 
     A cluster's settings file (site profile) can set their defaults.
@@ -115,16 +115,16 @@ class JobOptions:
         ),
     ] = 2
 
-    def check_options(self) -> None:
+    def validate_option_values(self) -> None:
         """Check every option against its allowed range or pattern. Local.
 
         Raises:
             UsageError: A value is invalid; names the option and the allowed values.
         """
-        for spec in iter_option_specs(JobOptions):
+        for spec in iter_option_specs(JobResourceOptions):
             value, option = getattr(self, spec.name), spec.option
             if option.minimum is not None:
-                check_count(spec.flag, value, option.minimum)
+                check_count_in_range(spec.flag, value, option.minimum)
             if not (value and option.pattern):
                 continue
             too_long = len(value) > MAX_DIRECTIVE_LENGTH
@@ -137,7 +137,7 @@ class JobOptions:
 
         The result is its flag and value, such as "--qos high", or None if all are supported.
         """
-        for spec in iter_option_specs(JobOptions):
+        for spec in iter_option_specs(JobResourceOptions):
             value = getattr(self, spec.name)
             if value and spec.option.scheduler not in ("", scheduler):
                 return f"{spec.flag} {value}"
@@ -155,7 +155,7 @@ class SubmitRequest:
     command: tuple[str, ...] = ()
     """The command line that the user typed, for the script's header comment."""
     job_options: Mapping[str, Any] = field(default_factory=dict)
-    """The fields of `JobOptions` that the user gave, by name."""
+    """The fields of `JobResourceOptions` that the user gave, by name."""
     scheduler: Annotated[
         str | None, CliOption("Batch system. Default: the site's.", "slurm|pbs")
     ] = None
@@ -215,7 +215,7 @@ class SubmitRequest:
 
 
 @dataclass(frozen=True)
-class OptionSpec:
+class SubmitOptionSpec:
     """Name, type, default and help text of one command-line option of `hpctrain submit`."""
 
     name: str
@@ -230,7 +230,7 @@ class OptionSpec:
         return f"--{self.name.replace('_', '-')}"
 
 
-def check_count(flag: str, value: int, minimum: int) -> None:
+def check_count_in_range(flag: str, value: int, minimum: int) -> None:
     """Check that a count is between `minimum` and `MAX_COUNT`. Local, pure.
 
     Raises:
@@ -240,7 +240,7 @@ def check_count(flag: str, value: int, minimum: int) -> None:
         raise UsageError(f"{flag} {value}: must be between {minimum} and {MAX_COUNT:,}")
 
 
-def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
+def resolve_option_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
     """Replace the old names of job submission options, such as `at_least`, with the current ones.
 
     Local, pure.
@@ -254,7 +254,7 @@ def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
     return {ALIASES.get(name, name): value for name, value in options.items()}
 
 
-def iter_option_specs(*classes: type) -> Iterator[OptionSpec]:
+def iter_option_specs(*classes: type) -> Iterator[SubmitOptionSpec]:
     """Yield the name, type and default of each dataclass field that is a command-line option.
 
     These are the fields annotated with `CliOption`, from which `hpctrain submit` gets its options.
@@ -267,17 +267,17 @@ def iter_option_specs(*classes: type) -> Iterator[OptionSpec]:
             if metadata and isinstance(metadata[0], CliOption):
                 kinds = [part for part in get_args(kind) if part is not NoneType]
                 single = kinds[0] if NoneType in get_args(kind) else kind
-                yield OptionSpec(member.name, single, member.default, metadata[0])
+                yield SubmitOptionSpec(member.name, single, member.default, metadata[0])
 
 
 def make_submit_request(options: Mapping[str, Any], **other_fields: Any) -> SubmitRequest:
     """Build a `SubmitRequest` from option values by name, ignoring those that are None. Local.
 
     Args:
-        options: Values for the options of `SubmitRequest` and `JobOptions`.
+        options: Values for the options of `SubmitRequest` and `JobResourceOptions`.
         other_fields: The fields of `SubmitRequest` that are not options.
     """
     values = {name: value for name, value in options.items() if value is not None}
-    job_names = {member.name for member in fields(JobOptions)}
+    job_names = {member.name for member in fields(JobResourceOptions)}
     job_options = {name: values.pop(name) for name in job_names & set(values)}
     return SubmitRequest(job_options=job_options, **values, **other_fields)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hpctrain.errors import EXIT_STOPPED, BackendError
 from hpctrain.launch import mpirun_session_dir
-from hpctrain.launch.sweep_grid import GridPoint
+from hpctrain.launch.sweep_grid import GridSearchTrial
 from hpctrain.runs.status import read_status
 
 _FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
@@ -24,7 +24,7 @@ _FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 
 def run_sweep(
     config: Path,
-    variants: Sequence[GridPoint],
+    variants: Sequence[GridSearchTrial],
     out: Path,
     *,
     launcher: Sequence[str],
@@ -52,7 +52,7 @@ def run_sweep(
     Raises:
         BackendError: The launcher cannot be started.
     """
-    env = {**os.environ, **mpirun_session_dir.session_dir_env(launcher, os.environ)}
+    env = {**os.environ, **mpirun_session_dir.mpirun_session_dir_env(launcher, os.environ)}
     code, folders = 0, []
     for number, variant in enumerate(variants, start=1):
         folder = variant.run_folder(out)

@@ -19,7 +19,7 @@ MAX_NAME_BYTES = 255
 
 
 @dataclass(frozen=True)
-class GridPoint:
+class GridSearchTrial:
     """One run of a grid search: its name and its configuration overrides."""
 
     name: str
@@ -46,7 +46,9 @@ class GridPoint:
         return out.with_name(name)
 
 
-def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoint, ...]:
+def expand_search_grid(
+    grid: Sequence[str], seeds: Sequence[int] = ()
+) -> tuple[GridSearchTrial, ...]:
     """Return every combination of a hyperparameter grid's values, the last key changing fastest.
 
     Local, pure.
@@ -61,7 +63,7 @@ def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoi
     axes: dict[str, list[str]] = {}
     for text in grid:
         key, equals, values = text.partition("=")
-        choices = [value.strip() for value in _split_values(values)]
+        choices = [value.strip() for value in _split_at_top_level_commas(values)]
         if not equals or not key.strip() or "" in choices:
             raise UsageError(f"--grid {text}: write table.key=value,value, as in lr.base=0.05,0.1")
         if len(set(choices)) < len(choices) or key.strip() in axes:
@@ -82,13 +84,13 @@ def expand_grid(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[GridPoi
     for combination in product(*axes.values()):
         pairs = list(zip(axes, combination, strict=True))
         name = "-".join(f"{labels[key]}-{_sanitize_for_filename(value)}" for key, value in pairs)
-        variants.append(GridPoint(name, tuple(f"{key}={value}" for key, value in pairs)))
+        variants.append(GridSearchTrial(name, tuple(f"{key}={value}" for key, value in pairs)))
     if len({variant.name for variant in variants}) < len(variants):
-        variants = [GridPoint(f"{n}-{v.name}", v.overrides) for n, v in enumerate(variants)]
+        variants = [GridSearchTrial(f"{n}-{v.name}", v.overrides) for n, v in enumerate(variants)]
     return tuple(variants)
 
 
-def _split_values(text: str) -> list[str]:
+def _split_at_top_level_commas(text: str) -> list[str]:
     """Split text at the commas that are outside brackets and quotes."""
     parts, depth, quote = [""], 0, ""
     for character in text:

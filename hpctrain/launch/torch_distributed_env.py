@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError, WriteError
-from hpctrain.launch.container import detect_gpu_flag
-from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, describe_error, write_atomic
+from hpctrain.launch.container import detect_apptainer_gpu_flag
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, format_os_error, write_atomic
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LaunchInfo
-from hpctrain.transport.rendezvous_address import LOCALHOST, local_addresses
+from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
+from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class RankInfo:
 
 
 def rendezvous_torchrun_env(
-    launch: LaunchInfo, folder: Path, command: Sequence[str] = (), *, host: str | None = None
+    launch: LauncherInfo, folder: Path, command: Sequence[str] = (), *, host: str | None = None
 ) -> dict[str, str]:
     """Rendezvous with all ranks and return this rank's torchrun environment variables. Collective.
 
@@ -84,18 +84,20 @@ def rendezvous_torchrun_env(
             "srun, or with the mpirun or mpiexec of your MPI"
         )
     distributed = launch.size > 1
-    gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_gpu_flag() else ()
+    gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_apptainer_gpu_flag() else ()
     local = RankInfo(launch.rank, host or socket.gethostname(), gpus)
     launch_id = launch.launch_id or " ".join([get_job_id() or "", *command])
     file = folder / _rendezvous_file_name(launch_id)
     if launch.rank > 0:
         return _fetch_env_from_rank_0(file, local)
     with ExitStack() as connections:
-        peers = _accept_peers(file, local, launch.size, connections) if distributed else {}
+        peers = (
+            _accept_rank_connections(file, local, launch.size, connections) if distributed else {}
+        )
         return _send_env_to_peers(local, peers)
 
 
-def assign_rank_env(ranks: Sequence[RankInfo]) -> list[dict[str, str]]:
+def compute_torchrun_env_vars(ranks: Sequence[RankInfo]) -> list[dict[str, str]]:
     """Return each rank's RANK, LOCAL_RANK, WORLD_SIZE and related torchrun variables. Pure.
 
     LOCAL_RANK is the index of the rank's GPU among its visible GPUs, so it is 0 on all ranks of a
@@ -108,7 +110,7 @@ def assign_rank_env(ranks: Sequence[RankInfo]) -> list[dict[str, str]]:
     hosts = dict.fromkeys(rank.host for rank in ranks)
     for node, host in enumerate(hosts):
         node_ranks = [rank for rank in ranks if rank.host == host]
-        gpu_indices = gpu_assignment.assign_gpus([rank.gpus for rank in node_ranks])
+        gpu_indices = gpu_assignment.assign_gpus_to_ranks([rank.gpus for rank in node_ranks])
         for position, (rank, gpu) in enumerate(zip(node_ranks, gpu_indices, strict=True)):
             envs[rank.number] = {
                 "RANK": str(rank.number),
@@ -131,7 +133,7 @@ def _rendezvous_file_name(start: str) -> str:
     return f".hpctrain-ddp-{hashlib.sha256(start.encode()).hexdigest()[:16]}"
 
 
-def _accept_peers(
+def _accept_rank_connections(
     file: Path, local: RankInfo, size: int, connections: ExitStack
 ) -> dict[int, tuple[RankInfo, socket.socket]]:
     """On rank 0, publish its address and accept a connection from every other rank.
@@ -142,7 +144,7 @@ def _accept_peers(
     token, start_s, warned = secrets.token_hex(16), time.monotonic(), False
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
-        hosts = local_addresses(local.host)
+        hosts = own_hostname_and_ips(local.host)
         address = {"host": local.host, "hosts": hosts, "port": server.getsockname()[1]}
         _write_rendezvous_file(file, {**address, "token": token})
         try:
@@ -188,8 +190,11 @@ def _send_env_to_peers(
     local: RankInfo, peers: dict[int, tuple[RankInfo, socket.socket]]
 ) -> dict[str, str]:
     """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
-    envs = assign_rank_env([local, *(peers[number][0] for number in sorted(peers))])
-    common = {"MASTER_PORT": str(_reserve_port()), RUN_ID: RUN_ID_PREFIX + secrets.token_hex(4)}
+    envs = compute_torchrun_env_vars([local, *(peers[number][0] for number in sorted(peers))])
+    common = {
+        "MASTER_PORT": str(_reserve_master_port()),
+        RUN_ID: RUN_ID_PREFIX + secrets.token_hex(4),
+    }
     common |= _TORCHRUN_DEFAULTS
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
@@ -202,7 +207,7 @@ def _send_env_to_peers(
     return envs[0] | common | {"MASTER_ADDR": master_addrs[local.host]}
 
 
-def _reserve_port() -> int:
+def _reserve_master_port() -> int:
     """Reserve a free TCP port for MASTER_PORT, in a way that survives exec of the script."""
     sock = socket.socket()
     sock.bind(("", 0))
@@ -220,7 +225,7 @@ def _write_rendezvous_file(file: Path, address: dict[str, Any]) -> None:
         write_atomic(file, json.dumps(address).encode(), PRIVATE_MODE)
     except OSError as error:
         raise WriteError(
-            f"--ddp: cannot write {file.absolute()}: {describe_error(error)}. The ranks find "
+            f"--ddp: cannot write {file.absolute()}: {format_os_error(error)}. The ranks find "
             "each other by this file: give --out in a folder that all nodes can write"
         ) from None
 
@@ -247,7 +252,7 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
         no_file = f"it has not started, or has not written {file}"
         result = _connect_to_rank_0(address, local) if address else no_file
         if address and isinstance(result, socket.socket):
-            return _receive_env(result, address["token"], local)
+            return _receive_env_from_rank_0(result, address["token"], local)
         waited_s = time.monotonic() - start_s
         if waited_s > (_UNREACHABLE_TIMEOUT_S if address else _STARTUP_TIMEOUT_S):
             raise BackendError(
@@ -263,7 +268,7 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _receive_env(peer: socket.socket, token: str, local: RankInfo) -> dict[str, str]:
+def _receive_env_from_rank_0(peer: socket.socket, token: str, local: RankInfo) -> dict[str, str]:
     """Identify this rank to rank 0, and wait for its torchrun environment variables.
 
     Rank 0 sends them once all ranks have connected.

@@ -12,7 +12,7 @@ _ROW_WORDS = 1021
 """Words in a row of the GPU checksum. An odd number keeps sign changes from cancelling."""
 
 
-def checksum_each(tensors: Iterable[Tensor]) -> list[str]:
+def checksum_each_tensor(tensors: Iterable[Tensor]) -> list[str]:
     """Return a checksum of each tensor's dtype, shape and bits. Local.
 
     It depends on the position of each entry, and not on the strides. A tensor on a GPU stays there,
@@ -28,19 +28,19 @@ def checksum_each(tensors: Iterable[Tensor]) -> list[str]:
         if raw.is_cpu:
             digests[index] += xxh3_64_hexdigest(raw.numpy().data)
         elif not raw.is_meta:
-            on_devices.setdefault(raw.device, {})[index] = _device_checksum(raw)
+            on_devices.setdefault(raw.device, {})[index] = _checksum_on_gpu(raw)
     for sums in on_devices.values():
         for index, values in zip(sums, torch.stack([*sums.values()]).tolist(), strict=True):
             digests[index] += str(values)
     return digests
 
 
-def checksum_tensors(tensors: Iterable[Tensor]) -> bytes:
+def combined_tensor_checksum(tensors: Iterable[Tensor]) -> bytes:
     """Return one checksum over the dtypes, shapes and bits of all the tensors. Local."""
-    return xxh3_64_hexdigest(" ".join(checksum_each(tensors)).encode()).encode()
+    return xxh3_64_hexdigest(" ".join(checksum_each_tensor(tensors)).encode()).encode()
 
 
-def _device_checksum(raw_N: Tensor) -> Tensor:
+def _checksum_on_gpu(raw_N: Tensor) -> Tensor:
     """Compute a checksum of a byte tensor on its GPU, without copying the bytes to the host.
 
     The bytes are viewed as a matrix of int32. The result is (3,) int64: weighted sums of the row

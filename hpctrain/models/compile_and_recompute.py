@@ -36,17 +36,17 @@ def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
     """
     if fixed_shapes:
         # The limit is per function, and ResNet-50 needs more than the default of 8.
-        torch_compat.raise_recompile_limit(_RECOMPILE_LIMIT)
+        torch_compat.increase_recompile_limit(_RECOMPILE_LIMIT)
     dynamic = False if fixed_shapes else None
-    for layer in iter_layers(module):
+    for layer in iter_model_blocks(module):
         if type(layer).forward.__module__.startswith("torch."):
             # Dynamo silently skips frames of torch's own modules, such as nn.Sequential's.
-            layer.forward = torch.compile(_wrap_forward(layer.forward), dynamic=dynamic)
+            layer.forward = torch.compile(_wrap_forward_for_compile(layer.forward), dynamic=dynamic)
         else:
             layer.compile(dynamic=dynamic)
 
 
-def _wrap_forward(forward: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_forward_for_compile(forward: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a torch module's `forward` in a plain function, which `torch.compile` does trace."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -55,22 +55,22 @@ def _wrap_forward(forward: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def force_eager(enabled: bool = True) -> AbstractContextManager[None]:
+def force_eager_mode(enabled: bool = True) -> AbstractContextManager[None]:
     """Return a context in which compiled code runs eagerly, if `enabled`. Local."""
     stance = getattr(torch.compiler, "set_stance", None)  # since torch 2.6
-    if not enabled or stance is None or not torch_compat.compiler_is_loaded():
+    if not enabled or stance is None or not torch_compat.is_dynamo_imported():
         return nullcontext()
     eager: AbstractContextManager[None] = stance("force_eager")
     return eager
 
 
-def checkpoint_activations(module: nn.Module) -> None:
+def enable_activation_checkpoints(module: nn.Module) -> None:
     """Apply activation checkpointing to each layer of the model, in place. Local.
 
     A layer keeps only its inputs and is recomputed in the backward pass. Results are bitwise
     identical, including dropout and running statistics.
     """
-    for layer in iter_layers(module):
+    for layer in iter_model_blocks(module):
         layer.forward = _checkpointed_forward(layer)
 
 
@@ -82,22 +82,22 @@ def _checkpointed_forward(layer: nn.Module) -> Callable[..., Any]:
     @wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
         nonlocal mutable
-        if not torch.is_grad_enabled() or torch_compat.inside_func_transform():
+        if not torch.is_grad_enabled() or torch_compat.in_torch_func_transform():
             return forward(*args, **kwargs)  # no activations are saved, or torch.func is active
         if torch.compiler.is_compiling():  # compiled code updates buffers only once anyway
             return checkpoint(forward, *args, use_reentrant=False, **kwargs)
-        replay = _BufferReplay(layer, mutable)
+        replay = _RestoreBuffersOnRecompute(layer, mutable)
         contexts = nullcontext(), replay  # for the forward pass and for the recomputation
         options: dict[str, Any] = {"use_reentrant": False, "context_fn": lambda: contexts}
         result = checkpoint(forward, *args, **options, **kwargs)
         if mutable is None and layer.training:
-            mutable = replay.changed_buffers()
+            mutable = replay.changed_buffer_names()
         return result
 
     return run
 
 
-class _BufferReplay:
+class _RestoreBuffersOnRecompute:
     """Context manager that keeps activation checkpointing from updating a layer's buffers twice.
 
     The forward pass is recomputed with the buffers' original values, and the updated values are put
@@ -119,7 +119,7 @@ class _BufferReplay:
         }
         self._after: dict[str, Tensor] = {}
 
-    def changed_buffers(self) -> set[str]:
+    def changed_buffer_names(self) -> set[str]:
         """Return the names of the layer's buffers that its forward pass has modified. Local.
 
         An example is the running mean of batch normalization.
@@ -141,26 +141,26 @@ class _BufferReplay:
             buffers[name].copy_(value)
 
 
-def iter_layers(module: nn.Module) -> Iterator[nn.Module]:
+def iter_model_blocks(module: nn.Module) -> Iterator[nn.Module]:
     """Yield a model's composite blocks, such as transformer or residual blocks. Local.
 
     The search goes to any depth, down to the first container of several blocks. A model that
     consists of single operations counts as one layer.
     """
-    yield from list(_find_blocks(module)) or [module]
+    yield from list(_find_layer_blocks(module)) or [module]
 
 
-def _find_blocks(module: nn.Module) -> Iterator[nn.Module]:
+def _find_layer_blocks(module: nn.Module) -> Iterator[nn.Module]:
     """Yield a model's building blocks, such as its transformer or residual blocks.
 
     A block is a submodule that has submodules itself. Containers of blocks, such as a `ModuleList`,
     are searched recursively.
     """
     is_container = _is_block_container(module)
-    for child in _composite_children(module):
+    for child in _children_with_submodules(module):
         has_containers = not is_container and any(map(_is_block_container, child.modules()))
         descend = has_containers or isinstance(child, _CONTAINER_TYPES)
-        if descend and (inner := list(_find_blocks(child))):
+        if descend and (inner := list(_find_layer_blocks(child))):
             yield from inner
         elif not isinstance(child, (nn.ModuleList, nn.ModuleDict)):  # these have no forward
             yield child
@@ -171,10 +171,10 @@ def _is_block_container(module: nn.Module) -> bool:
 
     A block is a module that has submodules itself, such as a transformer layer.
     """
-    return isinstance(module, _CONTAINER_TYPES) and len(_composite_children(module)) > 1
+    return isinstance(module, _CONTAINER_TYPES) and len(_children_with_submodules(module)) > 1
 
 
-def _composite_children(module: nn.Module) -> list[nn.Module]:
+def _children_with_submodules(module: nn.Module) -> list[nn.Module]:
     """Return the children that have submodules, not counting parametrizations."""
     return [
         child

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
-from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
+from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 from hpctrain.data.config import Source, Text
 from hpctrain.errors import ConfigError
 
@@ -54,7 +54,7 @@ class ModelTable(ModelKeys):
     """
 
     @classmethod
-    def fits(cls, spec: Spec) -> bool:
+    def supports_data(cls, spec: Spec) -> bool:
         """Return True if this model can be trained on the dataset that `spec` describes. Local.
 
         By default that means classification or regression on float vectors or images.
@@ -68,7 +68,7 @@ class ModelTable(ModelKeys):
         Raises:
             ConfigError: It does not. The message lists the built-in models that do.
         """
-        if self.fits(spec):
+        if self.supports_data(spec):
             return
         if spec.form:
             raise ConfigError(
@@ -77,7 +77,9 @@ class ModelTable(ModelKeys):
                 'they are: model.kind = "package.module:function"'
             )
         models = ModelTable.__subclasses__()
-        kinds = sorted(cls.model_fields["kind"].default for cls in models if cls.fits(spec))
+        kinds = sorted(
+            cls.model_fields["kind"].default for cls in models if cls.supports_data(spec)
+        )
         shape = "x".join(str(n) for n in spec.input_shape)
         tokens = spec.input_dtype == "int64" and spec.task != "language"
         hint = " Integers are taken for tokens: store pixels and measured values as float32."
@@ -146,9 +148,9 @@ class Cnn(ModelTable):
     """Dropout probability after the dense layer."""
 
     @classmethod
-    def fits(cls, spec: Spec) -> bool:
+    def supports_data(cls, spec: Spec) -> bool:
         """Return True if a CNN suits the dataset: float images (channels, height, width). Local."""
-        return super().fits(spec) and len(spec.input_shape) == 3
+        return super().supports_data(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
         """Build the CNN: (B, channels, height, width) -> (B, n_outputs). Local.
@@ -173,12 +175,12 @@ class Resnet20(ModelTable):
     """
 
     @classmethod
-    def fits(cls, spec: Spec) -> bool:
+    def supports_data(cls, spec: Spec) -> bool:
         """Return True if ResNet-20 suits the data: float images (channels, height, width).
 
         Local.
         """
-        return super().fits(spec) and len(spec.input_shape) == 3
+        return super().supports_data(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
         """Build ResNet-20: (B, channels, height, width) -> (B, n_outputs). Local.
@@ -207,7 +209,7 @@ class Gpt(ModelTable):
     """Dropout probability on the embeddings and on the output of each residual branch."""
 
     @model_validator(mode="after")
-    def _check_head_count(self) -> Gpt:
+    def _check_heads_divide_width(self) -> Gpt:
         """Check that `d_model` is a multiple of `n_head`."""
         if self.d_model % self.n_head:
             raise ValueError(
@@ -216,7 +218,7 @@ class Gpt(ModelTable):
         return self
 
     @classmethod
-    def fits(cls, spec: Spec) -> bool:
+    def supports_data(cls, spec: Spec) -> bool:
         """Return True if GPT suits the dataset: language modelling on token sequences. Local."""
         return spec.task == "language"
 
@@ -248,7 +250,7 @@ class CustomModel(ModelKeys):
     """Keyword arguments for the function."""
 
     @property
-    def pretrained(self) -> bool:
+    def uses_from_pretrained(self) -> bool:
         """True if the model is loaded by a `from_pretrained` method, as in Hugging Face.
 
         Such a method is called without `spec`, the description of the dataset.
@@ -257,7 +259,7 @@ class CustomModel(ModelKeys):
 
     def check_data_config(self, data: Source) -> None:
         """Check that text for a pretrained model is tokenized by a named tokenizer. Local."""
-        if self.pretrained and isinstance(data, Text) and not data.tokenizer:
+        if self.uses_from_pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
             raise ValueError(
                 f"a pretrained model needs the tokens of its tokenizer, not data.tokens = "
@@ -277,5 +279,7 @@ class CustomModel(ModelKeys):
         return make_custom_model(self, spec)
 
 
-ModelConfig = Annotated[Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, KindUnion("model")]
+ModelConfig = Annotated[
+    Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, TaggedConfigUnion("model")
+]
 """The configuration of the [model] section: one of the classes above, selected by `kind`."""

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.pretrained import load_pretrained, prepare_pretrained
+from hpctrain.models.pretrained import load_pretrained_model, prepare_pretrained_model
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
@@ -25,10 +25,12 @@ def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not
             a module or has uninitialized lazy layers.
     """
-    if config.pretrained:
-        module = load_pretrained(config)
+    if config.uses_from_pretrained:
+        module = load_pretrained_model(config)
     else:
-        module = load_function("model", config.kind, spec, **config.args)(spec, **config.args)
+        module = import_user_function("model", config.kind, spec, **config.args)(
+            spec, **config.args
+        )
     if not isinstance(module, nn.Module):
         raise ConfigError(
             f'model.kind = "{config.kind}" returned {type(module).__name__}; '
@@ -39,6 +41,6 @@ def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
             f'model.kind = "{config.kind}" returned a module with lazy layers, whose sizes are '
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
-    if config.pretrained:
-        prepare_pretrained(module, spec)
+    if config.uses_from_pretrained:
+        prepare_pretrained_model(module, spec)
     return module

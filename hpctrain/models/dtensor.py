@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from hpctrain.errors import UsageError
-from hpctrain.state import PieceLayout, Placed, State, StridedRange
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 
 
 def is_dtensor(tensor: Any) -> bool:
@@ -16,7 +16,7 @@ def is_dtensor(tensor: Any) -> bool:
     return hasattr(tensor, "to_local")
 
 
-def reshard(module: nn.Module) -> None:
+def reshard_fsdp2_parameters(module: nn.Module) -> None:
     """Make FSDP2 free its gathered parameters and register the shards again. Local.
 
     They stay gathered after a forward pass without backward, and the next pass would reuse them.
@@ -41,7 +41,7 @@ def local_shard(tensor: Any) -> Tensor:
     return local.to_local() if is_dtensor(local) else local  # type: ignore[attr-defined] # DTensor
 
 
-def shard_coordinates(tensor: Any) -> list[int]:
+def shard_mesh_coordinates(tensor: Any) -> list[int]:
     """Return this rank's index along each mesh dimension over which a `DTensor` is sharded.
 
     Local.
@@ -58,13 +58,13 @@ def _is_sharded(placement: Any) -> bool:
     return not (placement.is_replicate() or placement.is_partial())
 
 
-def shard_to_placed(tensor: Any) -> Placed:
+def shard_for_checkpoint(tensor: Any) -> Placed:
     """Prepare this rank's shard of a `DTensor` for saving in a checkpoint. Local.
 
     The result holds the flattened shard and the index ranges that it covers in the full tensor.
 
     If the ranks hold several replicas of the full tensor, the caller must add the replica index to
-    the result's `PieceLayout` before saving it.
+    the result's `FlatVectorLayout` before saving it.
 
     Raises:
         UsageError: The tensor is sharded along more than one dimension.
@@ -89,10 +89,10 @@ def shard_to_placed(tensor: Any) -> Placed:
     if local.numel():
         last = (tensor.shape[:dim].numel() - 1) * length * inner
         spans = (StridedRange(first * inner, last + first * inner + block, block, length * inner),)
-    return Placed(local.reshape(-1), "pieces", "keep", PieceLayout(0, 1, spans))
+    return Placed(local.reshape(-1), "pieces", "keep", FlatVectorLayout(0, 1, spans))
 
 
-def prefix_with_shard(state: State, shard: int) -> State:
+def prefix_keys_with_shard_id(state: State, shard: int) -> State:
     """Prefix the tensor names of a checkpoint state with the index of a model shard. Local.
 
     This keeps the states of a sharded model's parts apart in one checkpoint.
@@ -110,7 +110,7 @@ def prefix_with_shard(state: State, shard: int) -> State:
 def select_shard_state(state: State, shard: int) -> State:
     """Extract the tensors that belong to one shard of the model from a checkpoint state. Local.
 
-    It undoes `prefix_with_shard`, which put the shard's index before their names.
+    It undoes `prefix_keys_with_shard_id`, which put the shard's index before their names.
     """
     return State(State(state.tensors).below(str(shard)).tensors, state.counters)
 
@@ -121,7 +121,7 @@ def dtensor_like(template: Any, local: Tensor) -> Any:
     Local.
     """
     return type(template.data).from_local(
-        local.reshape(template.to_local().shape),
+        local.reshape(template.to_local_indices().shape),
         template.device_mesh,
         template.placements,
         run_check=False,

@@ -35,7 +35,7 @@ class EmaWeights:
             self._average_P.lerp_(self._flat.params_P, 1 - decay)
 
     @contextmanager
-    def swapped_in(self) -> Iterator[None]:
+    def use_averaged_weights(self) -> Iterator[None]:
         """Load the averaged weights into the model for the duration of a `with` block."""
         if not self._decay:
             yield

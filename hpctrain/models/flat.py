@@ -29,9 +29,9 @@ from torch.utils import dlpack
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
-from hpctrain.models.memory_format import is_channels_last, view_as_weight
-from hpctrain.models.rank_consistency_check import check_same_tensors
-from hpctrain.state import CHANNELS_LAST, Counter, State, strip_wrappers
+from hpctrain.models.memory_format import is_channels_last, view_flat_as_weight
+from hpctrain.models.rank_consistency_check import check_shapes_match_on_ranks
+from hpctrain.state import CHANNELS_LAST, Counter, State, strip_wrapper_prefixes
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
@@ -80,7 +80,7 @@ class FlatModel:
         self._eval_modules = [m for m in module.modules() if module.training and not m.training]
         ids = None if held is None else set(map(id, held))
         named = [
-            (strip_wrappers(name), p)
+            (strip_wrapper_prefixes(name), p)
             for name, p in module.named_parameters()
             if (p.requires_grad if ids is None else id(p) in ids)
         ]
@@ -104,12 +104,12 @@ class FlatModel:
         self._params_P = like.new_zeros(padding + self.n_params)[padding:]
         self.grads_P = torch.zeros_like(self._params_P)
         self.on_ready: Callable[[int, int], None] | None = None
-        if self._separate_storages and torch_compat.compiler_is_loaded():
+        if self._separate_storages and torch_compat.is_dynamo_imported():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
-        self._bind_parameters([p.detach() for p in self.parameters])
+        self._make_params_flat_views([p.detach() for p in self.parameters])
         self.attach_gradients()
 
-    def _bind_parameters(self, values: list[Tensor]) -> None:
+    def _make_params_flat_views(self, values: list[Tensor]) -> None:
         """Make the parameters views of the flat vector and fill them with `values`.
 
         The values must not alias the vector.
@@ -117,7 +117,7 @@ class FlatModel:
         self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
         parts = [self._params_P[where] for where in self.slices]
         if self._separate_storages:
-            parts = [_alias_in_new_storage(part) for part in parts]
+            parts = [_view_with_separate_storage(part) for part in parts]
         self._param_views = [self.view(position, part) for position, part in enumerate(parts)]
         for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
             p.data = view.copy_(value)
@@ -146,7 +146,7 @@ class FlatModel:
         The view has that parameter's shape and strides. Local.
         """
         channels_last = self._channels_last[position]
-        return view_as_weight(entries_N, self.shapes[position], channels_last=channels_last)
+        return view_flat_as_weight(entries_N, self.shapes[position], channels_last=channels_last)
 
     def views(self, vector_P: Tensor) -> list[Tensor]:
         """Split a 1-D tensor with one entry per model weight into views shaped like the parameters.
@@ -174,10 +174,10 @@ class FlatModel:
         """
         named = zip(self.names, self.shapes, strict=True)
         flags = [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
-        self._set_channels_last(flags)
+        self._set_channels_last_format(flags)
 
     @torch.no_grad()
-    def _set_channels_last(self, flags: list[bool]) -> None:
+    def _set_channels_last_format(self, flags: list[bool]) -> None:
         """Store each weight and its gradient channels-last if its flag is set, else contiguously.
 
         The values are kept.
@@ -187,7 +187,7 @@ class FlatModel:
         values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
         owned = [self.owns_gradient(p) for p in self.parameters]
         self._channels_last = flags
-        self._bind_parameters(values)
+        self._make_params_flat_views(values)
         for p, gradient, was_owned in zip(self.parameters, gradients, owned, strict=True):
             self._grad_views[p].copy_(gradient)
             if was_owned:
@@ -200,10 +200,10 @@ class FlatModel:
             ConfigError: On all ranks, if their trainable parameters differ in shape or dtype.
         """
         named = zip(self.names, self.parameters, strict=True)
-        check_same_tensors(comm, named, "trainable parameters")
+        check_shapes_match_on_ranks(comm, named, "trainable parameters")
         flags = np.array(self._channels_last, np.uint8)
         comm.broadcast(flags, root)
-        self._set_channels_last(flags.astype(bool).tolist())
+        self._set_channels_last_format(flags.astype(bool).tolist())
 
     def place_gradients(self, memory_P: Tensor) -> None:
         """Move the model's gradient storage into a given buffer, such as shared memory. Local.
@@ -320,7 +320,7 @@ class FlatModel:
         self.agree_on_layout(comm, root)
         others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
         others_and_buffers = [*others, *self.module.named_buffers()]
-        check_same_tensors(comm, others_and_buffers, "other parameters or buffers")
+        check_shapes_match_on_ranks(comm, others_and_buffers, "other parameters or buffers")
         for name, source in [("", self.params_P), *others_and_buffers]:
             tensor = source.detach()
             flat = tensor.cpu().contiguous().flatten()
@@ -378,7 +378,7 @@ def _has_unaligned_gpu_params(parameters: list[nn.Parameter], slices: list[slice
     return any(where.start * itemsize % _ALIGNMENT_BYTES for where in slices)
 
 
-def _alias_in_new_storage(part_N: Tensor) -> Tensor:
+def _view_with_separate_storage(part_N: Tensor) -> Tensor:
     """Return a tensor that shares the given memory but has its own storage object, at offset 1.
 
     The offset makes `torch.compile` treat it as unaligned, and so generate code that is safe for

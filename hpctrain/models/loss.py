@@ -6,7 +6,7 @@
 
 No mean over samples is taken here: the caller sums, and divides by the global count. With per-pixel
 or per-token labels, or with ignored targets, a sample's loss is the sum over its valid targets, and
-`count_targets` returns their number.
+`count_loss_targets` returns their number.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def per_sample_loss(
     inputs = cast_floats(inputs, dtype)
     custom_loss = getattr(module, "per_sample_loss", None)
     if custom_loss is not None:
-        args = user_method_args(inputs, targets)
+        args = custom_loss_args(inputs, targets)
         loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
         custom_counts = getattr(module, "counts", None)
         if custom_counts is not None:  # a mean over nothing is NaN
@@ -84,10 +84,12 @@ def per_sample_loss(
     if spec.many_labels or spec.ignore_index is not None:
         outputs = outputs.movedim(-1, 1) if spec.task == "language" else outputs
         _check_output_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
-        loss_fn = _compile_loss(masked_loss_sum) if compiles else masked_loss_sum
-        return loss_fn(outputs, targets, _valid_mask(spec, targets), dtype)
+        loss_fn = _compile_loss(masked_cross_entropy_sum) if compiles else masked_cross_entropy_sum
+        return loss_fn(outputs, targets, _non_ignored_mask(spec, targets), dtype)
     if spec.task == "language":
-        return (_compile_loss(token_loss) if compiles else token_loss)(outputs, targets, dtype)
+        return (_compile_loss(language_model_loss) if compiles else language_model_loss)(
+            outputs, targets, dtype
+        )
     outputs = outputs.to(dtype)
     if spec.task == "regression":
         outputs = outputs.flatten(1) if outputs.ndim > 2 else outputs
@@ -120,7 +122,7 @@ def check_class_labels(module: nn.Module, data: DataSets) -> None:
         )
 
 
-def has_variable_counts(module: nn.Module, spec: Spec) -> bool:
+def is_loss_per_token_or_pixel(module: nn.Module, spec: Spec) -> bool:
     """Return True if the loss is averaged over tokens or pixels instead of samples. Local.
 
     The result is equal on all ranks.
@@ -130,7 +132,9 @@ def has_variable_counts(module: nn.Module, spec: Spec) -> bool:
     return spec.many_labels or spec.ignore_index is not None
 
 
-def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData) -> float:
+def count_loss_targets(
+    module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData
+) -> float:
     """Return the number by which a batch's summed loss is divided to get the mean. Local.
 
     It is the number of tokens or pixels that are not ignored if the loss is averaged over those,
@@ -143,13 +147,15 @@ def count_targets(module: nn.Module, spec: Spec, inputs: BatchData, targets: Bat
         inputs: (B, ...).
         targets: (B, ...).
     """
-    if not has_variable_counts(module, spec):
+    if not is_loss_per_token_or_pixel(module, spec):
         return len(inputs)
     custom: Callable[..., Any] | None = getattr(module, "counts", None)
     if custom is not None:
-        return float(torch.as_tensor(custom(*user_method_args(inputs, targets))).sum())
+        return float(torch.as_tensor(custom(*custom_loss_args(inputs, targets))).sum())
     assert isinstance(targets, Tensor)
-    return float(targets.numel() if spec.ignore_index is None else _valid_mask(spec, targets).sum())
+    return float(
+        targets.numel() if spec.ignore_index is None else _non_ignored_mask(spec, targets).sum()
+    )
 
 
 def validation_loss(
@@ -160,7 +166,7 @@ def validation_loss(
     The arguments are those of `per_sample_loss`.
     """
     compute = partial(per_sample_loss, module, spec, inputs, targets, compiles=compiles)
-    loss_B, correct_B = call_without_grad(compute)
+    loss_B, correct_B = call_no_grad_if_possible(compute)
     return loss_B.detach(), correct_B
 
 
@@ -182,7 +188,7 @@ def regression_rmse(module: nn.Module, spec: Spec, loss: float) -> dict[str, flo
     return {"rmse": unit * math.sqrt(2 * loss / spec.n_outputs)}
 
 
-def call_without_grad(compute: Callable[[], Result]) -> Result:
+def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
     """Call `compute` under `torch.no_grad()`, and retry with gradients if that fails. Local.
 
     A model or its loss may differentiate internally, as physics-informed networks do.
@@ -204,11 +210,11 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
 def cast_floats(part: BatchData, dtype: torch.dtype) -> BatchData:
     """Cast the floating-point tensors of a possibly nested batch to `dtype`. Local."""
     if isinstance(part, NestedBatch):
-        return part.promote_floats(dtype)
+        return part.promote_float_dtype(dtype)
     return part.to(dtype) if part.is_floating_point() else part
 
 
-def user_method_args(inputs: BatchData, targets: BatchData) -> list[Any]:
+def custom_loss_args(inputs: BatchData, targets: BatchData) -> list[Any]:
     """Convert a batch to the arguments of a model's custom `per_sample_loss` or `counts` method.
 
     They are (inputs, targets), or the inputs alone if there are no targets, nested like the
@@ -218,7 +224,7 @@ def user_method_args(inputs: BatchData, targets: BatchData) -> list[Any]:
     return parts[:1] if parts[1] is None else parts
 
 
-def _valid_mask(spec: Spec, targets: Tensor) -> Tensor:
+def _non_ignored_mask(spec: Spec, targets: Tensor) -> Tensor:
     """Return a boolean mask of the targets that are not `spec.ignore_index`."""
     if spec.ignore_index is None:
         return torch.ones_like(targets, dtype=torch.bool)
@@ -231,10 +237,12 @@ def _compile_loss(loss: Callable[..., LossAndCorrect]) -> Callable[..., LossAndC
     return torch.compile(loss)
 
 
-def token_loss(outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype) -> LossAndCorrect:
+def language_model_loss(
+    outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype
+) -> LossAndCorrect:
     """Return each sample's mean cross-entropy and accuracy over its tokens. Local."""
-    if _use_lean_cross_entropy(outputs_BTV):
-        loss_BT, hits_BT = LeanCrossEntropy.apply(outputs_BTV, targets_BT, dtype)
+    if _use_low_memory_loss(outputs_BTV):
+        loss_BT, hits_BT = LowMemoryCrossEntropy.apply(outputs_BTV, targets_BT, dtype)
         return loss_BT.mean(1), hits_BT.to(dtype).mean(1)
     logits_NV = outputs_BTV.to(dtype).flatten(0, 1)
     loss_N = F.cross_entropy(logits_NV, targets_BT.flatten(), reduction="none")
@@ -242,7 +250,7 @@ def token_loss(outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype) -> L
     return loss_N.view(targets_BT.shape).mean(1), hits_BT.to(dtype).mean(1)
 
 
-def masked_loss_sum(
+def masked_cross_entropy_sum(
     outputs: Tensor, targets: Tensor, valid: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
     """Sum the cross-entropy over each sample's tokens or pixels, skipping masked ones. Local.
@@ -256,8 +264,8 @@ def masked_loss_sum(
         dtype: The dtype of the results.
     """
     targets = targets.where(valid, 0)
-    if _use_lean_cross_entropy(outputs):
-        loss, hits = LeanCrossEntropy.apply(outputs.movedim(1, -1), targets, dtype)
+    if _use_low_memory_loss(outputs):
+        loss, hits = LowMemoryCrossEntropy.apply(outputs.movedim(1, -1), targets, dtype)
     else:
         loss = F.cross_entropy(outputs.to(dtype), targets, reduction="none")
         hits = outputs.detach().argmax(1) == targets
@@ -266,19 +274,19 @@ def masked_loss_sum(
     return loss_B, correct_B.to(loss_B.dtype)
 
 
-def _use_lean_cross_entropy(outputs: Tensor) -> bool:
+def _use_low_memory_loss(outputs: Tensor) -> bool:
     """Return True if the memory-saving cross-entropy is to be used instead of torch's.
 
-    `LeanCrossEntropy` is used in eager mode on a GPU.
+    `LowMemoryCrossEntropy` is used in eager mode on a GPU.
 
     CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
     """
     eager_on_gpu = outputs.is_cuda and not torch.compiler.is_compiling()
     # torch.func does not support it. That check comes last, because torch 2.4 cannot trace it.
-    return eager_on_gpu and not torch_compat.inside_func_transform()
+    return eager_on_gpu and not torch_compat.in_torch_func_transform()
 
 
-class LeanCrossEntropy(torch.autograd.Function):
+class LowMemoryCrossEntropy(torch.autograd.Function):
     """Memory-saving per-token cross-entropy and top-1 correctness from logits (..., V).
 
         loss = largest logit - ln(its probability) - logit of the target

@@ -35,19 +35,19 @@ def is_channels_last(weight: Tensor) -> bool:
     return weight.stride() != torch.empty(weight.shape, device="meta").stride()
 
 
-def view_as_weight(entries_N: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
+def view_flat_as_weight(entries_N: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
     """View a flat tensor as a weight of the given shape, contiguous or channels-last. Local."""
     if channels_last:
         return entries_N.view(shape[0], *shape[2:], shape[1]).movedim(-1, 1)
     return entries_N.view(shape)
 
 
-def view_as_matrix(weight: Tensor) -> Tensor:
+def view_weight_as_matrix(weight: Tensor) -> Tensor:
     """View a weight as a matrix (outputs, everything else), with columns in memory order. Local."""
     return (weight.movedim(1, -1) if is_channels_last(weight) else weight).view(len(weight), -1)
 
 
-def match_state_strides(optimizer: torch.optim.Optimizer) -> None:
+def match_optimizer_state_strides(optimizer: torch.optim.Optimizer) -> None:
     """Give every optimizer state tensor the strides of its parameter. Local.
 
     Files and messages store tensors contiguously, and `load_state_dict` leaves them so. Fused

@@ -15,9 +15,9 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.models.dtensor import is_dtensor, local_shard, shard_to_placed, uses_fsdp1
+from hpctrain.models.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
 from hpctrain.models.state_serialization import deserialize, serialize
-from hpctrain.state import EXTRA, Placed, State, strip_wrappers
+from hpctrain.state import EXTRA, Placed, State, strip_wrapper_prefixes
 
 FSDP1_KEY = "fsdp1"
 """Name of the checkpoint counter that marks parameters as the flat shards of FSDP1."""
@@ -29,7 +29,7 @@ _Tensors = Mapping[str, Tensor]
 _SavedTensors = Mapping[str, Placed]
 
 
-class _StateDictIndex:
+class _StateDictContents:
     """Sorts a module's `state_dict()` entries into parameters, buffers and extra state. Local.
 
     Checkpoints save and restore the three in different ways.
@@ -47,15 +47,21 @@ class _StateDictIndex:
         # First, because its hooks make FSDP2 register the shards again after an evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
         parameters = module.named_parameters()
-        live: dict[str, Tensor] = {f"param.{strip_wrappers(n)}": p for n, p in parameters}
-        live |= {f"buffer.{strip_wrappers(n)}": buffer for n, buffer in module.named_buffers()}
-        by_memory = {_memory_key(tensor): name for name, tensor in reversed(live.items())}
+        live: dict[str, Tensor] = {f"param.{strip_wrapper_prefixes(n)}": p for n, p in parameters}
+        live |= {
+            f"buffer.{strip_wrapper_prefixes(n)}": buffer for n, buffer in module.named_buffers()
+        }
+        by_memory = {
+            _tensor_memory_identity(tensor): name for name, tensor in reversed(live.items())
+        }
         self.aliases: dict[str, str] = {}
         for key, value in self.entries.items():
             if isinstance(value, Tensor):
-                memory = _memory_key(value)
-                named = (f"{kind}.{strip_wrappers(key)}" for kind in ("param", "buffer"))
-                same = (n for n in named if n in live and _memory_key(live[n]) == memory)
+                memory = _tensor_memory_identity(value)
+                named = (f"{kind}.{strip_wrapper_prefixes(key)}" for kind in ("param", "buffer"))
+                same = (
+                    n for n in named if n in live and _tensor_memory_identity(live[n]) == memory
+                )
                 if name := next(same, by_memory.get(memory)):
                     self.aliases[key] = name
         saved = _persistent_buffer_names(module) if self.is_fsdp1 else set(self.aliases.values())
@@ -67,13 +73,15 @@ def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
 
     An example is the "_orig_mod." that `torch.compile` adds.
     """
-    return {strip_wrappers(k): value for k, value in module.state_dict(keep_vars=True).items()}
+    return {
+        strip_wrapper_prefixes(k): value for k, value in module.state_dict(keep_vars=True).items()
+    }
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the persistent buffers, such as running statistics, by name. Local."""
     persistent = _persistent_buffer_names(module)
-    named = ((strip_wrappers(name), buffer) for name, buffer in module.named_buffers())
+    named = ((strip_wrapper_prefixes(name), buffer) for name, buffer in module.named_buffers())
     return {name: buffer for name, buffer in named if f"buffer.{name}" in persistent}
 
 
@@ -90,25 +98,25 @@ def get_module_state(module: nn.Module) -> State:
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
     """
-    contents, state = _StateDictIndex(module), State()
+    contents, state = _StateDictContents(module), State()
     for name, tensor in contents.tensors.items():
         if is_lazy(tensor):
             continue
         kind, _, plain = name.partition(".")
         if is_dtensor(tensor):
-            state.tensors[name] = shard_to_placed(tensor)
+            state.tensors[name] = shard_for_checkpoint(tensor)
             state.counters[f"shape.{plain}"] = " ".join(map(str, tensor.shape))
             continue
-        value = _as_storable(tensor.detach())
+        value = _view_complex128_as_real(tensor.detach())
         is_statistic = value.is_floating_point() or (not value.dim() and value.dtype != torch.bool)
         per_rank = kind == "buffer" and is_statistic
         state.tensors[name] = Placed(value, "per_rank", "mean") if per_rank else Placed(value)
     for key, name in contents.aliases.items():
-        if strip_wrappers(key) != (first := name.partition(".")[2]):
-            state.counters[f"tied.{strip_wrappers(key)}"] = first
+        if strip_wrapper_prefixes(key) != (first := name.partition(".")[2]):
+            state.counters[f"tied.{strip_wrapper_prefixes(key)}"] = first
     if contents.is_fsdp1:
         state.counters[FSDP1_KEY] = True
-    _pack_extra_state(state, _extra_entries(module, contents))
+    _pack_extra_state(state, _extra_state_entries(module, contents))
     return state
 
 
@@ -118,13 +126,16 @@ def load_module_state(module: nn.Module, state: State) -> None:
     Raises:
         ConfigError: The names or shapes in the state are not this model's.
     """
-    stored = _stored_tensors(module, state)
-    _create_late_buffers(module, stored)
-    contents = _StateDictIndex(module)
-    _check_same_names(module, contents.tensors, stored)
+    stored = _saved_params_and_buffers(module, state)
+    _create_missing_buffers(module, stored)
+    contents = _StateDictContents(module)
+    _check_tensor_names_match(module, contents.tensors, stored)
     # Loading the module's own tensors into itself runs its hooks without a second copy of it.
-    resized = _copy_values(contents.tensors, stored)
-    entries, extra = contents.entries, unpack_extra_state(state, _extra_entries(module, contents))
+    resized = _copy_saved_tensors(contents.tensors, stored)
+    entries, extra = (
+        contents.entries,
+        unpack_extra_state(state, _extra_state_entries(module, contents)),
+    )
     for key, name in contents.aliases.items():
         if name in resized:  # as in quantization observers and lazy modules
             entries[key] = stored[name].tensor
@@ -133,12 +144,12 @@ def load_module_state(module: nn.Module, state: State) -> None:
             if name in extra:
                 submodule.set_extra_state(extra[name])
     else:
-        keys = {strip_wrappers(key): key for key in entries}
+        keys = {strip_wrapper_prefixes(key): key for key in entries}
         entries.update({keys.get(name, name): value for name, value in extra.items()})
         _call_load_state_dict(module, entries, contents.tensors, {n: stored[n] for n in resized})
     if extra or resized:  # a hook may have loaded rounded copies of the parameters
-        tensors = _StateDictIndex(module).tensors
-        if mismatched := _copy_values(tensors, stored):
+        tensors = _StateDictContents(module).tensors
+        if mismatched := _copy_saved_tensors(tensors, stored):
             raise _shape_mismatch_error(
                 mismatched[0], tensors[mismatched[0]], stored[mismatched[0]]
             )
@@ -164,7 +175,7 @@ def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -
     return dict(deserialize(str(state.counters[EXTRA]), tensors, current))
 
 
-def _memory_key(tensor: Tensor) -> object:
+def _tensor_memory_identity(tensor: Tensor) -> object:
     """Return a hashable key that is equal for tensors that view the same memory in the same way.
 
     It matches `state_dict()` entries to parameters and buffers. Object identity cannot, since
@@ -176,15 +187,15 @@ def _memory_key(tensor: Tensor) -> object:
     return local.device, local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
-def _buffer_key(module_path: str, name: str) -> str:
+def _buffer_checkpoint_name(module_path: str, name: str) -> str:
     """Return the checkpoint name ("buffer.NAME") of a submodule's buffer."""
-    return "buffer." + strip_wrappers(f"{module_path}.{name}".removeprefix("."))
+    return "buffer." + strip_wrapper_prefixes(f"{module_path}.{name}".removeprefix("."))
 
 
 def _persistent_buffer_names(module: nn.Module) -> set[str]:
     """Return the checkpoint names ("buffer.NAME") of the module's persistent buffers."""
     return {
-        _buffer_key(path, name)
+        _buffer_checkpoint_name(path, name)
         for path, part in module.named_modules()
         for name in torch_compat.buffer_dict(part)
         if name not in torch_compat.non_persistent_buffers(part)
@@ -200,11 +211,15 @@ def _modules_with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
     }
 
 
-def _extra_entries(module: nn.Module, contents: _StateDictIndex) -> dict[str, Any]:
+def _extra_state_entries(module: nn.Module, contents: _StateDictContents) -> dict[str, Any]:
     """Return the module's `state_dict()` entries that are neither parameters nor buffers."""
     if contents.is_fsdp1:
         return {key: m.get_extra_state() for key, m in _modules_with_extra_state(module).items()}
-    return {strip_wrappers(k): v for k, v in contents.entries.items() if k not in contents.aliases}
+    return {
+        strip_wrapper_prefixes(k): v
+        for k, v in contents.entries.items()
+        if k not in contents.aliases
+    }
 
 
 def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:
@@ -221,7 +236,7 @@ def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:
         state.counters[UNSAVED_KEY] = str(skipped[0])
 
 
-def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
+def _saved_params_and_buffers(module: nn.Module, state: State) -> dict[str, Placed]:
     """Return the parameters and buffers of a saved state, without DDP's "module." prefix.
 
     Release 0.2.0 kept that prefix if DDP was inside `torch.compile`.
@@ -232,14 +247,14 @@ def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
     return stored
 
 
-def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:
+def _create_missing_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:
     """Create, from a checkpoint, the buffers that a freshly built module does not have yet.
 
     Such buffers are None or empty until the first forward pass fills them.
     """
     for path, part in module.named_modules():
         for name, buffer in torch_compat.buffer_dict(part).items():
-            saved = stored.get(_buffer_key(path, name))
+            saved = stored.get(_buffer_checkpoint_name(path, name))
             if saved is None or is_lazy(buffer):
                 continue
             if buffer is None or (not buffer.numel() and buffer.shape != saved.shape):
@@ -247,11 +262,11 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
                 setattr(part, name, saved.tensor.to("cpu" if like is None else like.device))
 
 
-def _check_same_names(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:
+def _check_tensor_names_match(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:
     """Raise `ConfigError` if a checkpoint's parameter and buffer names are not the model's."""
     # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
     wrapped = (name for name, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in name)
-    optional = {f"buffer.{strip_wrappers(name)}" for name in wrapped}
+    optional = {f"buffer.{strip_wrapper_prefixes(name)}" for name in wrapped}
     optional |= {name for name, tensor in live.items() if is_lazy(tensor)}
     missing = sorted(live.keys() - stored.keys() - optional)
     surplus = sorted(stored.keys() - live.keys())
@@ -262,7 +277,7 @@ def _check_same_names(module: nn.Module, live: _Tensors, stored: _SavedTensors) 
 
 
 @torch.no_grad()
-def _copy_values(live: _Tensors, stored: _SavedTensors) -> list[str]:
+def _copy_saved_tensors(live: _Tensors, stored: _SavedTensors) -> list[str]:
     """Copy a checkpoint's tensors into a module's parameters and buffers, one at a time.
 
     Returns the names of those that were not copied because their shape differs.
@@ -274,10 +289,10 @@ def _copy_values(live: _Tensors, stored: _SavedTensors) -> list[str]:
         if is_dtensor(tensor):
             local = local_shard(tensor)
             local.copy_(stored[name].tensor.view_as(local))
-        elif is_lazy(tensor) or _as_storable(tensor).shape != stored[name].shape:
+        elif is_lazy(tensor) or _view_complex128_as_real(tensor).shape != stored[name].shape:
             resized.append(name)
         else:
-            _as_storable(tensor.detach()).copy_(stored[name].tensor)
+            _view_complex128_as_real(tensor.detach()).copy_(stored[name].tensor)
     return resized
 
 
@@ -302,6 +317,6 @@ def _shape_mismatch_error(name: str, live: Tensor, stored: Placed) -> ConfigErro
     return ConfigError(f"{name} has shape {saved} in the stored state and {actual} in the model")
 
 
-def _as_storable(tensor: Tensor) -> Tensor:
+def _view_complex128_as_real(tensor: Tensor) -> Tensor:
     """View complex128 as pairs of float64, which safetensors can store; keep other dtypes."""
     return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor

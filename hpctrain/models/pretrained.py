@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 
-def load_pretrained(config: CustomModel) -> Any:
+def load_pretrained_model(config: CustomModel) -> Any:
     """Call the configured `from_pretrained` method with `[model.args]` and return the model. Local.
 
     Raises:
         ConfigError: The method is missing or rejects the arguments.
         DataError: The model's files are not on this node and cannot be downloaded.
     """
-    load = load_function("model", config.kind, **config.args)
+    load = import_user_function("model", config.kind, **config.args)
     try:
         return load(**config.args)
     except OSError as error:
@@ -34,7 +34,7 @@ def load_pretrained(config: CustomModel) -> Any:
         raise ConfigError(f'model.kind = "{config.kind}" refuses [model.args]: {error}') from error
 
 
-def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
+def prepare_pretrained_model(module: nn.Module, spec: Spec) -> None:
     """Make a loaded model ready for training, and check a language model against the data. Local.
 
     Raises:
@@ -43,13 +43,13 @@ def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
     """
     if hasattr(module, "get_input_embeddings") and not hasattr(module, "per_sample_loss"):
         if spec.task == "language":
-            _check_language_model(module, spec)
+            _check_lm_matches_data(module, spec)
         if getattr(module.config, "use_cache", False):
             module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
     module.train()  # from_pretrained switches dropout off
 
 
-def _check_language_model(model: Any, spec: Spec) -> None:
+def _check_lm_matches_data(model: Any, spec: Spec) -> None:
     """Check the model's vocabulary size, context length and causality against the data."""
     n_embeddings = model.get_input_embeddings().weight.shape[0]
     if spec.n_outputs > n_embeddings:
@@ -65,7 +65,7 @@ def _check_language_model(model: Any, spec: Spec) -> None:
         )
     # Data for a masked model, or with a label for each token, may be read in both directions.
     next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
-    if next_token and not _is_causal(model, n_embeddings):
+    if next_token and not _is_causal_language_model(model, n_embeddings):
         raise ConfigError(
             f"{type(model).__name__} is no causal language model: it has no logits for the next "
             "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
@@ -73,7 +73,7 @@ def _check_language_model(model: Any, spec: Spec) -> None:
         )
 
 
-def _is_causal(model: Any, n_embeddings: int) -> bool:
+def _is_causal_language_model(model: Any, n_embeddings: int) -> bool:
     """Return True if a language model is causal, so that it cannot see future tokens.
 
     It tests that the first logits do not depend on the second token; no config tells reliably.

@@ -12,7 +12,9 @@ from hpctrain.errors import ConfigError
 from hpctrain.transport.communicator import Communicator
 
 
-def check_same_tensors(comm: Communicator, named: Iterable[tuple[str, Tensor]], label: str) -> None:
+def check_shapes_match_on_ranks(
+    comm: Communicator, named: Iterable[tuple[str, Tensor]], label: str
+) -> None:
     """Check that all ranks have the same number of tensors, of equal shapes and dtypes. Collective.
 
     Args:

@@ -51,7 +51,7 @@ def serialize(
     Raises:
         UsageError: The value contains something else; the message says where.
     """
-    packer = _Serializer(objects, skipped)
+    packer = _JsonStateEncoder(objects, skipped)
     text = json.dumps(packer.encode(value, label))
     return text, packer.tensors if keep_dtensors else [local_shard(t) for t in packer.tensors]
 
@@ -67,13 +67,13 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     Raises:
         ValueError: `current` has no object where one was stored.
     """
-    deferred: list[_ObjectPlaceholder] = []
+    deferred: list[_SavedObjectPlaceholder] = []
 
     def decode(packed: dict[str, Any]) -> Any:
         """Convert {type: content}, whose content has been converted already."""
         ((kind, content),) = packed.items()
         if kind in ("object", "skipped"):
-            deferred.append(_ObjectPlaceholder(kind, content))
+            deferred.append(_SavedObjectPlaceholder(kind, content))
             return deferred[-1]
         if kind in ("tensor", "spread"):
             return tensors[content if kind == "tensor" else content[0]]
@@ -95,10 +95,10 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
     value = json.loads(text, object_hook=decode)
-    return _restore_objects(value, current) if deferred and current is not None else value
+    return _restore_into_live_objects(value, current) if deferred and current is not None else value
 
 
-def count_objects(text: str) -> int:
+def count_serialized_objects(text: str) -> int:
     """Count the custom Python objects, such as RNGs, in the JSON text of a saved state. Local.
 
     They are not pickled, so `deserialize` can only restore them into existing objects (`current`).
@@ -106,7 +106,7 @@ def count_objects(text: str) -> int:
     return text.count('{"object": ')  # quotes inside strings are escaped
 
 
-def dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
+def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
     """Return the unsharded shape of each `DTensor` in the JSON text of a saved state. Local.
 
     The keys are positions in the list of tensors that was saved with the text.
@@ -123,23 +123,23 @@ def dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
 
 
 @dataclass(eq=False)
-class _ObjectPlaceholder:
+class _SavedObjectPlaceholder:
     """Stands in for a custom Python object while a checkpoint is being deserialized.
 
-    It holds the object's saved state until `_restore_objects` loads that into the existing object.
+    It holds the object's saved state until `_restore_into_live_objects` loads that into the existing object.
     """
 
     kind: str
     content: Any
 
 
-def _restore_objects(value: Any, current: Any) -> Any:
+def _restore_into_live_objects(value: Any, current: Any) -> Any:
     """Load the saved states of custom Python objects into the objects that the script has now.
 
     `value` is a deserialized nested value with a placeholder for each object. Each is replaced by
     the object at the same position in `current`, with its state restored.
     """
-    if isinstance(value, _ObjectPlaceholder):
+    if isinstance(value, _SavedObjectPlaceholder):
         if value.kind == "skipped":
             return current
         from hpctrain.models import stateful_objects
@@ -150,19 +150,23 @@ def _restore_objects(value: Any, current: Any) -> Any:
                 f"the checkpoint holds the state of a {name}, where the script has a "
                 f"{type(current).__name__}. Create that object before hpctrain restores it"
             )
-        return stateful_objects.restore_object_state(current, _restore_objects(state, live_state))
+        return stateful_objects.restore_object_state(
+            current, _restore_into_live_objects(state, live_state)
+        )
     if isinstance(value, dict):
         known = current if isinstance(current, Mapping) else {}
         for key, entry in value.items():
-            value[key] = _restore_objects(entry, known.get(key))
+            value[key] = _restore_into_live_objects(entry, known.get(key))
     elif type(value) in (list, tuple):
         items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
-        return type(value)(_restore_objects(entry, items.get(i)) for i, entry in enumerate(value))
+        return type(value)(
+            _restore_into_live_objects(entry, items.get(i)) for i, entry in enumerate(value)
+        )
     return value
 
 
 @dataclass
-class _Serializer:
+class _JsonStateEncoder:
     """Encodes a nested value as JSON, with non-scalars as {type: content}, and collects tensors."""
 
     objects: bool
@@ -180,7 +184,11 @@ class _Serializer:
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
             return self._encode_tensor(value.detach())
         if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
-            parts = [*torch_compat.sparse_parts(value), value.shape, value.is_coalesced()]
+            parts = [
+                *torch_compat.sparse_indices_and_values(value),
+                value.shape,
+                value.is_coalesced(),
+            ]
             return {"sparse": self.encode(parts, label)}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
@@ -227,7 +235,7 @@ class _Serializer:
         if self.objects:
             from hpctrain.models import stateful_objects
 
-            if stateful_objects.is_script_reference(value) or id(value) in self._enclosing:
+            if stateful_objects.is_excluded_from_checkpoint(value) or id(value) in self._enclosing:
                 return {"skipped": None}
             if (state := stateful_objects.get_object_state(value)) is not None:
                 self._enclosing.add(id(value))

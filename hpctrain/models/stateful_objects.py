@@ -17,7 +17,7 @@ _SETTING_TYPES = (torch.dtype, torch.device, torch.qscheme)
 _DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
 
 
-def is_script_reference(value: Any) -> bool:
+def is_excluded_from_checkpoint(value: Any) -> bool:
     """Return True for values in a `state_dict()` that a checkpoint leaves out. Local.
 
     They are references that the training script creates again, not state.

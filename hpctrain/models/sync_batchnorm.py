@@ -22,7 +22,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import pinned_copy
 
 
-class RankWeights(Protocol):
+class RankLossWeight(Protocol):
     """Protocol that tells synchronized batch norm how much this rank's batch counts.
 
     Ranks may have different batch sizes, so their gradients are averaged with different weights.
@@ -42,7 +42,7 @@ class RankWeights(Protocol):
 
 
 def convert_to_sync_batchnorm(
-    module: nn.Module, comm: Communicator, weights: RankWeights
+    module: nn.Module, comm: Communicator, weights: RankLossWeight
 ) -> Callable[[], None]:
     """Make every batch normalization layer of `module` use all ranks' samples, in place. Local.
 
@@ -70,7 +70,7 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
     """Mixin that replaces a batch normalization layer's statistics by those of all ranks."""
 
     comm: ClassVar[Communicator]
-    weights: ClassVar[RankWeights]
+    weights: ClassVar[RankLossWeight]
 
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002
         """Normalize (B, C, ...) with the statistics of all ranks. Collective in training mode.
@@ -87,7 +87,9 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
         mean_C, var_C = mean_C.double(), var_C.double()
         sums = torch.cat([mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)])
-        total: Tensor = DifferentiableAllreduce.apply(sums, self.comm, self.weights, _check_count)
+        total: Tensor = DifferentiableAllreduce.apply(
+            sums, self.comm, self.weights, _reject_single_sample
+        )
         n = total[0].detach()
         sum_C, squares_C = total[1:].chunk(2)
         mean_C = sum_C / n
@@ -123,7 +125,7 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         self.running_var.lerp_(unbiased_C.to(self.running_var), factor)
 
 
-def _check_count(total: Tensor) -> None:
+def _reject_single_sample(total: Tensor) -> None:
     """Raise `UsageError` if the all-reduced sample count of a batch normalization is 1."""
     if total[0] == 1:
         raise UsageError(
@@ -144,7 +146,7 @@ class DifferentiableAllreduce(torch.autograd.Function):
         ctx: Any,
         values: Tensor,
         comm: Communicator,
-        weights: RankWeights,
+        weights: RankLossWeight,
         check: Callable[[Tensor], None] = lambda total: None,
     ) -> Tensor:
         ctx.comm, ctx.weights = comm, weights

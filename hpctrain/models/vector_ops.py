@@ -20,12 +20,12 @@ _GPU_BLOCK_SIZE = 1 << 30
 
 def norm(vector_N: Tensor) -> Tensor:
     """Return the Euclidean norm of a vector as a float64 scalar tensor."""
-    vector_N, block = vector_N.detach(), _block_size(vector_N)
+    vector_N, block = vector_N.detach(), _reduction_block_size(vector_N)
     n_full = len(vector_N) // block * block
     norms = [torch.linalg.vector_norm(vector_N[n_full:])]
     if n_full:  # one multi-threaded call over all full blocks
         norms[:0] = torch.linalg.vector_norm(vector_N[:n_full].view(-1, block), dim=1)
-    return _combine_norms(norms)
+    return _combine_block_norms(norms)
 
 
 def distance(a_N: Tensor, b_N: Tensor) -> Tensor:
@@ -34,7 +34,7 @@ def distance(a_N: Tensor, b_N: Tensor) -> Tensor:
     On a CPU the full difference vector is never materialized.
     """
     pairs = zip(_split_into_blocks(a_N), _split_into_blocks(b_N), strict=True)
-    return _combine_norms([torch.dist(a, b) for a, b in pairs])
+    return _combine_block_norms([torch.dist(a, b) for a, b in pairs])
 
 
 def dot(a_N: Tensor, b_N: Tensor) -> Tensor:
@@ -43,15 +43,15 @@ def dot(a_N: Tensor, b_N: Tensor) -> Tensor:
     return torch.stack([torch.dot(a, b) for a, b in pairs]).sum(dtype=torch.float64)
 
 
-def _block_size(vector_N: Tensor) -> int:
+def _reduction_block_size(vector_N: Tensor) -> int:
     return _GPU_BLOCK_SIZE if vector_N.is_cuda else _CPU_BLOCK_SIZE
 
 
 def _split_into_blocks(vector_N: Tensor) -> Sequence[Tensor]:
-    return torch.split(vector_N.detach(), _block_size(vector_N))
+    return torch.split(vector_N.detach(), _reduction_block_size(vector_N))
 
 
-def _combine_norms(norms: Sequence[Tensor]) -> Tensor:
+def _combine_block_norms(norms: Sequence[Tensor]) -> Tensor:
     """Combine the norms of a vector's blocks into its norm, a float64 scalar tensor."""
     total: Tensor = torch.linalg.vector_norm(torch.stack(list(norms)), dtype=torch.float64)
     return total

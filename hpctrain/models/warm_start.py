@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.module_state import unwrapped_state_dict
-from hpctrain.state import strip_wrappers
+from hpctrain.state import strip_wrapper_prefixes
 
 _MAX_LISTED_NAMES = 3
 
@@ -33,13 +33,15 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         ConfigError: None of its tensors matches.
     """
     state = unwrapped_state_dict(module)
-    plain = {strip_wrappers(name): value for name, value in _read_weights(path).items()}
+    plain = {
+        strip_wrapper_prefixes(name): value for name, value in _read_weights_file(path).items()
+    }
     saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
     if not matched:
         raise ConfigError(
-            f'model.start = "{path}": none of its tensors ({_format_names(saved)}) has the name '
-            f"and shape of one of this model's ({_format_names(state)})"
+            f'model.start = "{path}": none of its tensors ({_format_tensor_names(saved)}) has the name '
+            f"and shape of one of this model's ({_format_tensor_names(state)})"
         )
     with torch.no_grad():
         for name in matched:
@@ -47,13 +49,13 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     text = f"the model starts from {path}: {len(matched)} of {len(state)} tensors"
     filled = {state[name].data_ptr() for name in matched}  # a tied tensor needs one of its names
     if missing := [name for name, value in state.items() if value.data_ptr() not in filled]:
-        text += f"; new: {_format_names(missing)}"
+        text += f"; new: {_format_tensor_names(missing)}"
     if surplus := [name for name in saved if name not in matched]:
-        text += f"; not used: {_format_names(surplus)}"
+        text += f"; not used: {_format_tensor_names(surplus)}"
     return text
 
 
-def _read_weights(path: Path) -> dict[str, Tensor]:
+def _read_weights_file(path: Path) -> dict[str, Tensor]:
     """Load a safetensors or `torch.save` file on the CPU, without executing any code from it."""
     if not path.is_file():
         raise DataError(f'model.start = "{path}": there is no such file')
@@ -80,7 +82,7 @@ def _read_weights(path: Path) -> dict[str, Tensor]:
     return weights
 
 
-def _format_names(names: Iterable[str]) -> str:
+def _format_tensor_names(names: Iterable[str]) -> str:
     """Join the first few names with commas, and say how many more there are."""
     listed = list(names)
     rest = len(listed) - _MAX_LISTED_NAMES

@@ -36,7 +36,7 @@ _DEGREES_OF_FREEDOM = list(range(1, len(_T_95) + 1))
 
 
 @dataclass(frozen=True)
-class RatioIntervals:
+class RatioConfidenceIntervals:
     """Ratios of two weighted means with their confidence intervals, one per window of steps.
 
     They are used to estimate the gradient noise scale. Each field has shape (windows,).
@@ -56,13 +56,13 @@ class RatioIntervals:
     """Half-width of the confidence interval of the reciprocal ratio: t * sd(D) / N."""
     log_drift: FloatArray
     """Change of the natural log of the ratio from the older to the newer half of the window, shrunk
-    to 0 if it is within the noise; see `estimate_log_drift`.
+    to 0 if it is within the noise; see `estimate_log_ratio_drift`.
     """
 
 
-def windowed_ratio_intervals(
+def windowed_ratio_confidence(
     weight_n: FloatArray, top_n: FloatArray, bottom_n: FloatArray, starts: IndexArray
-) -> RatioIntervals:
+) -> RatioConfidenceIntervals:
     """Compute the ratio of two weighted time series' means, with a confidence interval.
 
     There is one result for each trailing window of training steps.
@@ -75,16 +75,16 @@ def windowed_ratio_intervals(
         bottom_n: (n,) the denominator at each step.
         starts: (windows,) the first step of each window; all end at the last step.
     """
-    edges = split_into_blocks(weight_n, starts)
+    edges = equal_weight_block_edges(weight_n, starts)
     weight, top, bottom = (
         np.diff(np.concatenate([[0.0], np.cumsum(x)])[edges], axis=1)
         for x in (weight_n, weight_n * top_n, weight_n * bottom_n)
     )
     total = weight.sum(1, keepdims=True)
-    return fieller_intervals(weight / total, top / total, bottom / total)
+    return fieller_confidence_intervals(weight / total, top / total, bottom / total)
 
 
-def split_into_blocks(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
+def equal_weight_block_edges(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
     """Cut each window of training steps into blocks of about equal total weight.
 
     The scatter of the blocks' means gives a confidence interval. Returns the (windows, `N_BLOCKS` +
@@ -102,7 +102,9 @@ def split_into_blocks(weight_n: FloatArray, starts: IndexArray) -> IndexArray:
     return edges
 
 
-def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) -> RatioIntervals:
+def fieller_confidence_intervals(
+    share: FloatArray, top: FloatArray, bottom: FloatArray
+) -> RatioConfidenceIntervals:
     """Compute a ratio of two means and its confidence interval by Fieller's method. Local, pure.
 
     There is one result for each window of training steps, computed from the means of its blocks of
@@ -127,13 +129,15 @@ def fieller_intervals(share: FloatArray, top: FloatArray, bottom: FloatArray) ->
         far = b + np.sqrt(np.maximum(b * b - a * c, 0.0))
         low = np.where((c > 0.0) & (far > 0.0), c / far, 0.0)
         high = np.where(resolved, np.maximum(far, 0.0) / a, np.inf)
-        drift = estimate_log_drift(share, top / n[:, None] - bottom / d[:, None])
+        drift = estimate_log_ratio_drift(share, top / n[:, None] - bottom / d[:, None])
         drift = np.nan_to_num(np.where(resolved & (n > 0.0), drift, 0.0))
         error = np.where(n > 0.0, np.sqrt(v_dd) / n, np.inf)
-    return RatioIntervals(n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), drift)
+    return RatioConfidenceIntervals(
+        n, d, low, high, resolved, np.nan_to_num(error, nan=np.inf), drift
+    )
 
 
-def estimate_log_drift(share: FloatArray, log_ratio: FloatArray) -> FloatArray:
+def estimate_log_ratio_drift(share: FloatArray, log_ratio: FloatArray) -> FloatArray:
     """Estimate how much a ratio of means has drifted within each window of training steps.
 
     The drift is the change of the ratio's logarithm from the older to the newer half of the window.

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.noise.confidence_interval import FloatArray, windowed_ratio_intervals
-from hpctrain.noise.running_average import MIN_MEASURED_STEPS, trailing_mean_squares
+from hpctrain.noise.confidence_interval import FloatArray, windowed_ratio_confidence
+from hpctrain.noise.running_average import MIN_MEASURED_STEPS, trailing_mean_sq_grad_norms
 
 SKEW_THRESHOLD = 1.5
 """Largest ratio of between-rank to within-rank noise that does not trigger a warning."""
@@ -37,7 +37,7 @@ class DataSkew:
     """True if even the lower confidence bound exceeds `SKEW_THRESHOLD`."""
 
 
-def within_rank_variance(
+def within_rank_grad_variance(
     micro_weighted_sq: float, rank_weighted_sq: float, micro_batches: float, ranks: float
 ) -> float:
     """Estimate the per-sample gradient variance from one step's micro-batches within ranks.
@@ -61,7 +61,7 @@ def within_rank_variance(
     return (micro_weighted_sq - rank_weighted_sq) / (micro_batches - ranks)
 
 
-def estimate_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew | None:
+def estimate_rank_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew | None:
     """Estimate how much the ranks' data distributions differ, from their gradient noise.
 
     The result is the ratio of between-rank to within-rank gradient variance over several steps,
@@ -79,12 +79,12 @@ def estimate_data_skew(between_n: FloatArray, within_n: FloatArray) -> DataSkew 
     n = len(within_n)
     if n < MIN_MEASURED_STEPS:
         return None
-    square_n, _ = trailing_mean_squares(within_n)
+    square_n, _ = trailing_mean_sq_grad_norms(within_n)
     nonzero = square_n > 0.0
     if not nonzero.any():
         return None
     scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
     weight_n, start = nonzero.astype(float), np.array([0])
-    ratio = windowed_ratio_intervals(weight_n, between_n * scale_n, within_n * scale_n, start)
+    ratio = windowed_ratio_confidence(weight_n, between_n * scale_n, within_n * scale_n, start)
     low = float(ratio.low[0])
     return DataSkew(float(ratio.numerator[0] / ratio.denominator[0]), low, low > SKEW_THRESHOLD)

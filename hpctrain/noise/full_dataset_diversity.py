@@ -20,7 +20,7 @@ from hpctrain.errors import NonFinite, UsageError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise.gradient_diversity import GradientDiversity, effective_rank, from_sums
-from hpctrain.noise.per_sample_gradients import PerSample, SampleGradients, SampleLoss
+from hpctrain.noise.per_sample_gradients import PerSample, PerSampleGradients, SampleLoss
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
 
@@ -64,12 +64,14 @@ def measure_diversity(
     """
     chosen = choose_sample_indices(len(samples), count, seed)
     start, end = shard_bounds(len(chosen), comm.rank, comm.size)
-    per_sample = PerSample(flat.module, _make_sample_loss(spec))
+    per_sample = PerSample(flat.module, _make_per_sample_loss_fn(spec))
     sizes = per_sample.sizes
     sums = torch.zeros(len(sizes) + sum(sizes), dtype=torch.float64)
     sq_L, sum_P = sums.split([len(sizes), sum(sizes)])
     device = flat.params_P.device
-    for part in _gradient_chunks(per_sample, samples, chosen[start:end], epoch, chunk, device):
+    for part in _iter_per_sample_grads(
+        per_sample, samples, chosen[start:end], epoch, chunk, device
+    ):
         sq_L += part.squares().sum(0).cpu()
         sum_P += part.total().cpu()
         tell()
@@ -101,13 +103,15 @@ def measure_effective_rank(
     sample's gradient would differ between those computations. Collective over `comm`.
     """
     chosen = choose_sample_indices(len(samples), count, seed)
-    per_sample = PerSample(flat.module, _make_sample_loss(spec))
+    per_sample = PerSample(flat.module, _make_per_sample_loss_fn(spec))
     size = chunk or per_sample.chunk()
     blocks = [slice(start, start + size) for start in range(0, count, size)]
     device = flat.params_P.device
 
-    def block_gradients(block: slice) -> SampleGradients:
-        (gradients,) = _gradient_chunks(per_sample, samples, chosen[block], epoch, size, device)
+    def block_gradients(block: slice) -> PerSampleGradients:
+        (gradients,) = _iter_per_sample_grads(
+            per_sample, samples, chosen[block], epoch, size, device
+        )
         return gradients
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
@@ -146,14 +150,14 @@ def choose_sample_indices(population: int, count: int | None, seed: int) -> np.n
     return np.sort(drawn)
 
 
-def _gradient_chunks(
+def _iter_per_sample_grads(
     per_sample: PerSample,
     samples: Samples,
     indices: np.ndarray,
     epoch: int,
     chunk: int | None,
     device: torch.device,
-) -> Iterator[SampleGradients]:
+) -> Iterator[PerSampleGradients]:
     """Yield the per-sample gradients of the samples at `indices`, one chunk at a time."""
     size = chunk or per_sample.chunk()
     for start in range(0, len(indices), size):
@@ -161,7 +165,7 @@ def _gradient_chunks(
         yield per_sample.gradients(inputs.to(device), targets.to(device))
 
 
-def _make_sample_loss(spec: Spec) -> SampleLoss:
+def _make_per_sample_loss_fn(spec: Spec) -> SampleLoss:
     """Return a function that computes each sample's loss for the dataset's task."""
 
     def loss(module: nn.Module, inputs: BatchData, targets: BatchData) -> Tensor:

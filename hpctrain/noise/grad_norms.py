@@ -19,11 +19,11 @@ from torch import Tensor
 
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.gradient_sketches import GradientSketch
+from hpctrain.noise.gradient_sketches import GradientRandomProjection
 
 
 @dataclass(frozen=True)
-class GradNormSums:
+class SquaredGradNormSums:
     """One rank's squared gradient norms in one step, weighted by their sample counts.
 
     They are summed over all ranks to estimate the gradient noise.
@@ -50,7 +50,7 @@ class GradNormMeter:
         self._flat = flat
         self.elapsed_s = 0.0
         """Total seconds spent measuring."""
-        self._sketch: GradientSketch | None = None
+        self._sketch: GradientRandomProjection | None = None
         self._measured_ranges: list[tuple[int, int]] = []
         self._bucket_sq: list[Tensor] = []
         self._micro_batch_sq: list[Tensor] = []
@@ -60,8 +60,12 @@ class GradNormMeter:
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._batch_replica = 0
 
-    def begin_step(
-        self, batch_replica: int, *, pieces: bool = False, sketch: GradientSketch | None = None
+    def install_backward_hooks(
+        self,
+        batch_replica: int,
+        *,
+        pieces: bool = False,
+        sketch: GradientRandomProjection | None = None,
     ) -> None:
         """Install the backward hooks that measure the next step's squared gradient norms.
 
@@ -73,9 +77,11 @@ class GradNormMeter:
         self._batch_replica, self._sketch = batch_replica, sketch
         self._measured_ranges, self._bucket_sq = [], []
         self._micro_batch_sq, self.n_micro_batches = [], 0
-        self._flat.on_ready = self._measure_bucket
+        self._flat.on_ready = self._record_bucket_norm
         if pieces:
-            self._hooks = [p.register_hook(self._micro_batch_hook) for p in self._flat.parameters]
+            self._hooks = [
+                p.register_hook(self._record_micro_batch_norm) for p in self._flat.parameters
+            ]
 
     def begin_micro_batch(self, samples: int) -> None:
         """Set the next micro-batch's sample count, which weights its squared gradient norm."""
@@ -83,7 +89,7 @@ class GradNormMeter:
             self.n_micro_batches += 1
             self._micro_batch_weight = self._batch_replica**2 / samples
 
-    def end_step(self) -> Tensor:
+    def remove_hooks_and_get_norms(self) -> Tensor:
         """Remove the backward hooks at the end of a step, and return the squared gradient norms.
 
         Returns:
@@ -94,7 +100,7 @@ class GradNormMeter:
         offset = 0
         for start, stop in [*sorted(self._measured_ranges), (self._flat.n_params,) * 2]:
             if offset < start:  # not reached by any backward pass: unused parameters, or no samples
-                self._measure_bucket(offset, start)
+                self._record_bucket_norm(offset, start)
             offset = stop
         self._flat.on_ready = None
         for hook in self._hooks:
@@ -113,7 +119,7 @@ class GradNormMeter:
         self.elapsed_s += time.perf_counter() - began
         return square
 
-    def _measure_bucket(self, start: int, stop: int) -> None:
+    def _record_bucket_norm(self, start: int, stop: int) -> None:
         """Record the squared norm of a gradient bucket that the backward pass has completed.
 
         The bucket is also added to the gradient's random projection (sketch), if one is being
@@ -124,10 +130,10 @@ class GradNormMeter:
         self._measured_ranges.append((start, stop))
         self._bucket_sq.append(_squared_norm(part))
         if self._sketch is not None:
-            self._sketch.add_slice(start, part)
+            self._sketch.add_gradient_slice(start, part)
         self.elapsed_s += time.perf_counter() - began
 
-    def _micro_batch_hook(self, grad: Tensor) -> None:
+    def _record_micro_batch_norm(self, grad: Tensor) -> None:
         """Record the weighted squared norm of one parameter's gradient before it is accumulated."""
         began = time.perf_counter()
         dense = grad.to_dense() if grad.is_sparse else grad

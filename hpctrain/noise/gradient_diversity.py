@@ -38,7 +38,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class GradientMoments:
+class PerSampleGradientStats:
     """Statistics of per-sample gradients, from which their variance and diversity follow.
 
     They are sums over m of a dataset's n samples, for one layer or for the whole model.
@@ -109,10 +109,10 @@ class GradientMoments:
 
 
 @dataclass(frozen=True)
-class GradientDiversity(GradientMoments):
+class GradientDiversity(PerSampleGradientStats):
     """Gradient diversity of a model on a dataset, in total and for each parameter tensor."""
 
-    layers: tuple[tuple[str, GradientMoments], ...] = ()
+    layers: tuple[tuple[str, PerSampleGradientStats], ...] = ()
     """The (name, moments) of each parameter tensor; their sums add up to the model's."""
 
 
@@ -144,13 +144,13 @@ def from_sums(
         )
     norm_sq = [float(part @ part) for part in sum_P.split(list(sizes))]
     layers = [
-        (name, GradientMoments(samples, population, square, length))
+        (name, PerSampleGradientStats(samples, population, square, length))
         for name, square, length in zip(names, sq_L.tolist(), norm_sq, strict=True)
     ]
     return GradientDiversity(samples, population, float(sq_L.sum()), sum(norm_sq), tuple(layers))
 
 
-def diversity_from_matrix(g_ND: Tensor) -> GradientDiversity:
+def gradient_diversity_of_matrix(g_ND: Tensor) -> GradientDiversity:
     """Compute the gradient diversity of an (n, d) matrix of per-sample gradients. Local, pure."""
     g = g_ND.double()
     sizes = [g.shape[1]]

@@ -22,7 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hpctrain.noise.noise_scale_estimate import GroupSums
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 SKETCH_SIZE = 1024
 """Number m of elements in a sketch. Noise that spreads over more than m directions appears to
@@ -34,7 +34,7 @@ _CHUNKS_PER_KERNEL = 64
 """Number of chunks that are processed together on a GPU: 16 MiB."""
 
 
-class GradientSketch:
+class GradientRandomProjection:
     """Compresses a gradient to a short vector (a sketch) by a random sign projection. Local.
 
     The projection preserves the squared norm in expectation, so it can replace the gradient in
@@ -49,7 +49,7 @@ class GradientSketch:
         self._signs = self._negated_signs = torch.empty(0)
         self.sums_M: Tensor | None = None
 
-    def add_slice(self, start: int, part_N: Tensor) -> None:
+    def add_gradient_slice(self, start: int, part_N: Tensor) -> None:
         """Add the gradient's elements [start, start + N) to its random projection."""
         if self.sums_M is None:
             self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
@@ -58,14 +58,16 @@ class GradientSketch:
         stop = start + len(part_N)
         first, last = -(-start // _CHUNK), stop // _CHUNK
         if part_N.is_cuda and first < last:  # as few and large kernels as memory allows
-            self._add_chunkwise(start, part_N[: first * _CHUNK - start])
+            self._project_chunk_by_chunk(start, part_N[: first * _CHUNK - start])
             for chunk in range(first, last, _CHUNKS_PER_KERNEL):
-                self._add_full_chunks(chunk, min(chunk + _CHUNKS_PER_KERNEL, last), part_N, start)
-            self._add_chunkwise(last * _CHUNK, part_N[last * _CHUNK - start :])
+                self._project_full_chunks(
+                    chunk, min(chunk + _CHUNKS_PER_KERNEL, last), part_N, start
+                )
+            self._project_chunk_by_chunk(last * _CHUNK, part_N[last * _CHUNK - start :])
         else:
-            self._add_chunkwise(start, part_N)
+            self._project_chunk_by_chunk(start, part_N)
 
-    def _add_chunkwise(self, start: int, part_N: Tensor) -> None:
+    def _project_chunk_by_chunk(self, start: int, part_N: Tensor) -> None:
         """Add a gradient slice to the random projection, one fixed-size chunk at a time.
 
         Partial chunks are zero-padded.
@@ -75,25 +77,25 @@ class GradientSketch:
         for chunk in range(start // _CHUNK, -(-stop // _CHUNK)):
             first = chunk * _CHUNK
             low, high = max(first, start), min(first + _CHUNK, stop)
-            sign, shift = self._chunk_sign_and_offset(chunk)
+            sign, shift = self._random_sign_and_offset(chunk)
             signs = self._signs[shift + low - first : shift + high - first]
             signed = part_N[low - start : high - start] * signs
             if high - low < _CHUNK:
                 signed = F.pad(signed, (low - first, first + _CHUNK - high))
             self.sums_M += sign * signed.view(-1, SKETCH_SIZE).sum(0)
 
-    def _add_full_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
+    def _project_full_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
         """Add the whole gradient chunks [first, last) to the random projection in one batch."""
         assert self.sums_M is not None
         signs = []
         for chunk in range(first, last):
-            sign, shift = self._chunk_sign_and_offset(chunk)
+            sign, shift = self._random_sign_and_offset(chunk)
             signs.append((self._signs if sign > 0 else self._negated_signs)[shift : shift + _CHUNK])
         chunks = part_N[first * _CHUNK - start :][: len(signs) * _CHUNK].view(-1, _CHUNK)
         signed = torch.stack(signs).mul_(chunks)
         self.sums_M += signed.view(len(signs), -1, SKETCH_SIZE).sum(1).double().sum(0)
 
-    def _chunk_sign_and_offset(self, chunk: int) -> tuple[int, int]:
+    def _random_sign_and_offset(self, chunk: int) -> tuple[int, int]:
         """Return the random choices with which one chunk of the gradient is projected.
 
         They are an overall sign, and the offset at which the chunk reads its elements' signs from a
@@ -114,7 +116,7 @@ class GradientSketch:
         return self.sums_M.cpu().numpy()
 
 
-class SketchReducer:
+class GradientProjectionAllreduce:
     """All-reduces short random projections (sketches) of the ranks' gradients, without blocking.
 
     They give the gradient noise when no rank has the exact mean gradient.
@@ -128,9 +130,11 @@ class SketchReducer:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm.duplicate()
         self._message = np.zeros(SKETCH_SIZE + 3)
-        self._handle: Handle | None = None
+        self._handle: AsyncOpHandle | None = None
 
-    def start_allreduce(self, sketch: GradientSketch, batch_replica: int, batch_local: int) -> None:
+    def start_allreduce(
+        self, sketch: GradientRandomProjection, batch_replica: int, batch_local: int
+    ) -> None:
         """Start the non-blocking all-reduce of this rank's projected gradient. Collective.
 
         The previous one must have been completed with `wait_for_sums`.
@@ -148,7 +152,7 @@ class SketchReducer:
             self._message[3:] = sum_M
         self._handle = self._comm.iallreduce(self._message)
 
-    def wait_for_sums(self) -> GroupSums | None:
+    def wait_for_gradient_stats(self) -> GroupSums | None:
         """Wait for the all-reduce of the projected gradients, and return their norm statistics.
 
         Returns None if no all-reduce is in flight, or if no rank had samples. Collective.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 
-def format_compact(number: float) -> str:
+def format_compact_number(number: float) -> str:
     """Format a positive number with two or three digits: 9.3, 870, 3.1k, 33k, 1.2M. Local, pure."""
     for unit in ("", "k", "M", "G"):
         if number < 9.95:
@@ -24,8 +24,8 @@ def format_noise_estimate(estimate: NoiseEstimate) -> str:
     Local, pure.
     """
     if not estimate.resolved:
-        return f"B_S at least {format_compact(estimate.low)}"
-    b_s, low, high = map(format_compact, (estimate.b_s, estimate.low, estimate.high))
+        return f"B_S at least {format_compact_number(estimate.low)}"
+    b_s, low, high = map(format_compact_number, (estimate.b_s, estimate.low, estimate.high))
     return f"B_S {b_s} [{low}-{high}]"
 
 

@@ -18,17 +18,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.data.loader import Batch, MicroBatches
+from hpctrain.data.loader import MicroBatches, RankBatch
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.data_skew import DataSkew, estimate_data_skew, within_rank_variance
+from hpctrain.noise.data_skew import DataSkew, estimate_rank_data_skew, within_rank_grad_variance
 from hpctrain.noise.estimator_choice import NoiseEstimatorKind
-from hpctrain.noise.grad_norms import GradNormMeter, GradNormSums
-from hpctrain.noise.gradient_sketches import GradientSketch, SketchReducer
+from hpctrain.noise.grad_norms import GradNormMeter, SquaredGradNormSums
+from hpctrain.noise.gradient_sketches import GradientProjectionAllreduce, GradientRandomProjection
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.noise.running_average import NoiseAverage
 from hpctrain.state import Counter, Placed, State
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 COST_LIMIT = 0.01
@@ -38,7 +38,7 @@ MAX_INTERVAL = 64
 
 
 @dataclass
-class MeasurementThrottle:
+class NoiseMeasurementThrottle:
     """Adapts how often the gradient noise is measured, to limit its share of the step time. Local.
 
     The limit is `COST_LIMIT`.
@@ -48,11 +48,11 @@ class MeasurementThrottle:
     """Number of steps between two measured steps."""
     cost_fraction: float = 0.0
     """Fraction of the step time spent measuring, over the last `_WINDOW_STEPS` steps."""
-    _window_start: SumStats | None = None
+    _window_start: SummedStepStats | None = None
 
     _WINDOW_STEPS: ClassVar[int] = 50
 
-    def update_interval(self, sums: SumStats, ranks: int) -> None:
+    def update_interval(self, sums: SummedStepStats, ranks: int) -> None:
         """Adjust the number of steps between gradient noise measurements to their time cost.
 
         It uses all-reduced timings, so the result is identical on all ranks.
@@ -82,7 +82,7 @@ _SKEW_HISTORY = 64
 
 
 @dataclass
-class MeasuredStep:
+class StepGradNormMeasurement:
     """One step's measured squared gradient norms, which may still be copying from GPU to host."""
 
     host_values: AsyncHostCopy
@@ -96,7 +96,7 @@ class MeasuredStep:
     """Squared norm of the mean gradient after the gradient exchange."""
 
 
-class NoiseMonitor:
+class GradientNoiseMonitor:
     """Estimates the gradient noise scale during training, from gradient norms taken at each step.
 
     Construction is collective.
@@ -123,11 +123,11 @@ class NoiseMonitor:
         self.form, self.comm, self._seed = form, comm, seed
         self._sketch_every, self._throttled = sketch_every, throttled
         self._meter = GradNormMeter(flat)
-        self._reducer = SketchReducer(comm) if form == "sketch" else None
-        self._sketch: GradientSketch | None = None
+        self._reducer = GradientProjectionAllreduce(comm) if form == "sketch" else None
+        self._sketch: GradientRandomProjection | None = None
         self._pending_sums: GroupSums | None = None
         self._measuring = False
-        self.current_step = MeasuredStep(AsyncHostCopy(torch.empty(0)))
+        self.current_step = StepGradNormMeasurement(AsyncHostCopy(torch.empty(0)))
         """The step that `read` and the methods after it refer to: the latest one, unless the caller
         assigns another.
         """
@@ -135,7 +135,7 @@ class NoiseMonitor:
         self._skew: DataSkew | None = None
         self._skew_history: deque[tuple[float, float]] = deque(maxlen=_SKEW_HISTORY)
         """The recent (between-rank, within-rank) noise measurements."""
-        self._throttle = MeasurementThrottle()
+        self._throttle = NoiseMeasurementThrottle()
         self.latest: GroupSums | None = None
         """Gradient statistics of the last measured step, without averaging."""
         self.samples = 0
@@ -146,7 +146,7 @@ class NoiseMonitor:
         """Total seconds that this rank has spent measuring the gradient noise."""
         return self._meter.elapsed_s
 
-    def estimate_noise(self) -> NoiseEstimate | None:
+    def estimate_noise_scale(self) -> NoiseEstimate | None:
         """Return the current gradient noise estimate, or None if there are too few steps.
 
         The result is identical on all ranks up to rounding. Local.
@@ -156,7 +156,7 @@ class NoiseMonitor:
         self._meter.elapsed_s += time.perf_counter() - began
         return estimate
 
-    def begin_step(self, step: int, batch: Batch) -> MicroBatches | tuple[()]:
+    def begin_step(self, step: int, batch: RankBatch) -> MicroBatches | tuple[()]:
         """Start measuring this step's gradient noise if due, and return the micro-batches to run.
 
         A single rank may split its batch in two. Collective when it awaits a sketch's all-reduce.
@@ -173,21 +173,21 @@ class NoiseMonitor:
         if self._reducer is not None:
             self.finish_pending()
             if self._pending_sums is not None:
-                self._add_to_average(self._pending_sums)
+                self._add_to_noise_average(self._pending_sums)
                 self._pending_sums = None
-            self._sketch = GradientSketch(self._seed * 1_000_003 + step)
-        self._meter.begin_step(batch.batch_replica, pieces=pieces, sketch=self._sketch)
+            self._sketch = GradientRandomProjection(self._seed * 1_000_003 + step)
+        self._meter.install_backward_hooks(batch.batch_replica, pieces=pieces, sketch=self._sketch)
         micro_batches = batch.micro_batches
         divides = self.form == "pieces" and batch.batch_local > 3  # a half has 2 samples or more
         if divides and isinstance(micro_batches, MicroBatches) and len(micro_batches) == 1:
-            return micro_batches.split_in_two()
+            return micro_batches.as_two_micro_batches()
         return micro_batches
 
     def begin_micro_batch(self, samples: int) -> None:
         """Set the next micro-batch's sample count, which weights its gradient norm. Local."""
         self._meter.begin_micro_batch(samples)
 
-    def end_backward(self, batch: Batch, extras: Tensor) -> None:
+    def end_backward(self, batch: RankBatch, extras: Tensor) -> None:
         """Finish measuring the gradient norms after a step's last backward pass.
 
         It starts copying them to the host without blocking.
@@ -200,17 +200,17 @@ class NoiseMonitor:
         """
         self.samples = batch.batch_replica
         if self._measuring:
-            extras = torch.cat([extras, self._meter.end_step()])
+            extras = torch.cat([extras, self._meter.remove_hooks_and_get_norms()])
         weight = batch.batch_replica**2 / batch.batch_local if batch.batch_local else 0.0
         values = AsyncHostCopy(extras)
-        self.current_step = MeasuredStep(
+        self.current_step = StepGradNormMeasurement(
             values, self._measuring, weight, self._meter.n_micro_batches
         )
         if self._reducer is not None and self._sketch is not None:
             self._reducer.start_allreduce(self._sketch, batch.batch_replica, batch.batch_local)
             self._sketch = None
 
-    def measure_mean_gradient(self, *, needed: bool = False) -> Tensor | None:
+    def measure_reduced_grad_norm(self, *, needed: bool = False) -> Tensor | None:
         """Measure the squared norm of the gradient after it was averaged over the ranks. Local.
 
         Args:
@@ -225,7 +225,7 @@ class NoiseMonitor:
         self.current_step.mean_sq = AsyncHostCopy(square)
         return square
 
-    def read_results(self) -> tuple[list[float], GradNormSums]:
+    def read_grad_norms(self) -> tuple[list[float], SquaredGradNormSums]:
         """Return this rank's squared gradient norms for the step, once they are on the host.
 
         They are the second result. The first is the extra values that were passed to `end_backward`
@@ -236,21 +236,25 @@ class NoiseMonitor:
         """
         step = self.current_step
         if step.mean_sq is not None:
-            step.mean_sq.read()
-        numbers: list[float] = step.host_values.read().tolist()
+            step.mean_sq.wait_and_get_tensor()
+        numbers: list[float] = step.host_values.wait_and_get_tensor().tolist()
         if not step.measured:
-            return numbers, GradNormSums()
+            return numbers, SquaredGradNormSums()
         *extras, rank_sq, piece_sq = numbers
         if self.form == "sketch" or not step.weight:
-            return extras, GradNormSums()
-        return extras, GradNormSums(1.0, step.weight * rank_sq, step.n_micro_batches, piece_sq)
+            return extras, SquaredGradNormSums()
+        return extras, SquaredGradNormSums(
+            1.0, step.weight * rank_sq, step.n_micro_batches, piece_sq
+        )
 
     @property
-    def mean_is_finite(self) -> bool:
+    def reduced_grad_is_finite(self) -> bool:
         """False if the all-reduced gradient's norm was measured and is inf or NaN, else True."""
-        return self.current_step.mean_sq is None or math.isfinite(self.current_step.mean_sq.read())
+        return self.current_step.mean_sq is None or math.isfinite(
+            self.current_step.mean_sq.wait_and_get_tensor()
+        )
 
-    def record_step_sums(self, sums: SumStats, samples: int) -> GroupSums | None:
+    def record_reduced_grad_norms(self, sums: SummedStepStats, samples: int) -> GroupSums | None:
         """Add a step's all-reduced gradient statistics to the noise estimate, and return them.
 
         Call it after `measure_mean_gradient`. Local.
@@ -272,16 +276,18 @@ class NoiseMonitor:
         mean_sq = sums.weighted_sq / samples
         if self.form == "groups":
             assert self.current_step.mean_sq is not None, "after_exchange comes first"
-            mean_sq = float(self.current_step.mean_sq.read())
+            mean_sq = float(self.current_step.mean_sq.wait_and_get_tensor())
         group_sums = GroupSums(groups, samples, weighted_sq, mean_sq)
-        self._add_to_average(group_sums)
+        self._add_to_noise_average(group_sums)
         if self.form == "groups" and sums.pieces > groups:
-            within = within_rank_variance(sums.piece_weighted_sq, weighted_sq, sums.pieces, groups)
+            within = within_rank_grad_variance(
+                sums.piece_weighted_sq, weighted_sq, sums.pieces, groups
+            )
             self._skew_history.append((group_sums.moments()[0], within))
             self._update_data_skew()
         return group_sums
 
-    def update_throttle(self, sums: SumStats) -> None:
+    def adjust_measuring_interval(self, sums: SummedStepStats) -> None:
         """Measure the gradient noise less or more often, depending on its time cost. Local.
 
         The cost comes from the all-reduced timings in `sums`.
@@ -295,13 +301,13 @@ class NoiseMonitor:
         Its result enters the noise estimate only when the next projection (sketch) is due.
         Collective.
         """
-        sums = self._reducer.wait_for_sums() if self._reducer is not None else None
+        sums = self._reducer.wait_for_gradient_stats() if self._reducer is not None else None
         if sums is not None and sums.groups >= 2:
             self._pending_sums = sums
 
     def collect_metrics(self) -> dict[str, float | None]:
         """Return the gradient noise metrics for metrics.jsonl. Local."""
-        estimate = self.estimate_noise()
+        estimate = self.estimate_noise_scale()
         if estimate is None:
             return {}
         return {
@@ -345,8 +351,8 @@ class NoiseMonitor:
         self._skew_history.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())
         self._update_data_skew()
         self._throttle.interval = int(state.counters["every"] or 1)
-        self._pending_sums = _load_group_sums(state.below("arrived"))
-        self.latest = _load_group_sums(state.below("latest"))
+        self._pending_sums = _grad_stats_from_checkpoint(state.below("arrived"))
+        self.latest = _grad_stats_from_checkpoint(state.below("latest"))
 
     def _update_data_skew(self) -> None:
         """Re-estimate how much the ranks' data distributions differ (the data skew).
@@ -355,13 +361,13 @@ class NoiseMonitor:
         micro-batches.
         """
         between_n, within_n = np.array(self._skew_history).reshape(-1, 2).T
-        self._skew = estimate_data_skew(between_n, within_n)
+        self._skew = estimate_rank_data_skew(between_n, within_n)
 
-    def _add_to_average(self, sums: GroupSums) -> None:
+    def _add_to_noise_average(self, sums: GroupSums) -> None:
         self._average.add(sums)
         self.latest = sums
 
 
-def _load_group_sums(state: State) -> GroupSums | None:
+def _grad_stats_from_checkpoint(state: State) -> GroupSums | None:
     counters = {name: float(value or 0.0) for name, value in state.counters.items()}
     return GroupSums(**counters) if counters else None

@@ -42,7 +42,7 @@ CHUNK_FLOATS = 1 << 24
 
 
 @dataclass(frozen=True)
-class SampleGradients:
+class PerSampleGradients:
     """The per-sample gradients of a batch, as one tensor for each model parameter."""
 
     parts: dict[str, Tensor]
@@ -57,7 +57,7 @@ class SampleGradients:
         """Return the sum of the per-sample gradients as a flat (P,) float64 vector. Local, pure."""
         return torch.cat([g.sum(0, dtype=torch.float64).flatten() for g in self.parts.values()])
 
-    def products(self, other: SampleGradients) -> Tensor:
+    def products(self, other: PerSampleGradients) -> Tensor:
         """Return the (B, B') float64 inner products with another batch's gradients. Local, pure."""
         total = torch.zeros((), dtype=torch.float64)
         for name, g in self.parts.items():
@@ -97,7 +97,7 @@ class PerSample:
         """Return how many samples' gradients fit into `floats` elements; at least one."""
         return max(1, floats // sum(self.sizes))
 
-    def gradients(self, inputs: BatchData, targets: BatchData) -> SampleGradients:
+    def gradients(self, inputs: BatchData, targets: BatchData) -> PerSampleGradients:
         """Compute the gradient of each sample in a batch, without modifying `.grad`.
 
         Args:
@@ -113,7 +113,10 @@ class PerSample:
         def sample_loss(parameters: dict[str, Tensor], *of_sample: Tensor) -> Tensor:
             rest = iter(of_sample)
             renamed = {f"module.{name}": p for name, p in parameters.items()}
-            batch_of_one = (_unflatten_sample(inputs, rest), _unflatten_sample(targets, rest))
+            batch_of_one = (
+                _rebuild_batch_of_one(inputs, rest),
+                _rebuild_batch_of_one(targets, rest),
+            )
             loss_1: Tensor = functional_call(self._module_with_loss, renamed, batch_of_one)
             return loss_1[0]
 
@@ -128,11 +131,11 @@ class PerSample:
                 "must be a function of tensors that torch.func.vmap can map (no .item(), no branch "
                 f"on values, no buffer changed in place). torch says: {error}"
             ) from error
-        return SampleGradients(parts)
+        return PerSampleGradients(parts)
 
     def chunks(
         self, inputs: BatchData, targets: BatchData, chunk: int | None = None
-    ) -> Iterator[SampleGradients]:
+    ) -> Iterator[PerSampleGradients]:
         """Yield per-sample gradients in order, `chunk` samples at a time (default: `chunk()`)."""
         size = chunk or self.chunk()
         for x, y in zip(inputs.split(size), targets.split(size), strict=True):
@@ -169,7 +172,7 @@ def _flatten_tensors(part: BatchData) -> list[Tensor]:
     return [tensor for tensor in iter_leaves(tree) if isinstance(tensor, Tensor)]
 
 
-def _unflatten_sample(part: BatchData, tensors: Iterator[Tensor]) -> BatchData:
+def _rebuild_batch_of_one(part: BatchData, tensors: Iterator[Tensor]) -> BatchData:
     """Rebuild the nested structure of `part` as a batch of one from one sample's tensors."""
     if isinstance(part, NestedBatch):
         return NestedBatch(map_tensors(part.tree, lambda _: next(tensors)[None]), 1)

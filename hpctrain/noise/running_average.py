@@ -44,7 +44,7 @@ import numpy as np
 import torch
 
 from hpctrain.noise import confidence_interval
-from hpctrain.noise.confidence_interval import FloatArray, IndexArray, RatioIntervals
+from hpctrain.noise.confidence_interval import FloatArray, IndexArray, RatioConfidenceIntervals
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Placed, State
 
@@ -99,27 +99,27 @@ class NoiseAverage:
 
         Returns None with fewer than `MIN_MEASURED_STEPS` steps, and while all gradients are zero.
         """
-        s2_n, mu2_n, weight_n = self._recent_rows().T
+        s2_n, mu2_n, weight_n = self._recent_measurements().T
         n = len(s2_n)
         if n < MIN_MEASURED_STEPS:
             return None
-        square_n, latest = trailing_mean_squares(s2_n + mu2_n)
+        square_n, latest = trailing_mean_sq_grad_norms(s2_n + mu2_n)
         nonzero = square_n > 0.0
         if not nonzero[-MIN_WINDOW:].any():
             return None
         scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
-        starts = window_starts(n)
-        ratio = confidence_interval.windowed_ratio_intervals(
+        starts = averaging_window_starts(n)
+        ratio = confidence_interval.windowed_ratio_confidence(
             weight_n * nonzero, s2_n * scale_n, mu2_n * scale_n, starts
         )
-        return estimate_from_best_window(ratio, n - starts, latest)
+        return noise_scale_from_best_window(ratio, n - starts, latest)
 
     def state(self) -> State:
         """Return the recent steps' gradient noise measurements to save in a checkpoint. Local.
 
         Each row is (gradient variance s2, squared mean gradient mu2, weight), oldest first.
         """
-        rows = torch.from_numpy(self._recent_rows().copy())
+        rows = torch.from_numpy(self._recent_measurements().copy())
         return State({"steps": Placed(rows)}, {"skipped": self.skipped})
 
     def load_state(self, state: State) -> None:
@@ -129,11 +129,11 @@ class NoiseAverage:
         self._rows[: self._n_rows] = rows
         self.skipped = int(state.counters["skipped"] or 0)
 
-    def _recent_rows(self) -> FloatArray:
+    def _recent_measurements(self) -> FloatArray:
         return self._rows[max(self._n_rows - MAX_WINDOW, 0) : self._n_rows]
 
 
-def trailing_mean_squares(square_n: FloatArray) -> tuple[FloatArray, float]:
+def trailing_mean_sq_grad_norms(square_n: FloatArray) -> tuple[FloatArray, float]:
     """Return each step's mean squared per-sample gradient norm over the 16 steps before it.
 
     This is m_t, the mean of s2 + mu2. Dividing by it keeps early, large gradients from outweighing
@@ -151,7 +151,7 @@ def trailing_mean_squares(square_n: FloatArray) -> tuple[FloatArray, float]:
     return np.concatenate([others, past[:-1]]), float(past[-1])
 
 
-def window_starts(n: int) -> IndexArray:
+def averaging_window_starts(n: int) -> IndexArray:
     """Return the first step of each trailing window over which gradient noise may be averaged.
 
     The windows double in length, shortest first, and the last covers all n measured steps.
@@ -162,8 +162,8 @@ def window_starts(n: int) -> IndexArray:
     return n - np.array([*lengths, n])
 
 
-def estimate_from_best_window(
-    ratio: RatioIntervals, lengths: IndexArray, unit: float
+def noise_scale_from_best_window(
+    ratio: RatioConfidenceIntervals, lengths: IndexArray, unit: float
 ) -> NoiseEstimate:
     """Estimate the gradient noise scale from the best of several windows of recent steps.
 

@@ -36,13 +36,13 @@ class AdamWOptimiser(Optimiser):
         super().__init__(flat, ["exp_avg", "exp_avg_sq"], clip_norm, half_life_batch, shard)
         (self._b1, self._b2), self._eps = betas, eps
         self._decays = [weight_decay * (len(shape) >= 2) for shape in flat.shapes]
-        self._groups: list[_KernelGroup] = []
+        self._groups: list[_FusedAdamWGroup] = []
         self._grouped_missed: np.ndarray | None = None
         """The parameters' missed updates at the time when the kernel groups were built."""
 
     def _apply_update(self, lr: float, batch: int | None) -> None:
         if self._grouped_missed is None or not np.array_equal(self._grouped_missed, self._missed):
-            self._build_kernel_groups()
+            self._group_params_for_fused_call()
         for group in self._groups:
             updates, factor = self._updates - group.missed, 1.0
             t = float(updates)
@@ -63,7 +63,7 @@ class AdamWOptimiser(Optimiser):
                 fused=True,
                 amsgrad=False,
                 beta1=self._b1,
-                beta2=self._b2 ** self._decay_exponent(batch),
+                beta2=self._b2 ** self._momentum_decay_exponent(batch),
                 lr=lr * factor,
                 weight_decay=group.weight_decay / factor,
                 eps=self._eps,
@@ -85,14 +85,14 @@ class AdamWOptimiser(Optimiser):
             state.tensors["missed"] = Placed(torch.from_numpy(self._missed))
         return state
 
-    def _build_kernel_groups(self) -> None:
+    def _group_params_for_fused_call(self) -> None:
         """Group the parameters by weight decay and update count, one fused AdamW call per group."""
         flat, self._grouped_missed = self._flat, self._missed.copy()
         keys = list(zip(self._decays, *self._missed.tolist(), strict=True))
         runs = _merge_adjacent_params(flat, keys)
         self._groups = []
         for key in sorted({key for _, key in runs}):
-            owned = [pair for run, k in runs if k == key for pair in self._local_slices(run)]
+            owned = [pair for run, k in runs if k == key for pair in self._local_shard_slices(run)]
             if not owned:
                 continue
             pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]
@@ -100,11 +100,11 @@ class AdamWOptimiser(Optimiser):
                 [vector[in_state] for _, in_state in owned] for vector in self.vectors.values()
             ]
             steps_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
-            self._groups.append(_KernelGroup(pieces, steps_R, list(steps_R), *key))
+            self._groups.append(_FusedAdamWGroup(pieces, steps_R, list(steps_R), *key))
 
 
 @dataclass(frozen=True)
-class _KernelGroup:
+class _FusedAdamWGroup:
     """The parameter slices that one call of the fused AdamW kernel updates."""
 
     pieces: list[list[Tensor]]

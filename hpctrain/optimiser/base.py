@@ -99,7 +99,7 @@ class Optimiser(ABC):
         self._samples += batch or 0
         self._flat.adopt_parameters()
         with torch.no_grad():
-            self._update_except_unused(unreached, lr, batch)
+            self._update_used_params(unreached, lr, batch)
         return self.norm
 
     def distribute_work(self, comm: Communicator) -> None:  # noqa: B027 - optional
@@ -127,14 +127,16 @@ class Optimiser(ABC):
             grads_P.mul_(max_norm / norm)
         return norm
 
-    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+    def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         """Run the optimizer update, but leave parameters without a gradient unchanged.
 
         All are updated first. The unused ones, which weight decay and momentum moved, are then
         restored together with their optimizer state.
         """
         slices = self._flat.slices
-        owned = [pair for position in unreached for pair in self._local_slices(slices[position])]
+        owned = [
+            pair for position in unreached for pair in self._local_shard_slices(slices[position])
+        ]
         parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]
         parts += [vector[in_state] for vector in self.vectors.values() for _, in_state in owned]
         before = [part.clone() for part in parts]
@@ -151,14 +153,18 @@ class Optimiser(ABC):
         `batch`, the batch size, is None unless `half_life_batch` is set.
         """
 
-    def _local_slices(self, region: slice) -> list[tuple[slice, slice]]:
+    def _local_shard_slices(self, region: slice) -> list[tuple[slice, slice]]:
         """Return the parts of a range of the flat parameter vector that this rank updates.
 
         Each part is a pair: its slice of the parameter vector and of the optimizer state.
         """
-        return [(region, region)] if self._shard is None else list(self._shard.intersect(region))
+        return (
+            [(region, region)]
+            if self._shard is None
+            else list(self._shard.overlapping_slices(region))
+        )
 
-    def _decay_exponent(self, batch: int | None) -> float:
+    def _momentum_decay_exponent(self, batch: int | None) -> float:
         """Return the power to which momentum or beta2 is raised to adapt it to the batch size.
 
         It is batch / `half_life_batch`, which keeps the average's half-life constant in samples.
@@ -179,7 +185,7 @@ class Optimiser(ABC):
             f"{vector_name}.{name}": Placed(flat.view(position, vector[in_state]))
             for vector_name, vector in self.vectors.items()
             for position, name in enumerate(flat.names)
-            for _, in_state in self._local_slices(flat.slices[position])
+            for _, in_state in self._local_shard_slices(flat.slices[position])
         }
         return State(tensors)
 

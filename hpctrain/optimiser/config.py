@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from hpctrain.config_base import IMPORT_PATH_RE, KindUnion, Table
+from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 
 if TYPE_CHECKING:
     from hpctrain.models.flat import FlatModel
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from hpctrain.optimiser.param_shard import ParameterShard
 
 
-def _reject_lr(args: dict[str, Any]) -> dict[str, Any]:
+def _reject_lr_in_args(args: dict[str, Any]) -> dict[str, Any]:
     """Check that an optimizer's `args` do not set the learning rate, and return them."""
     if "lr" in args:
         raise ValueError("set the learning rate in [lr]; a group can scale it with `lr_scale`")
@@ -131,7 +131,7 @@ class ClassGroup(Group):
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
 
-    _check_args = field_validator("args")(_reject_lr)
+    _check_args = field_validator("args")(_reject_lr_in_args)
 
     def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimiser:
         """Create the group's torch optimizer for the parameters with these indices. Local.
@@ -153,7 +153,7 @@ class SameGroup(Group):
     args: dict[str, Any] = {}
     """Keyword arguments that override `optimiser.args` for this group."""
 
-    _check_args = field_validator("args")(_reject_lr)
+    _check_args = field_validator("args")(_reject_lr_in_args)
 
 
 class AdamW(OptimiserTable):
@@ -183,7 +183,7 @@ class AdamW(OptimiserTable):
     """The reference batch size for `betas[1]`; at other batch sizes it is raised to the power batch
     / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
     """
-    group: list[Annotated[MuonGroup | ClassGroup, KindUnion("optimiser.group")]] = []
+    group: list[Annotated[MuonGroup | ClassGroup, TaggedConfigUnion("optimiser.group")]] = []
     """Parameter groups that use another optimizer."""
 
     @model_validator(mode="after")
@@ -226,11 +226,13 @@ class CustomOptimiser(OptimiserTable):
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
     group: list[
-        Annotated[SameGroup | MuonGroup | ClassGroup, KindUnion("optimiser.group", default="same")]
+        Annotated[
+            SameGroup | MuonGroup | ClassGroup, TaggedConfigUnion("optimiser.group", default="same")
+        ]
     ] = []
     """Parameter groups with their own arguments or their own optimizer."""
 
-    _check_args = field_validator("args")(_reject_lr)
+    _check_args = field_validator("args")(_reject_lr_in_args)
 
     @model_validator(mode="after")
     def _check_not_sharded(self) -> CustomOptimiser:
@@ -256,5 +258,7 @@ class CustomOptimiser(OptimiserTable):
         return build_grouped_optimiser(self, flat)
 
 
-OptimiserConfig = Annotated[Sgd | AdamW | CustomOptimiser, KindUnion("optimiser", default="sgd")]
+OptimiserConfig = Annotated[
+    Sgd | AdamW | CustomOptimiser, TaggedConfigUnion("optimiser", default="sgd")
+]
 """The [optimiser] section: the union of all configuration classes, selected by `kind`."""

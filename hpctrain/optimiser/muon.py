@@ -56,7 +56,7 @@ class MuonOptimiser(Optimiser):
         nesterov: bool,
         weight_decay: float,
     ) -> None:
-        check_hidden_matrices(flat, positions)
+        check_params_suit_muon(flat, positions)
         shard = ParameterShard([flat.slices[i] for i in positions], None)
         super().__init__(flat, ["momentum_buffer"], None, None, shard)
         self._lr_scale, self._momentum = lr_scale, momentum
@@ -69,7 +69,7 @@ class MuonOptimiser(Optimiser):
                 buffer[in_state].view(flat.shapes[i]),
             )
             for i in positions
-            for _, in_state in shard.intersect(flat.slices[i])
+            for _, in_state in shard.overlapping_slices(flat.slices[i])
         ]
         self._owners = [0] * len(positions)
         """The rank within the node that updates each matrix."""
@@ -108,7 +108,7 @@ class MuonOptimiser(Optimiser):
             if owner == rank:
                 update = grad.lerp(buffer, self._momentum) if self._nesterov else buffer
                 size = lr * (0.2 * math.sqrt(max(weight.shape)))
-                add_orthogonalized(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
+                apply_muon_update(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
         if self._node_comm:
             self._allgather_weights(self._node_comm)
 
@@ -132,7 +132,7 @@ _SAFETY_FACTOR = 1.02
 """Margin for bfloat16 rounding in a singular value; the iteration diverges well above 1."""
 
 
-def add_orthogonalized(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
+def apply_muon_update(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
     """Set weight <- beta * weight + alpha * orthogonal(matrix) in place, both (m, n). Local.
 
     The orthogonalized matrix has the same singular vectors, and singular values from 0.3 to 1.7.
@@ -143,11 +143,11 @@ def add_orthogonalized(weight: Tensor, matrix: Tensor, *, beta: float, alpha: fl
     if matrix.is_cuda:
         weight.mul_(beta).add_(_newton_schulz(matrix.bfloat16()), alpha=alpha)
     else:  # one addmm applies the factor, the weight decay and the update
-        gram, length = _normalized_gram(matrix)
+        gram, length = _normalized_gram_matrix(matrix)
         weight.addmm_(_newton_schulz_factor(gram), matrix, beta=beta, alpha=alpha / float(length))
 
 
-def _normalized_gram(x: Tensor) -> tuple[Tensor, Tensor]:
+def _normalized_gram_matrix(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return the Gram matrix y yᵀ of y = x / scale, and the scale. Local.
 
     x is (m, n), and the scale bounds its singular values, so those of y are at most 1.
@@ -159,7 +159,7 @@ def _normalized_gram(x: Tensor) -> tuple[Tensor, Tensor]:
 
 def _newton_schulz(x: Tensor) -> Tensor:
     """Orthogonalize an (m, n) matrix by applying the Newton-Schulz steps one by one. Local."""
-    gram, length = _normalized_gram(x)
+    gram, length = _normalized_gram_matrix(x)
     x = x / length
     for number, (a, b, c) in enumerate(_COEFFICIENTS):
         gram = x @ x.T if number else gram
@@ -173,22 +173,22 @@ def _newton_schulz_factor(gram: Tensor) -> Tensor:
     It is computed from the Gram matrix x xᵀ, which halves the work for a wide x, but needs more
     precision than bfloat16.
     """
-    product = factor = _matrix_polynomial(gram, *_COEFFICIENTS[0])
+    product = factor = _quadratic_matrix_polynomial(gram, *_COEFFICIENTS[0])
     for step in _COEFFICIENTS[1:]:
         gram = factor @ gram @ factor
-        factor = _matrix_polynomial(gram, *step)
+        factor = _quadratic_matrix_polynomial(gram, *step)
         product = factor @ product
     return product
 
 
-def _matrix_polynomial(gram: Tensor, a: float, b: float, c: float) -> Tensor:
+def _quadratic_matrix_polynomial(gram: Tensor, a: float, b: float, c: float) -> Tensor:
     """Return a I + b G + c G² for the Gram matrix G."""
     result = torch.addmm(gram, gram, gram, beta=b, alpha=c)
     result.diagonal().add_(a)
     return result
 
 
-def check_hidden_matrices(flat: FlatModel, positions: Sequence[int]) -> None:
+def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
     """Check that Muon's parameters are 2-D matrices and not embeddings. Local.
 
     Raises:

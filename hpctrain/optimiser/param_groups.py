@@ -89,12 +89,12 @@ class GroupedOptimiser(Optimiser):
         super().__init__(flat, [], clip_norm, half_life_batch, None)
         self._optimizers = parts
 
-    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+    def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         for optimizer in self._optimizers.values():
             optimizer.step(lr, batch, unreached=unreached)
 
     def _apply_update(self, lr: float, batch: int | None) -> None:
-        self._update_except_unused((), lr, batch)
+        self._update_used_params((), lr, batch)
 
     def distribute_work(self, comm: Communicator) -> None:
         """Let each parameter group's optimizer split its computation among ranks. Collective."""

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.models import vector_ops
-from hpctrain.state import PieceLayout, StridedRange
+from hpctrain.state import FlatVectorLayout, StridedRange
 from hpctrain.transport.communicator import Communicator
 
 
@@ -36,7 +36,7 @@ class ParameterShard:
         self.size = sum(piece.stop - piece.start for piece in slices)
         self._comm = comm
 
-    def checkpoint_layout(self) -> PieceLayout | None:
+    def checkpoint_layout(self) -> FlatVectorLayout | None:
         """Describe which ranges of the flat parameter vector this rank saves in a checkpoint.
 
         Returns None if all ranks have the same shard.
@@ -44,9 +44,9 @@ class ParameterShard:
         if self._comm is None:
             return None
         spans = tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
-        return PieceLayout(0, 1, spans)
+        return FlatVectorLayout(0, 1, spans)
 
-    def intersect(self, region: slice) -> Iterator[tuple[slice, slice]]:
+    def overlapping_slices(self, region: slice) -> Iterator[tuple[slice, slice]]:
         """Yield the parts of a range of the flat parameter vector that lie in this rank's shard.
 
         Each part is a pair of slices: into the full vector, and into the shard's own storage.

@@ -25,7 +25,7 @@ class SgdOptimiser(Optimiser):
     ) -> None:
         state_names = ["momentum_buffer"] if momentum else []
         super().__init__(flat, state_names, clip_norm, half_life_batch, shard)
-        owned = self._local_slices(slice(0, flat.n_params))
+        owned = self._local_shard_slices(slice(0, flat.n_params))
         self._params = [flat.params_P[in_flat] for in_flat, _ in owned]
         self._grads = [flat.grads_P[in_flat] for in_flat, _ in owned]
         velocity = self.vectors.get("momentum_buffer")
@@ -39,7 +39,7 @@ class SgdOptimiser(Optimiser):
             self._velocities,
             fused=True,
             weight_decay=self._weight_decay,
-            momentum=self._momentum ** self._decay_exponent(batch),
+            momentum=self._momentum ** self._momentum_decay_exponent(batch),
             lr=lr,
             dampening=0.0,
             nesterov=self._nesterov,

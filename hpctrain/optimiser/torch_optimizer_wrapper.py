@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.muon import check_hidden_matrices
+from hpctrain.optimiser.muon import check_params_suit_muon
 from hpctrain.state import Counter, Placed, State
 
 _PLACEHOLDER_LR = 1e-3
@@ -29,7 +29,7 @@ def build_torch_optimiser(
     groups: list[dict[str, Any]],
     flat: FlatModel,
     clip_norm: float | None = None,
-) -> TorchOptimiser:
+) -> TorchOptimiserWrapper:
     """Import and instantiate a torch optimizer class for some of a model's parameters. Local.
 
     Args:
@@ -44,10 +44,10 @@ def build_torch_optimiser(
         ConfigError: the class is missing, rejects its arguments or parameters, or cannot step
             without a closure.
     """
-    cls = load_function(key, kind, groups, lr=_PLACEHOLDER_LR, **args)
+    cls = import_user_function(key, kind, groups, lr=_PLACEHOLDER_LR, **args)
     if cls is getattr(torch.optim, "Muon", None):  # since torch 2.9
         params = {p for group in groups for p in group["params"]}
-        check_hidden_matrices(flat, [i for i, p in enumerate(flat.parameters) if p in params])
+        check_params_suit_muon(flat, [i for i, p in enumerate(flat.parameters) if p in params])
     try:
         optimizer = cls(groups, lr=_PLACEHOLDER_LR, **args)
     except ValueError as error:
@@ -58,10 +58,10 @@ def build_torch_optimiser(
             f'"{kind}" in [optimiser] computes the loss itself, several times a step; '
             "train with it in a custom training loop (hpctrain.attach)"
         )
-    return TorchOptimiser(flat, optimizer, clip_norm)
+    return TorchOptimiserWrapper(flat, optimizer, clip_norm)
 
 
-class TorchOptimiser(Optimiser):
+class TorchOptimiserWrapper(Optimiser):
     """Wraps a `torch.optim.Optimizer` in the `Optimiser` interface.
 
     Its state is not in flat vectors, so [[sync]] methods leave it unchanged.
@@ -86,7 +86,7 @@ class TorchOptimiser(Optimiser):
         self._resumed = False
         """True until the first step after loading a checkpointed state."""
 
-    def _update_except_unused(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+    def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         """Set the unused parameters' `.grad` to None for the step, so that torch skips them."""
         for position in unreached:
             self._flat.parameters[position].grad = None
@@ -126,7 +126,7 @@ class TorchOptimiser(Optimiser):
                     tensors[f"{key}.{name}"] = Placed(value)
                 elif value is not None:
                     counters[f"{key}.{name}"] = value
-        for name, entries, initial in self._iter_group_states():
+        for name, entries, initial in self._iter_param_group_states():
             for key, value in entries.items():
                 if isinstance(value, Tensor):
                     tensors[f"{key}.{name}"] = Placed(value)
@@ -142,7 +142,7 @@ class TorchOptimiser(Optimiser):
             ConfigError: the state belongs to another model.
         """
         params = self._named_params
-        shared = {name: entries for name, entries, _ in self._iter_group_states()}
+        shared = {name: entries for name, entries, _ in self._iter_param_group_states()}
         tensors: dict[str, Any] = {n: placed.tensor for n, placed in state.tensors.items()}
         for name, value in (tensors | state.counters).items():
             key, _, owner = name.partition(".")
@@ -157,10 +157,10 @@ class TorchOptimiser(Optimiser):
                 self._optimizer.state[params[owner]][key] = value
             else:
                 shared[owner][key] = value if value.dim() else value.item()
-        match_state_strides(self._optimizer)
+        match_optimizer_state_strides(self._optimizer)
         self._resumed = True
 
-    def _iter_group_states(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
+    def _iter_param_group_states(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
         """Yield the torch optimizer's state that belongs to no single parameter, to checkpoint it.
 
         Each item is (name, live dict, initial dict), for one parameter group or for all groups.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from hpctrain.config_base import KindConfig, KindUnion
+from hpctrain.config_base import KindConfig, TaggedConfigUnion
 
 if TYPE_CHECKING:
     from hpctrain.models.flat import FlatModel
@@ -66,9 +66,9 @@ class Sam(RegulariserTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
         """Create the sharpness-aware minimization regularizer for one model. Local."""
-        from hpctrain.regularise.sharpness_aware import SamPerturbation
+        from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation
 
-        return SamPerturbation(self, flat, replica_seed)
+        return SharpnessAwarePerturbation(self, flat, replica_seed)
 
 
 class Spectral(RegulariserTable):
@@ -141,6 +141,6 @@ class Noise(RegulariserTable):
 
 
 RegulariserConfig = Annotated[
-    Sam | Spectral | Wasserstein | Noise | RegulariserTable, KindUnion("regulariser")
+    Sam | Spectral | Wasserstein | Noise | RegulariserTable, TaggedConfigUnion("regulariser")
 ]
 """Type of one `[[regulariser]]` configuration section: the union of all kinds."""

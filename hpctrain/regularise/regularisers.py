@@ -65,17 +65,17 @@ class RegulariserChain:
     def __init__(self, regularisers: Sequence[tuple[str, Regulariser]]) -> None:
         self._by_kind = dict(regularisers)
 
-    def perturb(self, step: int, gradient: Callable[[], None]) -> None:
+    def perturb_parameters(self, step: int, gradient: Callable[[], None]) -> None:
         """Let each regularizer perturb the parameters before the gradient is computed (SAM)."""
         for regulariser in self._by_kind.values():
             regulariser.perturb(step, gradient)
 
-    def restore(self) -> None:
+    def restore_parameters(self) -> None:
         """Undo the regularizers' parameter perturbations, in reverse order."""
         for regulariser in reversed(self._by_kind.values()):
             regulariser.restore()
 
-    def adjust_gradient(self, step: int, samples: int) -> None:
+    def add_regulariser_gradients(self, step: int, samples: int) -> None:
         """Add each regularizer's term to the all-reduced flat gradient."""
         for regulariser in self._by_kind.values():
             regulariser.adjust_gradient(step, samples)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from hpctrain.regularise.config import Sam
 
 
-class SamPerturbation(Regulariser):
+class SharpnessAwarePerturbation(Regulariser):
     """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
 
     Args:

@@ -35,7 +35,7 @@ from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import view_as_matrix
+from hpctrain.models.memory_format import view_weight_as_matrix
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.state import Placed, State
 
@@ -55,10 +55,10 @@ class SpectralPenalty(Regulariser):
         self._config, self._flat = config, flat
         self._u = {
             name: _seeded_unit_vector(index, len(view)).to(flat.params_P)
-            for index, (name, view) in enumerate(self._named_views(flat.params_P))
+            for index, (name, view) in enumerate(self._named_parameter_views(flat.params_P))
             if view.ndim >= 2
         }
-        self._scales = {name for name in flat.names if _is_norm_scale(flat.module, name)}
+        self._scales = {name for name in flat.names if _is_norm_layer_weight(flat.module, name)}
         self._last_metrics: tuple[Tensor, Tensor] | None = None
 
     @torch.no_grad()
@@ -67,14 +67,16 @@ class SpectralPenalty(Regulariser):
         k, strength = self._config.power, self._config.strength
         total = largest = self._flat.params_P.new_zeros(())
         gradients = self._flat.views(self._flat.grads_P)
-        for (name, w), g in zip(self._named_views(self._flat.params_P), gradients, strict=True):
+        for (name, w), g in zip(
+            self._named_parameter_views(self._flat.params_P), gradients, strict=True
+        ):
             if name in self._u:
-                sigma, v = power_iteration_step(view_as_matrix(w), self._u[name])
-                value, slope = penalty_and_derivative(sigma, k)
-                view_as_matrix(g).addr_(self._u[name] * (strength * slope), v)
+                sigma, v = power_iteration_step(view_weight_as_matrix(w), self._u[name])
+                value, slope = spectral_penalty_and_grad(sigma, k)
+                view_weight_as_matrix(g).addr_(self._u[name] * (strength * slope), v)
                 largest = torch.maximum(largest, sigma)
             elif name in self._scales:
-                values, slopes = penalty_and_derivative(w.abs(), k)
+                values, slopes = spectral_penalty_and_grad(w.abs(), k)
                 value = values.sum()
                 g.add_(slopes * w.sign(), alpha=strength)
             else:
@@ -114,7 +116,7 @@ class SpectralPenalty(Regulariser):
         for name, u in self._u.items():
             u.copy_(state.tensors[f"u.{name}"].tensor)
 
-    def _named_views(self, vector_P: Tensor) -> list[tuple[str, Tensor]]:
+    def _named_parameter_views(self, vector_P: Tensor) -> list[tuple[str, Tensor]]:
         return list(zip(self._flat.names, self._flat.views(vector_P), strict=True))
 
 
@@ -133,7 +135,7 @@ def power_iteration_step(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
     return sigma, v_C
 
 
-def penalty_and_derivative(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
+def spectral_penalty_and_grad(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return the penalty (size^k - 1)^2 that pulls a singular value to 1, and its derivative.
 
     It is computed elementwise, for size >= 0. Local, pure.
@@ -156,7 +158,7 @@ _NORM_LAYERS = (
 )
 
 
-def _is_norm_scale(module: nn.Module, name: str) -> bool:
+def _is_norm_layer_weight(module: nn.Module, name: str) -> bool:
     """Return True if the named parameter is the elementwise scale of a normalization layer."""
     owner, _, attribute = name.rpartition(".")
     return attribute == "weight" and isinstance(module.get_submodule(owner), _NORM_LAYERS)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import hpctrain
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport.topology import Topology
 
@@ -26,7 +26,7 @@ _ARGV = tuple(sys.argv)
 """The command line, copied at import because the script may change `sys.argv` later."""
 
 
-def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
+def collect_environment_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
     """Collect the software versions, hosts, git state and command line for env.json. Local, rank 0.
 
     Whatever cannot be determined is null.
@@ -41,7 +41,7 @@ def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]
     return {
         "command": list(_ARGV),
         "working_directory": os.getcwd(),
-        "versions": get_versions(),
+        "versions": get_package_versions(),
         "ranks": topology.size,
         "nodes": topology.n_nodes,
         "hosts": list(topology.hosts),
@@ -59,15 +59,15 @@ def collect_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]
     }
 
 
-def read_data_entry(path: Path) -> Any:
+def read_dataset_description(path: Path) -> Any:
     """Return the description of the training data files recorded in an env.json, or None. Local."""
     try:
-        return json.loads(read_bounded(path))["data"]
+        return json.loads(read_with_size_limit(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
 
 
-def get_versions() -> dict[str, str | None]:
+def get_package_versions() -> dict[str, str | None]:
     """Return the versions of hpctrain, Python and the dependencies; None if not installed.
 
     Local.

@@ -12,9 +12,9 @@ import re
 from pathlib import Path
 
 from hpctrain import __version__
-from hpctrain.errors import check_format
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.errors import check_format_version
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 FORMATS = {
     "config.toml": 1,
@@ -50,17 +50,19 @@ def _read_format_version(path: Path, name: str) -> object:
     """
     try:
         if name.endswith(".toml"):
-            return parse_version_header(read_bounded(path).decode("utf-8-sig"))
+            return parse_version_header(read_with_size_limit(path).decode("utf-8-sig"))
         if name.endswith(".jsonl"):
-            text = next((line for _, line in read_reversed(path) if line.endswith(b"\n")), b"{}")
+            text = next(
+                (line for _, line in read_lines_reversed(path) if line.endswith(b"\n")), b"{}"
+            )
         else:
-            text = read_bounded(path)
+            text = read_with_size_limit(path)
         return json.loads(text).get("format")
     except (OSError, ValueError, AttributeError, RecursionError):
         return None
 
 
-def check_file_format(path: Path, name: str) -> None:
+def check_file_format_version(path: Path, name: str) -> None:
     """Raise an error if an output file has a format version too new for this hpctrain. Local.
 
     Args:
@@ -70,10 +72,10 @@ def check_file_format(path: Path, name: str) -> None:
     Raises:
         NewerFormatError: The file's format is too new.
     """
-    check_format(_read_format_version(path, name), FORMATS[name], path)
+    check_format_version(_read_format_version(path, name), FORMATS[name], path)
 
 
-def check_run_formats(folder: Path) -> None:
+def check_run_format_versions(folder: Path) -> None:
     """Raise an error if a training output folder has files from a newer hpctrain. Local.
 
     Call it before changing anything in the folder.
@@ -82,4 +84,4 @@ def check_run_formats(folder: Path) -> None:
         NewerFormatError: The message names the file.
     """
     for name in FORMATS:
-        check_file_format(folder / name, name)
+        check_file_format_version(folder / name, name)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.runs.text_escaping import escape_line
+from hpctrain.runs.text_escaping import escape_to_single_line
 
 METRICS_FILE = "metrics.jsonl"
 _MAX_SUGGESTIONS = 8
@@ -38,7 +38,9 @@ def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list
     return runs
 
 
-def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
+def expand_run_folder_patterns(
+    patterns: Iterable[str | os.PathLike[str]],
+) -> tuple[list[Path], list[Path]]:
     """Expand paths and glob patterns to the output folders of training runs. Local.
 
     Only folders with a readable metrics file count as runs.
@@ -60,7 +62,7 @@ def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path]
         if not pattern.exists():
             folders = [Path(folder) for folder in sorted(glob.glob(str(pattern), recursive=True))]
             if not folders:
-                raise UsageError(f"{text}: does not exist; {suggest_runs(pattern)}")
+                raise UsageError(f"{text}: does not exist; {suggest_nearby_runs(pattern)}")
         for folder in folders:
             is_run = os.path.isfile(folder / METRICS_FILE)
             runs = [folder] if is_run else find_run_folders(folder, METRICS_FILE)
@@ -69,8 +71,10 @@ def resolve_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path]
             skipped += [run for run in runs if run not in readable]
             skipped += [] if runs or folder.suffix == ".job" or not folder.is_dir() else [folder]
     if not resolved:
-        missing = ", ".join(map(escape_line, skipped)) or "nothing given"
-        raise UsageError(f"{missing}: no run with a metrics.jsonl; {suggest_runs(Path(missing))}")
+        missing = ", ".join(map(escape_to_single_line, skipped)) or "nothing given"
+        raise UsageError(
+            f"{missing}: no run with a metrics.jsonl; {suggest_nearby_runs(Path(missing))}"
+        )
     return list({path.resolve(): path for path in resolved}.values()), skipped
 
 
@@ -82,7 +86,7 @@ def _is_readable(file: Path) -> bool:
     return True
 
 
-def suggest_runs(path: Path) -> str:
+def suggest_nearby_runs(path: Path) -> str:
     """List existing training runs near a mistyped path, as a hint for an error message. Local.
 
     It names the newest run folders in `path`, its parent or ./runs.
@@ -90,7 +94,9 @@ def suggest_runs(path: Path) -> str:
     folders = dict.fromkeys([path, path.parent, Path("runs")])
     files = [p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")]
     newest = sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)
-    runs = list(dict.fromkeys(escape_line(file.parent) for file in newest))[:_MAX_SUGGESTIONS]
+    runs = list(dict.fromkeys(escape_to_single_line(file.parent) for file in newest))[
+        :_MAX_SUGGESTIONS
+    ]
     return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
 
 

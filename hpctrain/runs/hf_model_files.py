@@ -14,19 +14,21 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 
 PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
 _CONFIG_FILE = "config.json"
 
 
-def has_pretrained_files(run_folder: Path) -> bool:
+def has_hf_config(run_folder: Path) -> bool:
     """Return True if a training output folder holds the config of a Hugging Face model. Local."""
     return (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
 
 
-def save_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, step: int) -> None:
+def save_hf_config_and_tokenizer(
+    run_folder: Path, module: Any, tokenizer: str | None, step: int
+) -> None:
     """Save a Hugging Face model's config and tokenizer; do nothing for other models. Local.
 
     Args:
@@ -38,7 +40,7 @@ def save_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, 
     modeling = sys.modules.get("transformers.modeling_utils")
     if modeling is None or not isinstance(module, modeling.PreTrainedModel):
         return
-    if step and has_pretrained_files(run_folder):
+    if step and has_hf_config(run_folder):
         return
     from hpctrain.data.sources.tokenizer import load_tokenizer
 
@@ -57,20 +59,20 @@ def save_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, 
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
-        reason = describe_error(error)
+        reason = format_os_error(error)
         warn_user(f"warning: the files for from_pretrained could not be saved: {reason}")
     finally:
         shutil.rmtree(partial, ignore_errors=True)
 
 
-def copy_pretrained_files(run_folder: Path, out: Path) -> None:
+def copy_hf_config_and_tokenizer(run_folder: Path, out: Path) -> None:
     """Copy the run's Hugging Face config and tokenizer files, if any, to an export folder. Local.
 
     Raises:
         UsageError: The folder has a config.json that is not a model's.
         OSError: a file cannot be written.
     """
-    if not has_pretrained_files(run_folder):
+    if not has_hf_config(run_folder):
         return
     if (out / _CONFIG_FILE).is_file() and b'"model_type"' not in (out / _CONFIG_FILE).read_bytes():
         raise UsageError(

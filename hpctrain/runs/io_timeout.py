@@ -58,7 +58,7 @@ def warn_if_slow(activity: str) -> Iterator[None]:
         timer.cancel()
 
 
-def current_activity() -> str:
+def current_slow_operation() -> str:
     """Return the name of the slow operation in progress, for timeout messages. Local.
 
     This is the description of the most recent open `warn_if_slow` block, or "" if there is none.
@@ -66,7 +66,7 @@ def current_activity() -> str:
     return _activities[-1]
 
 
-def make_thread_waiter(thread: threading.Thread) -> Callable[[float], bool]:
+def make_timed_join(thread: threading.Thread) -> Callable[[float], bool]:
     """Return a function that joins `thread` with a timeout and reports whether it ended. Local."""
 
     def wait(timeout_s: float) -> bool:

@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 
-def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
+def drop_legacy_config_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
     """Remove outdated default values from a config.toml written by hpctrain 0.1.0. Local.
 
     That release wrote every default into a run's config.toml, `dense_backend = "horovod"` among
@@ -23,16 +23,16 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
     exchange = tree.get("exchange")
     if not isinstance(exchange, dict) or exchange.get("dense_backend") != "horovod":
         return
-    if not any(line.startswith("#") for line in text.splitlines()) and _is_from_release(
+    if not any(line.startswith("#") for line in text.splitlines()) and _was_written_by_release(
         path, "0.1.0"
     ):
         del exchange["dense_backend"]
 
 
-def _is_from_release(path: Path, release: str) -> bool:
+def _was_written_by_release(path: Path, release: str) -> bool:
     """Return True if the given hpctrain release wrote a file, going by the env.json beside it."""
     try:
-        environment = json.loads(read_bounded(path.with_name("env.json")))
+        environment = json.loads(read_with_size_limit(path.with_name("env.json")))
         return bool(environment["versions"]["hpctrain"] == release)
     except (OSError, ValueError, KeyError, TypeError):
         return False

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hpctrain.errors import escape_controls
-from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.errors import escape_control_chars
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.run_folder import make_write_error
 
 _LOGGER_NAME = "hpctrain"
@@ -22,7 +22,7 @@ class _EscapingFormatter(logging.Formatter):
     """A log formatter that escapes control characters, since messages may quote untrusted text."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return escape_controls(super().format(record))
+        return escape_control_chars(super().format(record))
 
 
 class _WarnOnceFileHandler(logging.FileHandler):
@@ -38,7 +38,7 @@ class _WarnOnceFileHandler(logging.FileHandler):
         error = sys.exc_info()[1]
         if not self.has_warned and error is not None:
             self.has_warned = True
-            print(f"hpctrain: {self.baseFilename}: {describe_error(error)}", file=sys.stderr)
+            print(f"hpctrain: {self.baseFilename}: {format_os_error(error)}", file=sys.stderr)
 
 
 @contextmanager
@@ -88,6 +88,6 @@ def _strip_traceback(record: logging.LogRecord) -> bool:
     # The traceback goes to the log file; the terminal gets only the message.
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
-        record.msg = f"{record.getMessage()}: {describe_error(error)}"
+        record.msg = f"{record.getMessage()}: {format_os_error(error)}"
         record.args, record.exc_info, record.exc_text = None, None, None
     return True

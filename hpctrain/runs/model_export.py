@@ -39,7 +39,7 @@ def export_model(checkpoint: Path, out: Path) -> None:
     from hpctrain.models.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.checkpoint import restore
 
-    state = restore.load_model(checkpoint)
+    state = restore.load_model_from_checkpoint(checkpoint)
     if state.counters.get(FSDP1_KEY):
         raise DataError(
             f"{checkpoint}: holds the flat shards of FSDP1, which only the script can join. Let "
@@ -61,10 +61,10 @@ def export_model(checkpoint: Path, out: Path) -> None:
         kind, _, tied = name.partition(".")
         if kind == "tied":  # safetensors cannot store tensors that share memory
             tensors[tied] = tensors[str(source)].clone()
-    write_model(tensors, out)
+    write_model_safetensors(tensors, out)
 
 
-def write_model(tensors: Mapping[str, Tensor], out: Path) -> None:
+def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     """Write a model's tensors to a safetensors file atomically. They must not share memory. Local.
 
     Raises:
@@ -72,12 +72,12 @@ def write_model(tensors: Mapping[str, Tensor], out: Path) -> None:
     """
     from safetensors import SafetensorError
 
-    from hpctrain.runs.checkpoint.snapshot import write_tensors
+    from hpctrain.runs.checkpoint.snapshot import write_safetensors
 
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
         contiguous = {name: tensor.contiguous() for name, tensor in tensors.items()}
-        write_tensors(temporary, contiguous, {"format": "pt"})
+        write_safetensors(temporary, contiguous, {"format": "pt"})
         os.replace(temporary, out)
     except SafetensorError as error:  # a full disk, among others
         raise OSError(get_errno(error), str(error)) from error

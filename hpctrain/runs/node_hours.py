@@ -20,10 +20,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
-from hpctrain.errors import check_format
-from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
-from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.errors import check_format_version
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
+from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import get_job_id
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ _FINAL_WRITE_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
-class AttemptUsage:
+class JobNodeUsage:
     """The node count and wall time of one launch of a training run, for node-hour accounting.
 
     The fields are node_hours.json's keys.
@@ -54,7 +54,7 @@ class AttemptUsage:
     format: int = _FORMAT
 
 
-def sum_node_seconds(attempts: Iterable[AttemptUsage]) -> float:
+def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
     """Return the total node-seconds (nodes times wall time) of a training run's launches.
 
     Launches that overlap within one batch job are counted once. Local, pure.
@@ -67,7 +67,7 @@ def sum_node_seconds(attempts: Iterable[AttemptUsage]) -> float:
     return total_s
 
 
-def read_node_seconds(run: Path) -> float:
+def read_used_node_seconds(run: Path) -> float:
     """Return the node-seconds (nodes times wall time) that a training run has used so far. Local.
 
     The result covers all of its jobs, and is 0 if none has started.
@@ -77,12 +77,12 @@ def read_node_seconds(run: Path) -> float:
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the files.
     """
-    return sum_node_seconds(_read_attempts(run).values())
+    return sum_node_seconds(_read_node_usage_files(run).values())
 
 
-def current_job_usage(
+def current_job_node_usage(
     began_s: float, nodes: int, environment: Mapping[str, str] = os.environ
-) -> AttemptUsage:
+) -> JobNodeUsage:
     """Return the job id, node count and elapsed time of the job that this process runs in. Local.
 
     Args:
@@ -93,10 +93,10 @@ def current_job_usage(
     job = get_job_id(environment) or ""
     parts = environment.get(ALLOCATION_ENV, "").split()
     if job and parts[:1] == [job] and all(part.isdigit() for part in parts[1:]) and len(parts) == 3:
-        return AttemptUsage(job, int(parts[1]), float(parts[2]), time.time())
+        return JobNodeUsage(job, int(parts[1]), float(parts[2]), time.time())
     slurm_nodes = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
     nodes = max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1)
-    return AttemptUsage(job, nodes, began_s, time.time())
+    return JobNodeUsage(job, nodes, began_s, time.time())
 
 
 class NodeHourMeter:
@@ -104,13 +104,13 @@ class NodeHourMeter:
 
     Args:
         run: The run folder, whose lease this job holds.
-        job: The result of `current_job_usage`.
+        job: The result of `current_job_node_usage`.
     """
 
-    def __init__(self, run: Path, job: AttemptUsage) -> None:
+    def __init__(self, run: Path, job: JobNodeUsage) -> None:
         self.nodes = job.nodes
         self._run, self._job = run, job
-        self._file = run / LEASES_DIR / f"{latest_lease_number(run):08d}" / _USAGE_FILE
+        self._file = run / LEASES_DIR / f"{latest_lock_number(run):08d}" / _USAGE_FILE
         self._warned = False
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._writer_loop, name="node-hours", daemon=True)
@@ -126,7 +126,7 @@ class NodeHourMeter:
 
     def total_node_seconds(self) -> float:
         """Return the nodes times seconds used so far by all jobs of this training run. Local."""
-        attempts = _read_attempts(self._run) | {self._file: self._current_usage()}
+        attempts = _read_node_usage_files(self._run) | {self._file: self._current_usage()}
         return sum_node_seconds(attempts.values())
 
     def _writer_loop(self) -> None:
@@ -134,7 +134,7 @@ class NodeHourMeter:
             self._write_usage()
         self._write_usage()
 
-    def _current_usage(self) -> AttemptUsage:
+    def _current_usage(self) -> JobNodeUsage:
         return replace(self._job, seen_s=time.time())
 
     def _write_usage(self) -> None:
@@ -142,11 +142,11 @@ class NodeHourMeter:
             write_atomic(self._file, (json.dumps(asdict(self._current_usage())) + "\n").encode())
         except OSError as error:
             if not self._warned:
-                log.warning("%s is out of date: %s", self._file, describe_error(error))
+                log.warning("%s is out of date: %s", self._file, format_os_error(error))
             self._warned = True
 
 
-def _read_attempts(run: Path) -> dict[Path, AttemptUsage]:
+def _read_node_usage_files(run: Path) -> dict[Path, JobNodeUsage]:
     """Read the node count and wall time of every launch of a training run, by file path.
 
     Each launch has its own node_hours.json. Damaged files are skipped.
@@ -154,7 +154,7 @@ def _read_attempts(run: Path) -> dict[Path, AttemptUsage]:
     attempts = {}
     for file in (run / LEASES_DIR).glob(f"[0-9]*/{_USAGE_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):
-            content = json.loads(read_bounded(file))
-            check_format(content["format"], _FORMAT, file)
-            attempts[file] = AttemptUsage(**{f.name: content[f.name] for f in fields(AttemptUsage)})
+            content = json.loads(read_with_size_limit(file))
+            check_format_version(content["format"], _FORMAT, file)
+            attempts[file] = JobNodeUsage(**{f.name: content[f.name] for f in fields(JobNodeUsage)})
     return attempts

@@ -17,8 +17,8 @@ from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.terminal_output import DisplayMode
-from hpctrain.runs.text_escaping import escape_line
-from hpctrain.units import format_hms, format_size
+from hpctrain.runs.text_escaping import escape_to_single_line
+from hpctrain.units import format_bytes, format_hms
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class ProgressDisplay:
         if line["kind"] == "step":
             self._line = line
         else:
-            self.print_lines([escape_line(format_event(line))])
+            self.print_lines([escape_to_single_line(format_log_event(line))])
 
     def update(self, step: int, fraction: float) -> None:
         """Advance the progress bar, or print a progress line if one is due. Local.
@@ -121,11 +121,13 @@ class ProgressDisplay:
         now = time.monotonic()
         eta_s = self._estimate_eta_s(now, fraction)
         if self._bar:
-            text = format_step(step, self._total_steps, self._line, eta_s, self._ranks)
+            text = format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)
             self._bar.update(self._bar.task_ids[0], completed=fraction, description=text)
         elif self._line and now - self._last_print_s >= self._every_s:
             self._last_print_s = now
-            self.print_lines([format_step(step, self._total_steps, self._line, eta_s, self._ranks)])
+            self.print_lines(
+                [format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)]
+            )
             self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
     def print_summary(self, summary: RunSummary) -> None:
@@ -136,17 +138,17 @@ class ProgressDisplay:
         for name, value in build_summary_rows(summary):
             grid.add_row(name, value)
         self._console.print(grid)
-        self._console.print(f"run folder: {escape_line(summary.folder)}", soft_wrap=True)
+        self._console.print(f"run folder: {escape_to_single_line(summary.folder)}", soft_wrap=True)
         for position, text in enumerate(summary.next_steps):
             prefix = "      " if position else "next: "
-            self._console.print(prefix + escape_line(text), soft_wrap=True)
+            self._console.print(prefix + escape_to_single_line(text), soft_wrap=True)
 
     def _estimate_eta_s(self, now: float, fraction: float) -> float | None:
         gained = fraction - self._first_fraction
         return (now - self._start_s) * (1 - fraction) / gained if gained > 0 else None
 
 
-def format_step(
+def format_progress_line(
     step: int, total_steps: int | None, line: Line, eta_s: float | None, ranks: int = 1
 ) -> str:
     """Format a progress line: the step, the metrics of the last logged step, and the ETA. Local."""
@@ -159,10 +161,10 @@ def format_step(
         parts.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
     if eta_s is not None:
         parts.append(f"eta {format_hms(eta_s)}")
-    return " ".join(parts) + _format_noise(line, ranks)
+    return " ".join(parts) + _format_gradient_noise(line, ranks)
 
 
-def _format_noise(line: Line, ranks: int) -> str:
+def _format_gradient_noise(line: Line, ranks: int) -> str:
     """Format the batch size and the gradient noise estimate for a progress line. Local.
 
     An example is " | B 512 = 8x4x16 | B_S 3.1k [2.2k-4.6k] | ...". The product is ranks x
@@ -197,7 +199,7 @@ _STEP_FIELDS = {
 }
 
 
-def format_event(line: Line) -> str:
+def format_log_event(line: Line) -> str:
     """Format an evaluation, checkpoint or note line of metrics.jsonl for the console. Local."""
     if line["kind"] == "eval":
         custom = line.get("metrics") or {}
@@ -214,7 +216,7 @@ def format_event(line: Line) -> str:
     return str(line["text"])
 
 
-def _evaluation_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
+def _evaluation_summary_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
     """Return the rows of the end-of-training summary table that show the validation metrics.
 
     If the model replicas were also evaluated separately, as in local SGD, their range follows the
@@ -235,7 +237,7 @@ def _evaluation_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
 
 def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     """Return the label and value of each row in the run's final summary table. Local."""
-    rows = _evaluation_rows(summary.results)
+    rows = _evaluation_summary_rows(summary.results)
     duration_s = summary.duration_s
     if summary.steps and duration_s > 0:
         speed = f"{summary.samples / duration_s:,.0f} samples/s, {summary.steps:,} steps"
@@ -249,7 +251,7 @@ def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
         shares = ", ".join(f"{name} {part / duration_s:.0%}" for name, part in parts.items())
         rows += [("speed", speed), ("time", f"{format_hms(duration_s)}: {shares}")]
     sent = (summary.bytes_sent_intra, summary.bytes_sent_inter)
-    intra, inter = ("unknown" if n is None else format_size(n) for n in sent)
+    intra, inter = ("unknown" if n is None else format_bytes(n) for n in sent)
     source = f" ({summary.bytes_source})" if summary.bytes_source else ""
     rows.append(("bytes sent", f"{intra} inside nodes, {inter} between nodes{source}"))
     if summary.after_step:

@@ -11,8 +11,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 log = logging.getLogger(__name__)
 
@@ -59,17 +59,17 @@ class ResumeWarnings:
         self._folder: Path | None = None
         self._reported: list[tuple[str, str]] = []
 
-    def load_previous(self, folder: Path) -> None:
+    def load_earlier_warnings(self, folder: Path) -> None:
         """Load the warnings printed before this restart, so that they are not repeated.
 
         They are read from the training output folder, which this job must have locked.
         """
         if self._rank == 0:
-            earlier = read_warnings(folder)
+            earlier = read_resume_warnings(folder)
             self._folder = folder
             self._reported = [entry for entry in earlier if entry[0] not in self._ignored]
             if self._reported != earlier:
-                self._write_file()
+                self._write_warnings_file()
 
     def warn(self, category: str, text: str) -> None:
         """Warn that something will differ after resuming from a checkpoint.
@@ -87,25 +87,25 @@ class ResumeWarnings:
         self._reported.append((category, text))
         warn_user(f'warning: {text}. (To silence this: ignore_warnings=["{category}"])')
         log.info("warning: %s", text)
-        self._write_file()
+        self._write_warnings_file()
 
-    def _write_file(self) -> None:
+    def _write_warnings_file(self) -> None:
         assert self._folder is not None
         entries = [{"category": category, "text": text} for category, text in self._reported]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         try:
             write_atomic(self._folder / WARNINGS_FILE, content.encode())
         except OSError as error:  # the warning has been printed, and training can continue
-            log.warning("%s was not written: %s", WARNINGS_FILE, describe_error(error))
+            log.warning("%s was not written: %s", WARNINGS_FILE, format_os_error(error))
 
 
-def read_warnings(folder: Path) -> list[tuple[str, str]]:
+def read_resume_warnings(folder: Path) -> list[tuple[str, str]]:
     """Return the saved warnings about state that a training script would lose on resume. Local.
 
     Each is a (category, text) pair. The list is empty if warnings.json cannot be read.
     """
     try:
-        entries = json.loads(read_bounded(folder / WARNINGS_FILE))["warnings"]
+        entries = json.loads(read_with_size_limit(folder / WARNINGS_FILE))["warnings"]
         return [(str(entry["category"]), str(entry["text"])) for entry in entries]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return []

@@ -26,10 +26,10 @@ from typing import Any, Literal
 
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
 from hpctrain.runs.checkpoint import atomic_io
-from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, describe_error, write_atomic
-from hpctrain.runs.metrics.async_writer import Submit, run_inline
-from hpctrain.runs.size_limited_read import read_bounded
-from hpctrain.runs.status import RunStatus, get_process_fields, read_status
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, format_os_error, write_atomic
+from hpctrain.runs.metrics.async_writer import Submit, run_synchronously
+from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.status import RunStatus, get_process_identity, read_status
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +48,8 @@ class RunFolder:
 
     path: Path
     attempt: int = 1
-    submit: Submit = run_inline
-    """Schedules a write of status.json, on a `BackgroundWriter` during training."""
+    submit: Submit = run_synchronously
+    """Schedules a write of status.json, on a `BackgroundFileWriter` during training."""
     _last_update_s: float = float("-inf")
     _latest: RunStatus | None = None
 
@@ -58,7 +58,7 @@ class RunFolder:
         return self.path / "config.toml"
 
     @property
-    def environment(self) -> Path:
+    def env_json_path(self) -> Path:
         return self.path / "env.json"
 
     @property
@@ -66,7 +66,7 @@ class RunFolder:
         return self.path / "metrics.jsonl"
 
     @property
-    def batch_plan(self) -> Path:
+    def batch_size_log_path(self) -> Path:
         return self.path / "batch_plan.jsonl"
 
     @property
@@ -74,7 +74,7 @@ class RunFolder:
         return self.path / "checkpoints"
 
     @property
-    def stop_file(self) -> Path:
+    def stop_request_file(self) -> Path:
         return self.path / "STOP"
 
     @property
@@ -83,9 +83,9 @@ class RunFolder:
 
     def rank_log_path(self, rank: int) -> Path:
         """Return the path of one rank's log file. Local."""
-        return log_path(self.path, rank)
+        return rank_log_file(self.path, rank)
 
-    def start_attempt(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
+    def write_startup_files(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
         """Write config.toml and env.json, and set the status to "running". Local, rank 0.
 
         If `config_text` is None, as for a custom training loop, config.toml is not touched.
@@ -99,7 +99,7 @@ class RunFolder:
                 path.mkdir(parents=True, exist_ok=True)
             if config_text is not None:
                 self.write_config(config_text)
-            self._write_with_backup(self.environment, environment_text, PRIVATE_MODE)
+            self._write_with_backup(self.env_json_path, environment_text, PRIVATE_MODE)
             old = read_status(self.path)
             progress = (old.step, old.samples, old.epoch) if old else (0, 0, 0.0)
             self._write_status(self._make_status("running", *progress, None))
@@ -125,7 +125,7 @@ class RunFolder:
         A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
         if time.monotonic() - self._last_update_s >= _STATUS_EVERY_S:
-            self._submit_status(self._make_status("running", step, samples, epoch, None))
+            self._queue_status_write(self._make_status("running", step, samples, epoch, None))
 
     def write_final_status(
         self, state: FinalState, step: int, samples: int, epoch: float, exit_code: int
@@ -137,9 +137,9 @@ class RunFolder:
         """
         status = read_status(self.path) if state == "failed" else None
         is_reported = status and status.rank and status.attempt == self.attempt
-        if status and is_reported and not _is_root_cause(exit_code, status):
+        if status and is_reported and not _caused_lost_process(exit_code, status):
             return
-        self._submit_status(self._make_status(state, step, samples, epoch, exit_code))
+        self._queue_status_write(self._make_status(state, step, samples, epoch, exit_code))
 
     def record_abort(self, rank: int, exit_code: int) -> None:
         """Mark the run as failed in status.json before a rank other than 0 aborts the job. Local.
@@ -149,7 +149,7 @@ class RunFolder:
         status = read_status(self.path)
         if not status or status.attempt != self.attempt:
             return
-        if status.state == "running" or _is_root_cause(exit_code, status):
+        if status.state == "running" or _caused_lost_process(exit_code, status):
             self._latest = replace(
                 status, state="failed", exit_code=exit_code, rank=rank, updated_s=time.time()
             )
@@ -159,7 +159,7 @@ class RunFolder:
         """Replace a file, and back up differing old content under the previous attempt's name."""
         backup = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")
         try:
-            if path.exists() and (old := read_bounded(path)) != text.encode():
+            if path.exists() and (old := read_with_size_limit(path)) != text.encode():
                 write_atomic(backup, old, mode)  # a copy, so that `path` always exists
         except PermissionError:  # another user's env.json, whose run is resumed here
             os.replace(path, backup)
@@ -169,10 +169,10 @@ class RunFolder:
         self, state: str, step: int, samples: int, epoch: float, exit_code: int | None
     ) -> RunStatus:
         self._last_update_s = time.monotonic()
-        fields = get_process_fields() | {"updated_s": time.time()}
+        fields = get_process_identity() | {"updated_s": time.time()}
         return RunStatus(state, step, samples, epoch, self.attempt, exit_code, **fields)
 
-    def _submit_status(self, status: RunStatus) -> None:
+    def _queue_status_write(self, status: RunStatus) -> None:
         self._latest = status
         self.submit(self._write_latest_status)
 
@@ -181,7 +181,7 @@ class RunFolder:
         try:
             self._write_status(self._latest)
         except OSError as error:
-            log.warning("%s/status.json is out of date: %s", self.path, describe_error(error))
+            log.warning("%s/status.json is out of date: %s", self.path, format_os_error(error))
 
     def _write_status(self, status: RunStatus) -> None:
         path, text = self.path / "status.json", status.to_json().encode()
@@ -196,7 +196,7 @@ class RunFolder:
                 file.truncate()
 
 
-def _is_root_cause(exit_code: int, status: RunStatus) -> bool:
+def _caused_lost_process(exit_code: int, status: RunStatus) -> bool:
     """Return True if this rank's error should replace the failure recorded in status.json.
 
     It should if the file only says that a process was lost and this rank has a more specific exit
@@ -213,7 +213,7 @@ def relative_to_cwd(path: Path) -> Path:
         return path
 
 
-def log_path(path: Path, rank: int) -> Path:
+def rank_log_file(path: Path, rank: int) -> Path:
     """Return the path of one rank's log file in the run folder `path`. Local."""
     return path / "logs" / f"rank-{rank:05d}.log"
 
@@ -222,6 +222,6 @@ def make_write_error(path: Path, error: OSError) -> WriteError:
     """Turn an OSError from writing to the output folder into a `WriteError` with advice. Local."""
     where = error.filename or path
     return WriteError(
-        f"cannot write {where}: {describe_error(error)}. Free space, correct the permissions, or "
+        f"cannot write {where}: {format_os_error(error)}. Free space, correct the permissions, or "
         "choose another place with --out DIR"
     )

@@ -9,14 +9,14 @@ from pathlib import Path
 from hpctrain.errors import HpctrainError
 from hpctrain.runs.find_runs import find_run_folders
 from hpctrain.runs.lock.lease import LEASES_DIR, find_lock_owner
-from hpctrain.runs.metrics.jsonl import parse_line
-from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.metrics.jsonl import parse_json_line
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.schedulers.base import QueuedJob
 from hpctrain.runs.schedulers.registry import detect_scheduler
 from hpctrain.runs.status import RunStatus, is_running, read_status
 from hpctrain.runs.status_text import format_age
-from hpctrain.runs.text_escaping import escape_line
+from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import UNKNOWN
 
 _COLUMNS = ("state", "step", "loss", "held-out", "job", "updated", "run")
@@ -43,22 +43,25 @@ def format_run_table(root: Path) -> str:
     scheduler = detect_scheduler()
     queue = scheduler.list_user_jobs() if scheduler else []
     runs = find_run_folders(root, *_RUN_MARKERS)
-    lines = [line for run in runs if (line := _build_row(run, queue))]
-    lines += _queued_run_rows(root, queue, runs)
+    lines = [line for run in runs if (line := _build_run_table_row(run, queue))]
+    lines += _rows_for_queued_jobs(root, queue, runs)
     if not lines:
         return ""
-    rows = [_COLUMNS, *(tuple(map(escape_line, cells)) for _, cells in sorted(lines, reverse=True))]
+    rows = [
+        _COLUMNS,
+        *(tuple(map(escape_to_single_line, cells)) for _, cells in sorted(lines, reverse=True)),
+    ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(_align_row(cells, widths) for cells in rows)
+    return "\n".join(_align_table_row(cells, widths) for cells in rows)
 
 
-def _align_row(cells: Sequence[str], widths: Sequence[int]) -> str:
+def _align_table_row(cells: Sequence[str], widths: Sequence[int]) -> str:
     state, *numbers, run = cells
     aligned = (text.rjust(width) for text, width in zip(numbers, widths[1:], strict=False))
     return "  ".join([state.ljust(widths[0]), *aligned, run])
 
 
-def _build_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:
+def _build_run_table_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:
     """Build one training run's row of the `hpctrain status` table, with its last update time.
 
     Returns None if the folder does not hold a run.
@@ -99,8 +102,8 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
     """Return the last training and validation loss, if they are near the end of metrics.jsonl."""
     losses: dict[str, str] = {}
     try:
-        for _, raw in read_reversed(metrics_path, b'"loss"', _TAIL_BYTES):
-            line = sanitize_line(parse_line(raw)) or {}
+        for _, raw in read_lines_reversed(metrics_path, b'"loss"', _TAIL_BYTES):
+            line = drop_mistyped_fields(parse_json_line(raw)) or {}
             if line.get("loss") is not None:
                 losses.setdefault(line["kind"], f"{line['loss']:.4g}")
             if len(losses) == 2:
@@ -110,7 +113,9 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
     return losses.get("step", UNKNOWN), losses.get("eval", UNKNOWN)
 
 
-def _queued_run_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]) -> list[_Row]:
+def _rows_for_queued_jobs(
+    root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]
+) -> list[_Row]:
     """Return rows of the `hpctrain status` table for queued batch jobs that have not started.
 
     Only jobs that will start a new training run in `root` count; they have a NAME.job folder there.

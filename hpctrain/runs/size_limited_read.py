@@ -16,7 +16,7 @@ MAX_JSON_BYTES = 64 << 20
 _CHUNK_BYTES = 1 << 20
 
 
-class RejectedFileError(OSError, DataError):
+class OversizedOrSpecialFileError(OSError, DataError):
     """A file is too large or is not a regular file. As an OSError it counts as unreadable."""
 
 
@@ -37,7 +37,9 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         os.set_blocking(descriptor, True)
         return open(descriptor, "rb")
     if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
-        raise RejectedFileError(f"{path}: is a device, pipe or socket; it must be a regular file")
+        raise OversizedOrSpecialFileError(
+            f"{path}: is a device, pipe or socket; it must be a regular file"
+        )
     return open(path, "rb")
 
 
@@ -53,15 +55,17 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
 
 
 def check_line_length(file: BinaryIO, n_bytes: int) -> None:
-    """Raise `RejectedFileError` if a line of `n_bytes` exceeds the length limit. Local."""
+    """Raise `OversizedOrSpecialFileError` if a line of `n_bytes` exceeds the length limit. Local."""
     if n_bytes > MAX_JSON_BYTES:
-        raise RejectedFileError(
+        raise OversizedOrSpecialFileError(
             f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so "
             "the file is damaged; delete that line or the file"
         )
 
 
-def read_bounded(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False) -> bytes:
+def read_with_size_limit(
+    path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False
+) -> bytes:
     """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_regular_file`.
 
     Raises:
@@ -75,12 +79,12 @@ def read_bounded(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = Fa
             if chunk := file.read(_CHUNK_BYTES):
                 content += chunk
             elif not content and stat.S_ISFIFO(info.st_mode):
-                raise RejectedFileError(
+                raise OversizedOrSpecialFileError(
                     f"{path}: is a pipe that nothing writes to; give a regular file"
                 )
             else:
                 return bytes(content)
-    raise RejectedFileError(
+    raise OversizedOrSpecialFileError(
         f"{path}: is larger than {format_memory(max_bytes)}, the limit for such a file; check that "
         "it is the right file"
     )

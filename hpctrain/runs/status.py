@@ -16,8 +16,8 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from hpctrain.errors import check_format
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.errors import check_format_version
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 FORMAT = 1
 
@@ -66,14 +66,14 @@ def read_status(path: Path) -> RunStatus | None:
     """
     file = path / "status.json"
     try:
-        content = {"format": None, **json.loads(read_bounded(file))}
+        content = {"format": None, **json.loads(read_with_size_limit(file))}
     except (OSError, ValueError, TypeError, RecursionError):
         return None
-    check_format(content["format"], FORMAT, file)
-    return None if describe_invalid_fields(content) else _STATUS_ADAPTER.validate_python(content)
+    check_format_version(content["format"], FORMAT, file)
+    return None if describe_status_errors(content) else _STATUS_ADAPTER.validate_python(content)
 
 
-def describe_invalid_fields(content: Mapping[str, Any]) -> str:
+def describe_status_errors(content: Mapping[str, Any]) -> str:
     """Describe the missing or wrongly typed fields of a status.json; "" if it is valid. Local."""
     try:
         _STATUS_ADAPTER.validate_python({"format": None, **content})
@@ -89,14 +89,14 @@ def is_running(status: RunStatus) -> bool | None:
         return False
     if status.host != socket.gethostname() or not Path("/proc/self/stat").exists():
         return None
-    return status.pid != os.getpid() and get_start_ticks(status.pid) == status.pid_start
+    return status.pid != os.getpid() and get_process_start_ticks(status.pid) == status.pid_start
 
 
-def get_process_fields(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
+def get_process_identity(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
     """Return the status.json fields that identify this process: pid, start, host and job. Local."""
     return {
         "pid": os.getpid(),
-        "pid_start": get_start_ticks(os.getpid()),
+        "pid_start": get_process_start_ticks(os.getpid()),
         "host": socket.gethostname(),
         "job_id": get_job_id(environment),
     }
@@ -107,7 +107,7 @@ def get_job_id(environment: Mapping[str, str] = os.environ) -> str | None:
     return environment.get("SLURM_JOB_ID") or environment.get("PBS_JOBID")
 
 
-def get_start_ticks(pid: int) -> int | None:
+def get_process_start_ticks(pid: int) -> int | None:
     """Return a process's start time in clock ticks since boot, or None if it has exited. Local."""
     try:
         state, *rest = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()

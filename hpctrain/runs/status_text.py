@@ -18,20 +18,24 @@ from hpctrain import errors
 from hpctrain.errors import DataError, UsageError
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.atomic_io import describe_error, write_atomic
-from hpctrain.runs.file_formats import check_file_format
-from hpctrain.runs.find_runs import suggest_runs
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.file_formats import check_file_format_version
+from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.lock.lease import find_lock_owner
 from hpctrain.runs.lock.lock_owner import LockOwner
-from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, parse_line
-from hpctrain.runs.metrics.metrics_file import format_metric, sanitize_line
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
-from hpctrain.runs.resume_warnings import read_warnings
-from hpctrain.runs.run_folder import RunFolder, log_path, make_write_error
-from hpctrain.runs.size_limited_read import RejectedFileError, open_regular_file, read_lines
-from hpctrain.runs.status import RunStatus, describe_invalid_fields, is_running, read_status
-from hpctrain.runs.text_escaping import escape_line
-from hpctrain.units import format_duration, format_size
+from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, parse_json_line
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields, format_metric
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
+from hpctrain.runs.size_limited_read import (
+    OversizedOrSpecialFileError,
+    open_regular_file,
+    read_lines,
+)
+from hpctrain.runs.status import RunStatus, describe_status_errors, is_running, read_status
+from hpctrain.runs.text_escaping import escape_to_single_line
+from hpctrain.units import format_bytes, format_duration
 
 _EXIT_CODE_HINTS = {
     errors.EXIT_COMPLETE: "complete",
@@ -55,14 +59,18 @@ def format_status(path: Path) -> str:
     Raises:
         UsageError: There is no run at `path`. The message suggests runs nearby.
     """
-    if owner := _find_starting_owner(path):
+    if owner := _find_process_starting_up(path):
         state = f"starting, its first step is still to come ({owner})"
-        return f"run    {escape_line(path)}\nstate  {escape_line(state)}"
-    status = _load_status(path)
-    check_file_format(path / "metrics.jsonl", "metrics.jsonl")
-    line = read_last_line(path / "metrics.jsonl", "step")
-    rows = [("run", str(path)), ("state", _format_state(path, status)), _progress_row(status, line)]
-    rows += _metrics_rows(path / "metrics.jsonl", line)
+        return f"run    {escape_to_single_line(path)}\nstate  {escape_to_single_line(state)}"
+    status = _read_status_or_raise(path)
+    check_file_format_version(path / "metrics.jsonl", "metrics.jsonl")
+    line = read_last_metrics_record(path / "metrics.jsonl", "step")
+    rows = [
+        ("run", str(path)),
+        ("state", _format_run_state(path, status)),
+        _format_progress_row(status, line),
+    ]
+    rows += _format_metrics_rows(path / "metrics.jsonl", line)
     saved = manifest.list_checkpoints(path / "checkpoints")
     if saved:
         age = format_age(saved[0].stat().st_mtime)
@@ -75,10 +83,11 @@ def format_status(path: Path) -> str:
             rows.append(("log", message))
     if status.job_id:
         rows.append(("job", status.job_id))
-    rows += [("warning", text) for _, text in read_warnings(path)]
+    rows += [("warning", text) for _, text in read_resume_warnings(path)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(
-        f"{name:<{width}}  {_wrap_to_terminal(escape_line(text), width + 2)}" for name, text in rows
+        f"{name:<{width}}  {_wrap_to_terminal(escape_to_single_line(text), width + 2)}"
+        for name, text in rows
     )
 
 
@@ -114,13 +123,13 @@ def _wrap_to_terminal(text: str, indent: int) -> str:
 
 def read_last_step(path: Path) -> int:
     """Return the last step that a run's status or metrics log reports, or 0. Local."""
-    status, line = read_status(path), read_last_line(path / "metrics.jsonl", "step")
+    status, line = read_status(path), read_last_metrics_record(path / "metrics.jsonl", "step")
     return max(status.step if status else 0, line["step"] if line else 0)
 
 
 def read_last_evaluation(path: Path) -> dict[str, float]:
     """Return the built-in metrics, such as `loss`, of a run's last evaluation. Local."""
-    line = read_last_line(path / "metrics.jsonl", "eval") or {}
+    line = read_last_metrics_record(path / "metrics.jsonl", "eval") or {}
     return {name: line[name] for name in EVAL_METRICS if line.get(name) is not None}
 
 
@@ -134,19 +143,19 @@ def request_stop(path: Path) -> str:
         UsageError: There is no run, or it is not running.
         WriteError: The folder cannot be written.
     """
-    if not _find_starting_owner(path):
-        status = _load_status(path)
-        state = _format_state(path, status)
+    if not _find_process_starting_up(path):
+        status = _read_status_or_raise(path)
+        state = _format_run_state(path, status)
         if status.state != "running":
             raise UsageError(f"{path}: is not running ({state}); nothing to stop")
         if is_running(status) is False:
             raise UsageError(f"{path}: nothing to stop; {state}")
     folder = RunFolder(path)
     try:
-        write_atomic(folder.stop_file, b"")
+        write_atomic(folder.stop_request_file, b"")
     except OSError as error:
-        raise make_write_error(folder.stop_file, error) from None
-    return f"{escape_line(path)}: asked to stop; it checkpoints after this step and exits with 75"
+        raise make_write_error(folder.stop_request_file, error) from None
+    return f"{escape_to_single_line(path)}: asked to stop; it checkpoints after this step and exits with 75"
 
 
 def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
@@ -155,15 +164,15 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
     Raises:
         UsageError: There is no run, or that rank has no log. The message lists the ranks that do.
     """
-    file = log_path(path, rank)
+    file = rank_log_file(path, rank)
     try:
         with open_regular_file(file) as log:
             text = b"".join(deque(read_lines(log), lines)).decode("utf-8", "replace")
         return re.sub(r"\r\n?", "\n", text).rstrip("\n")
-    except RejectedFileError:
+    except OversizedOrSpecialFileError:
         raise
     except OSError:
-        _load_status(path)
+        _read_status_or_raise(path)
         names = sorted(other.stem for other in file.parent.glob("rank-*.log"))
         numbers = (name.removeprefix("rank-") for name in names)
         ranks = [str(int(number)) for number in numbers if number.isdecimal()]
@@ -171,7 +180,7 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
         raise UsageError(f"{path}: no log of rank {rank}; {hint}") from None
 
 
-def _find_starting_owner(path: Path) -> LockOwner | None:
+def _find_process_starting_up(path: Path) -> LockOwner | None:
     """Return the process that has locked a training output folder but is still starting up.
 
     Such a process has not written status.json yet, for example because it is loading data. Returns
@@ -183,7 +192,7 @@ def _find_starting_owner(path: Path) -> LockOwner | None:
     return owner
 
 
-def _load_status(path: Path) -> RunStatus:
+def _read_status_or_raise(path: Path) -> RunStatus:
     """Read a run's status.json, or raise an error that explains why it cannot be read."""
     status = read_status(path)
     if status is not None:
@@ -194,23 +203,23 @@ def _load_status(path: Path) -> RunStatus:
             f"launch with --out {quote(str(path))} --resume auto rewrites it"
         )
     problem = "is not a run folder (no status.json)" if path.is_dir() else "does not exist"
-    raise UsageError(f"{path}: {problem}; {suggest_runs(path)}")
+    raise UsageError(f"{path}: {problem}; {suggest_nearby_runs(path)}")
 
 
 def _diagnose_status_file(file: Path) -> str:
     try:
-        content = json.loads(size_limited_read.read_bounded(file))
-    except RejectedFileError as error:
+        content = json.loads(size_limited_read.read_with_size_limit(file))
+    except OversizedOrSpecialFileError as error:
         return str(error).removeprefix(f"{file}: ")
     except OSError as error:
-        return f"cannot be read: {describe_error(error)}"
+        return f"cannot be read: {format_os_error(error)}"
     except (ValueError, RecursionError) as error:
         return f"is damaged ({error})"
-    problems = describe_invalid_fields(content if isinstance(content, dict) else {})
+    problems = describe_status_errors(content if isinstance(content, dict) else {})
     return f"is damaged ({problems})"
 
 
-def _format_state(path: Path, status: RunStatus) -> str:
+def _format_run_state(path: Path, status: RunStatus) -> str:
     if status.state != "running":
         return f"{status.state} (attempt {status.attempt})"
     process = f"process {status.pid} on {status.host}"
@@ -232,7 +241,7 @@ def is_custom_loop_run(path: Path) -> bool:
     return (path / "env.json").exists() and not (path / "config.toml").exists()
 
 
-def _progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
+def _format_progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
     """Format the line of `hpctrain status` that shows the current step, epoch and sample count.
 
     They come from status.json or metrics.jsonl, whichever is newer.
@@ -252,21 +261,24 @@ def _progress_row(status: RunStatus, line: Line | None) -> tuple[str, str]:
     return "step", f"{text} ({format_age(updated_s)} ago)"
 
 
-def _metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[str, str]]:
+def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[str, str]]:
     """Format the lines of `hpctrain status` with the latest training and validation metrics.
 
     Lines for the bytes sent per step and for settings changed on resume follow.
     """
     rows = []
-    for line, name in ((step, "training"), (read_last_line(metrics_path, "eval"), "evaluation")):
+    for line, name in (
+        (step, "training"),
+        (read_last_metrics_record(metrics_path, "eval"), "evaluation"),
+    ):
         if line:
             rows.append((name, f"{', '.join(_format_metrics(line))} (step {line['step']:,})"))
     if step and step.get("bytes_sent_intra") is not None:
         inside, between = step["bytes_sent_intra"], step.get("bytes_sent_inter") or 0
         source = f" ({step['bytes_source']})" if step.get("bytes_source") else ""
-        text = f"{format_size(inside)} inside nodes, {format_size(between)} between nodes{source}"
+        text = f"{format_bytes(inside)} inside nodes, {format_bytes(between)} between nodes{source}"
         rows.append(("sent a step", text))
-    if line := read_last_line(metrics_path, "note", word='"settings": ['):
+    if line := read_last_metrics_record(metrics_path, "note", word='"settings": ['):
         rows.append(("changed", str(line.get("text"))))
     return rows
 
@@ -291,7 +303,7 @@ def _format_metrics(line: Line) -> list[str]:
     return parts
 
 
-def read_last_line(
+def read_last_metrics_record(
     path: Path, kind: str, up_to: float = math.inf, *, word: str = ""
 ) -> Line | None:
     """Return the newest record of a kind, such as "step" or "eval", in metrics.jsonl. Local.
@@ -307,8 +319,8 @@ def read_last_line(
         word: A substring that the raw line must contain; by default the quoted kind.
     """
     try:
-        for _, raw in read_reversed(path, (word or f'"{kind}"').encode(), _MAX_SEARCH_BYTES):
-            line = sanitize_line(parse_line(raw))
+        for _, raw in read_lines_reversed(path, (word or f'"{kind}"').encode(), _MAX_SEARCH_BYTES):
+            line = drop_mistyped_fields(parse_json_line(raw))
             if line and line.get("kind") == kind and line.get("step", 0) <= up_to:
                 return line
     except OSError:

@@ -25,7 +25,7 @@ from typing import Literal, TextIO
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 
-from hpctrain.errors import escape_controls
+from hpctrain.errors import escape_control_chars
 
 DisplayMode = Literal["bar", "plain", "none"]
 
@@ -36,7 +36,7 @@ _WIDTH, _HEIGHT = 120, 25
 
 
 @dataclass(frozen=True)
-class Terminal:
+class TerminalInfo:
     """The device path, width and height of the terminal that shows this process's output."""
 
     path: str
@@ -51,12 +51,14 @@ class _EscapingConsole(Console):
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterator[Segment]:
         for segment in super().render(renderable, options):
-            text = segment.text if segment.control else escape_controls(segment.text)
+            text = segment.text if segment.control else escape_control_chars(segment.text)
             yield segment._replace(text=text)
 
 
-def choose_display(
-    mode: Literal["auto"] | DisplayMode, terminal: Terminal | None, environment: Mapping[str, str]
+def choose_progress_display(
+    mode: Literal["auto"] | DisplayMode,
+    terminal: TerminalInfo | None,
+    environment: Mapping[str, str],
 ) -> DisplayMode:
     """Decide whether training progress is shown as a live bar, as plain lines or not at all.
 
@@ -69,7 +71,7 @@ def choose_display(
     return "bar" if terminal and has_cursor and not is_batch else "plain"
 
 
-def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None:
+def find_terminal(launched: bool, proc: Path = Path("/proc")) -> TerminalInfo | None:
     """Return the terminal that stdout and stderr both go to, or None if there is none. Local.
 
     Args:
@@ -78,7 +80,7 @@ def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None
     """
     launchers = (p for p in _iter_parent_processes(proc) if _read_process_name(p) in _LAUNCHERS)
     process = next(launchers, None) if launched else proc / "self"
-    if process is None or (launched and _launcher_tags_output(process)):
+    if process is None or (launched and _launcher_prefixes_output(process)):
         return None
     try:
         path, stderr_path = (os.readlink(process / "fd" / number) for number in ("1", "2"))
@@ -86,12 +88,12 @@ def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None
         return None
     if not path.startswith(("/dev/pts/", "/dev/tty")) or stderr_path != path:
         return None
-    return Terminal(path, *_get_terminal_size(path))
+    return TerminalInfo(path, *_get_terminal_size(path))
 
 
 def make_console(
     display: DisplayMode,
-    terminal: Terminal | None,
+    terminal: TerminalInfo | None,
     environment: Mapping[str, str],
     stream: TextIO | None = None,
 ) -> Console:
@@ -156,7 +158,7 @@ def _read_process_name(process: Path) -> str:
         return ""
 
 
-def _launcher_tags_output(launcher: Path) -> bool:
+def _launcher_prefixes_output(launcher: Path) -> bool:
     """Return True if mpirun was started with an option such as --tag-output that alters output.
 
     Such options break a live progress bar. Also True if its command line cannot be read.

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 
-from hpctrain.errors import escape_controls
+from hpctrain.errors import escape_control_chars
 
 _FORMULA_START = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
 """Matches where a spreadsheet would start a formula. In many locales it splits lines at `;`."""
 
 
-def escape_line(text: object) -> str:
+def escape_to_single_line(text: object) -> str:
     """Escape line breaks, tabs and control characters, so that text prints on one line. Local.
 
     They are shown as symbols, such as ^J for a line break.
     """
-    return escape_controls(str(text)).replace("\n", "^J").replace("\t", "^I")
+    return escape_control_chars(str(text)).replace("\n", "^J").replace("\t", "^I")
 
 
 def escape_csv_cell(text: str) -> str:
@@ -23,4 +23,4 @@ def escape_csv_cell(text: str) -> str:
 
     For example, `=1+1` becomes `'=1+1`.
     """
-    return _FORMULA_START.sub(r"\1'", escape_line(text))
+    return _FORMULA_START.sub(r"\1'", escape_to_single_line(text))

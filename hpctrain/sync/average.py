@@ -45,21 +45,21 @@ from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, check_param_dtype
+from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
 
 _GRADIENT_NORM_DECAY = 0.9**8
 _MAX_PERIOD_FACTOR = 4
 
 
-class AverageRule(PeriodicRule):
+class LocalSgdRule(PeriodicRule):
     """Local SGD: model replicas train independently and average their parameters every few steps.
 
     An outer optimizer (SlowMo, DiLoCo) can treat the averaged parameter change as a gradient.
     """
 
     def __init__(self, config: Average, context: RuleContext) -> None:
-        super().__init__(config, context, self._adapted_period)
+        super().__init__(config, context, self._adaptive_sync_period)
         self._config = config
         self._context = context
         self._period_factor = 1.0
@@ -80,7 +80,7 @@ class AverageRule(PeriodicRule):
         self._start_P = params_P.clone() if needs_start else None
         self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Add this step's learning rate to a running sum. Local.
 
         The outer optimizer and the adaptive period use the mean learning rate between two parameter
@@ -88,13 +88,13 @@ class AverageRule(PeriodicRule):
         """
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Average the replicas' parameters in place, then apply the outer optimizer, if any.
 
         Logs the consensus distance, sqrt(mean of |x_i - mean|^2). Collective over the group.
         """
         n_params, members = self._context.payload.n_params, self.members
-        mean_N = self._weighted_average(vector_N)
+        mean_N = self._average_over_replicas(vector_N)
         local_P, mean_P = vector_N[:n_params], mean_N[:n_params]
         local_stats = [float(vector_ops.distance(local_P, mean_P) ** 2)]
         if self._start_P is not None:
@@ -111,7 +111,7 @@ class AverageRule(PeriodicRule):
             metrics["replica_diversity"] = squares[1] / mean_square if mean_square else 1.0
             # The replicas' rates may differ with their samples, but all must take the same step.
             lr = float(stats_MK[:, 2].max())
-            self._update_period_factor(metrics["replica_diversity"], lr)
+            self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
             if self._config.outer is not None:
                 assert self._outer_momentum_P is not None
                 self._config.outer.step(self._start_P, mean_P, self._outer_momentum_P, lr)
@@ -123,7 +123,7 @@ class AverageRule(PeriodicRule):
             vector_N.lerp_(mean_N, self._config.pull)
         self.held(at, metrics)
 
-    def _weighted_average(self, vector_N: Tensor) -> Tensor:
+    def _average_over_replicas(self, vector_N: Tensor) -> Tensor:
         """Return the weighted average over all model replicas of an (N,) flat parameter vector.
 
         Buffers and momentum that are packed behind the parameters are averaged too. Collective over
@@ -131,7 +131,7 @@ class AverageRule(PeriodicRule):
         """
         # NumPy requests huge pages, so it copies 124 million elements 4 times faster than torch.
         mean_N = torch.from_numpy(vector_N.numpy().copy())
-        weight, codec = self._replica_weight(), self._codec
+        weight, codec = self._replica_averaging_weight(), self._codec
         if codec is None or self._start_P is None or self.members.size == 1:
             if weight != 1.0:
                 mean_N *= weight
@@ -165,7 +165,7 @@ class AverageRule(PeriodicRule):
             tensors["gradient_norm"] = Placed(self._grad_norm)
         if self._outer_momentum_P is not None:
             tensors["slow"] = Placed(self._outer_momentum_P)
-        counters = self._trigger.counters() | {"factor": self._period_factor}
+        counters = self._trigger.checkpoint_counters() | {"factor": self._period_factor}
         if self._reference is not None:
             counters |= {"first_diversity": self._reference[0], "first_lr": self._reference[1]}
         return State(tensors, counters)
@@ -176,13 +176,13 @@ class AverageRule(PeriodicRule):
             if name in state.tensors or placed.resize != "reset":
                 placed.tensor.copy_(state.tensors[name].tensor)
         counters = state.counters
-        self._trigger.load_counters(counters)
+        self._trigger.load_checkpoint_counters(counters)
         self._period_factor = float(counters.get("factor") or 1.0)
         if "first_lr" in counters:
             diversity, lr = counters["first_diversity"], counters["first_lr"]
             self._reference = float(diversity or 1.0), float(lr or 1.0)
 
-    def _adapted_period(self, epoch: float) -> int:
+    def _adaptive_sync_period(self, epoch: float) -> int:
         """Return the current interval between two parameter averages, at least 1.
 
         It is the configured period times a factor that adapts to the gradient diversity between
@@ -190,7 +190,7 @@ class AverageRule(PeriodicRule):
         """
         return max(1, round(self._config.period(epoch) * self._period_factor))
 
-    def _update_period_factor(self, diversity: float, lr: float) -> None:
+    def _adapt_period_to_diversity(self, diversity: float, lr: float) -> None:
         """Adapt how often the replicas average their parameters, if adapt = "diversity".
 
         The interval gets shorter as the replicas' updates become more diverse, and longer as the
@@ -202,7 +202,7 @@ class AverageRule(PeriodicRule):
             factor = first_diversity / diversity * self._reference[1] / lr
             self._period_factor = min(max(factor, 0.0), _MAX_PERIOD_FACTOR)
 
-    def _replica_weight(self) -> float:
+    def _replica_averaging_weight(self) -> float:
         """Return this replica's weight in the average, times the number of replicas.
 
         A replica that has had no gradient yet (no samples) gets weight 0. Collective over the

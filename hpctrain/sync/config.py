@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from hpctrain.config_base import KindConfig, KindUnion
+from hpctrain.config_base import KindConfig, TaggedConfigUnion
 from hpctrain.errors import ConfigError
 from hpctrain.sync.outer_optimiser import OuterConfig
 from hpctrain.sync.sync_schedule import Unit
@@ -54,7 +54,7 @@ class RuleTable(KindConfig):
     """
 
     @model_validator(mode="after")
-    def _check_schedule(self) -> RuleTable:
+    def _check_period_schedule(self) -> RuleTable:
         if self.schedule:
             epochs = [epoch for epoch, _ in self.schedule]
             if epochs[0] != 0 or sorted(set(epochs)) != epochs:
@@ -209,9 +209,9 @@ class Average(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the local SGD rule that periodically averages the model replicas. Collective."""
-        from hpctrain.sync.average import AverageRule
+        from hpctrain.sync.average import LocalSgdRule
 
-        return AverageRule(self, context)
+        return LocalSgdRule(self, context)
 
 
 class Leader(RuleTable):
@@ -290,9 +290,9 @@ class Leader(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous Leader SGD rule. Collective."""
-        from hpctrain.sync.leader import build_leader_rule
+        from hpctrain.sync.leader import build_leader_sgd_rule
 
-        return build_leader_rule(self, context)
+        return build_leader_sgd_rule(self, context)
 
 
 class Elastic(RuleTable):
@@ -313,11 +313,11 @@ class Elastic(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous elastic averaging rule. Collective."""
-        from hpctrain.sync.elastic_averaging import AsyncElasticRule, ElasticRule
+        from hpctrain.sync.elastic_averaging import AsyncElasticAveragingRule, ElasticAveragingRule
 
         if self.asynchronous:
-            return AsyncElasticRule(self.period, self.beta / context.members.size, context)
-        return ElasticRule(self, context)
+            return AsyncElasticAveragingRule(self.period, self.beta / context.members.size, context)
+        return ElasticAveragingRule(self, context)
 
 
 class Downpour(RuleTable):
@@ -453,13 +453,13 @@ class Qsparse(RuleTable):
         Raises:
             ConfigError: the model is not float32.
         """
-        from hpctrain.sync.qsparse import QsparseRule
+        from hpctrain.sync.qsparse import QsparseLocalSgdRule
 
-        return QsparseRule(self, context)
+        return QsparseLocalSgdRule(self, context)
 
 
 SyncConfig = Annotated[
     Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable,
-    KindUnion("sync"),
+    TaggedConfigUnion("sync"),
 ]
 """Type of one `[[sync]]` configuration section: the union of all rules, selected by `kind`."""

@@ -40,16 +40,16 @@ class DownpourRule(ParameterServerRule):
         super().__init__(config.period, 1.0 / context.members.size, context)
         self._base_P = context.payload.pack()[: context.payload.n_params].clone()
 
-    def apply_centre(self, vector_N: Tensor) -> None:
+    def apply_server_params(self, vector_N: Tensor) -> None:
         """Adopt the parameters fetched from the parameter server, keeping local progress.
 
         The change that this replica made since its last push is added on top of the fetched values.
         """
         delta_P = vector_N[: len(self._base_P)] - self._base_P
-        self._reset_baseline(vector_N.copy_(self.centre.fetched_N))
+        self._save_baseline_params(vector_N.copy_(self.centre.fetched_N))
         vector_N[: len(delta_P)] += delta_P
 
-    def push_before_fetch(self) -> None:
+    def push_update_to_server(self) -> None:
         """Send this replica's parameter change since its last push to the parameter server.
 
         Collective over the replica.
@@ -58,7 +58,7 @@ class DownpourRule(ParameterServerRule):
         update_N = vector_N.clone()
         update_N[: len(self._base_P)] -= self._base_P
         self.centre.push_update(update_N)
-        self._reset_baseline(vector_N)
+        self._save_baseline_params(vector_N)
 
     def finish_pending(self) -> None:
         """Push all remaining updates to the parameter server, then load its parameters.
@@ -70,9 +70,9 @@ class DownpourRule(ParameterServerRule):
         if self.members.size == 1:
             return
         self.centre.drain_messages()
-        self.push_before_fetch()
+        self.push_update_to_server()
         self.centre.drain_messages()
-        self._reset_baseline(self._payload.pack().copy_(self.centre.gather_shards()))
+        self._save_baseline_params(self._payload.pack().copy_(self.centre.gather_shards()))
         self._payload.unpack()
 
     def load_state(self, state: State) -> None:
@@ -83,8 +83,8 @@ class DownpourRule(ParameterServerRule):
         Collective over the group.
         """
         super().load_state(state)
-        self._reset_baseline(self._payload.pack())
+        self._save_baseline_params(self._payload.pack())
 
-    def _reset_baseline(self, vector_N: Tensor) -> None:
+    def _save_baseline_params(self, vector_N: Tensor) -> None:
         """Store these parameters as the baseline from which the next update is measured."""
         self._base_P.copy_(vector_N[: len(self._base_P)])

@@ -22,13 +22,19 @@ from torch import Tensor
 
 from hpctrain.state import Placed, State
 from hpctrain.sync.parameter_server import ParameterServerRule
-from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
+from hpctrain.sync.rule import (
+    PeriodicRule,
+    Phase,
+    RuleContext,
+    TrainingStepInfo,
+    rms_distance_over_replicas,
+)
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Elastic
 
 
-class ElasticRule(PeriodicRule):
+class ElasticAveragingRule(PeriodicRule):
     """Synchronous elastic averaging SGD (EASGD), with a copy of the centre variable on each rank.
 
     Attributes:
@@ -42,7 +48,7 @@ class ElasticRule(PeriodicRule):
         self._config = config
         self.centre_N = context.payload.pack().clone()
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Run one EASGD step: move this replica and the centre variable towards each other.
 
         The centre variable is the consensus copy of the parameters that all replicas share. Logs
@@ -53,22 +59,22 @@ class ElasticRule(PeriodicRule):
             return
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        distance = rms_distance(self.members, vector_N, self.centre_N)
+        distance = rms_distance_over_replicas(self.members, vector_N, self.centre_N)
         vector_N.lerp_(self.centre_N, self._config.beta / self.members.size)
         self.centre_N.lerp_(mean_N, self._config.beta)
         self.held(at, {"centre_distance": distance})
 
     def state(self) -> State:
         """Return EASGD's centre variable and the time of the last sync, to checkpoint. Local."""
-        return State({"centre": Placed(self.centre_N)}, self._trigger.counters())
+        return State({"centre": Placed(self.centre_N)}, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore EASGD's centre variable and the last sync time from a checkpoint. Local."""
         self.centre_N.copy_(state.tensors["centre"].tensor)
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)
 
 
-class AsyncElasticRule(ParameterServerRule):
+class AsyncElasticAveragingRule(ParameterServerRule):
     """Asynchronous elastic averaging SGD, with the centre variable sharded over the replicas.
 
         every `every` local steps a replica requests the centre; when it arrives, steps later:
@@ -91,7 +97,7 @@ class AsyncElasticRule(ParameterServerRule):
         super().__init__(period, alpha, context)
         self._alpha = alpha
 
-    def apply_centre(self, vector_N: Tensor) -> None:
+    def apply_server_params(self, vector_N: Tensor) -> None:
         """Move the local parameters towards those fetched from the parameter server (EASGD).
 
         The server is sent the opposite update, which moves its parameters towards this replica's.

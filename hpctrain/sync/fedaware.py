@@ -32,13 +32,13 @@ from torch import Tensor
 from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
+from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import FedAware
 
 
-def min_norm_weights(
+def min_norm_convex_weights(
     gram_MM: np.ndarray, tolerance: float = 1e-5, max_iters: int = 1000
 ) -> np.ndarray:
     """Return the (M,) convex weights w that minimize |sum of w_i v_i|. Local, deterministic.
@@ -57,7 +57,7 @@ def min_norm_weights(
     for i in range(size):
         for j in range(i, size):
             aa, ab, bb = gram_MM[i, i], gram_MM[i, j], gram_MM[j, j]
-            share = _line_search(aa, ab, bb)
+            share = _min_norm_line_search(aa, ab, bb)
             square = share**2 * aa + 2.0 * share * (1.0 - share) * ab + (1.0 - share) ** 2 * bb
             best = min(best, (square, i, j, share))
     _, i, j, share = best
@@ -66,7 +66,7 @@ def min_norm_weights(
     for _ in range(max_iters):
         products = gram_MM @ weights
         k = int(products.argmin())
-        share = _line_search(float(weights @ products), float(products[k]), gram_MM[k, k])
+        share = _min_norm_line_search(float(weights @ products), float(products[k]), gram_MM[k, k])
         updated = share * weights
         updated[k] += 1.0 - share
         change = np.abs(updated - weights).sum()
@@ -76,7 +76,7 @@ def min_norm_weights(
     return weights
 
 
-def _line_search(aa: float, ab: float, bb: float) -> float:
+def _min_norm_line_search(aa: float, ab: float, bb: float) -> float:
     """Return the t in [0, 1] that minimizes |t * a + (1 - t) * b|, given the inner products."""
     if ab >= aa:
         return 1.0
@@ -95,7 +95,7 @@ class FedAwareRule(PeriodicRule):
         self._start_P = params_P.clone()
         self._delta_ema_P = torch.zeros_like(params_P)
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Combine the replicas' parameter updates by FedAWARE and apply the result on all.
 
         The step follows d, the minimum-norm convex combination of their normalized updates. Logs
@@ -119,7 +119,7 @@ class FedAwareRule(PeriodicRule):
         active = norms_M[:, 1] > 0.0
         weights_M = np.zeros(members.size)
         if active.any():
-            weights_M[active] = min_norm_weights(gram_MM[np.ix_(active, active)])
+            weights_M[active] = min_norm_convex_weights(gram_MM[np.ix_(active, active)])
         members.join_pieces((weights_M @ rows64).astype(rows_MK.dtype), unit_P.numpy())
         square = float(weights_M @ gram_MM @ weights_M)
         if self._config.form == "projection":
@@ -141,7 +141,7 @@ class FedAwareRule(PeriodicRule):
         replica's updates.
         """
         tensors = {"start": Placed(self._start_P), "moved": Placed(self._delta_ema_P)}
-        return State(tensors, self._trigger.counters())
+        return State(tensors, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore the start parameters and the moving average of updates from a checkpoint.
@@ -150,4 +150,4 @@ class FedAwareRule(PeriodicRule):
         """
         self._start_P.copy_(state.tensors["start"].tensor)
         self._delta_ema_P.copy_(state.tensors["moved"].tensor)
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)

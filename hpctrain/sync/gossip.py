@@ -24,7 +24,13 @@ from torch import Tensor
 
 from hpctrain.state import State
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
+from hpctrain.sync.rule import (
+    PeriodicRule,
+    Phase,
+    RuleContext,
+    TrainingStepInfo,
+    rms_distance_over_replicas,
+)
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Gossip
@@ -39,7 +45,7 @@ class GossipRule(PeriodicRule):
         self._config = config
         self._n_rounds = 0
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Run one gossip step: average this replica's parameters with its graph neighbours'.
 
         The weighted average replaces `vector_N` in place. Collective over the group.
@@ -64,11 +70,11 @@ class GossipRule(PeriodicRule):
 
     def state(self) -> State:
         """Return the number of gossip steps and the time of the last, to checkpoint. Local."""
-        return State(counters=self._trigger.counters() | {"held": self._n_rounds})
+        return State(counters=self._trigger.checkpoint_counters() | {"held": self._n_rounds})
 
     def load_state(self, state: State) -> None:
         """Restore the number of gossip steps and the time of the last from a checkpoint. Local."""
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)
         self._n_rounds = int(state.counters.get("held") or 0)
 
     def _current_mixing_matrix(self) -> np.ndarray:
@@ -85,4 +91,4 @@ class GossipRule(PeriodicRule):
         """
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        return rms_distance(self.members, vector_N, mean_N)
+        return rms_distance_over_replicas(self.members, vector_N, mean_N)

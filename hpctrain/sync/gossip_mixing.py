@@ -38,9 +38,9 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
     if graph == "full":
         return np.full((size, size), 1.0 / size)
     if graph == "one_peer":
-        return _circulant_matrix(size, [2 ** (step % max(1, math.ceil(math.log2(size))))])
+        return _circulant_mixing_matrix(size, [2 ** (step % max(1, math.ceil(math.log2(size))))])
     if graph == "exponential":
-        return _circulant_matrix(size, [2**k for k in range(math.ceil(math.log2(size)))])
+        return _circulant_mixing_matrix(size, [2**k for k in range(math.ceil(math.log2(size)))])
     rows = 1
     if graph == "grid":
         rows = max(r for r in range(1, math.isqrt(size) + 1) if size % r == 0)
@@ -52,7 +52,7 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
         linked[i, row * columns + (column + 1) % columns] = True
     linked |= linked.T
     np.fill_diagonal(linked, val=False)
-    return _metropolis_weights(linked)
+    return _metropolis_mixing_matrix(linked)
 
 
 def check_mixing_matrix(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
@@ -76,7 +76,7 @@ def check_mixing_matrix(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
             )
 
 
-def _circulant_matrix(size: int, hops: list[int]) -> np.ndarray:
+def _circulant_mixing_matrix(size: int, hops: list[int]) -> np.ndarray:
     """Return the matrix that averages each replica with those at the given cyclic offsets."""
     matrix = np.eye(size)
     for hop in hops:
@@ -84,7 +84,7 @@ def _circulant_matrix(size: int, hops: list[int]) -> np.ndarray:
     return matrix / (1 + len(hops))
 
 
-def _metropolis_weights(linked: np.ndarray) -> np.ndarray:
+def _metropolis_mixing_matrix(linked: np.ndarray) -> np.ndarray:
     """Return gossip averaging weights for a graph, given its boolean adjacency matrix.
 
     The Metropolis rule makes the resulting mixing matrix doubly stochastic.

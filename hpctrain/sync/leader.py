@@ -5,7 +5,7 @@
     with `drip`, also after every step until the next round:
                           x_i <- x_i + drip / every * (x_leader - x_i)   (the leader as elected)
 
-The election is `LeaderRule._elect_leader`; `leader_election_score.py` computes the scores.
+The election is `LeaderSgdRule._elect_leader`; `leader_election_score.py` computes the scores.
 
 One rule with scope "world" is LSGD. A rule with scope "node" followed by one with scope "world" is
 multi-leader LSGD, with frequent local and rare global elections. Only the leader's vector is sent,
@@ -36,8 +36,12 @@ from torch import Tensor
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Leader
-from hpctrain.sync.leader_election_score import ElectionScore, ProbeLossScore, TrainLossScore
-from hpctrain.sync.rule import AsyncRule, PeriodicRule, RuleContext, StepInfo
+from hpctrain.sync.leader_election_score import (
+    HeldOutLossElectionScore,
+    LeaderElectionScore,
+    TrainLossElectionScore,
+)
+from hpctrain.sync.rule import AsyncSyncRule, PeriodicRule, RuleContext, TrainingStepInfo
 
 _WINDOW = 20
 """Number of recent elections over which a leader's share of wins is computed."""
@@ -46,28 +50,30 @@ _MAX_WIN_SHARE = 0.6
 _SCORE_BYTES, _REQUEST_BYTES = 16, 8
 
 
-def build_leader_rule(config: Leader, context: RuleContext) -> LeaderRule | AsyncLeaderRule:
+def build_leader_sgd_rule(
+    config: Leader, context: RuleContext
+) -> LeaderSgdRule | AsyncLeaderSgdRule:
     """Create the synchronous or asynchronous Leader SGD rule from its config. Collective.
 
     The rule elects its leader by the training loss or by the loss on a held-out batch, as
     `config.score` selects.
     """
     inside = context.members.inside
-    score: ElectionScore = TrainLossScore(inside, config.window)
+    score: LeaderElectionScore = TrainLossElectionScore(inside, config.window)
     if config.score == "probe":
         assert context.probe is not None
-        score = ProbeLossScore(inside, context.probe)
+        score = HeldOutLossElectionScore(inside, context.probe)
     if config.asynchronous:
-        return AsyncLeaderRule(config, score, context)
-    return LeaderRule(config, score, context)
+        return AsyncLeaderSgdRule(config, score, context)
+    return LeaderSgdRule(config, score, context)
 
 
-class LeaderRule(PeriodicRule):
+class LeaderSgdRule(PeriodicRule):
     """Synchronous Leader SGD: elects the lowest-loss replica and pulls the others towards it."""
 
     mends = True
 
-    def __init__(self, config: Leader, score: ElectionScore, context: RuleContext) -> None:
+    def __init__(self, config: Leader, score: LeaderElectionScore, context: RuleContext) -> None:
         super().__init__(config, context)
         self._config = config
         self._context = context
@@ -77,7 +83,7 @@ class LeaderRule(PeriodicRule):
         self._pull_every_step = False
         self._leaders: deque[int] = deque(maxlen=_WINDOW)
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Record this step's training loss for the next leader election. Local.
 
         If `drip` is set, also move the parameters slightly towards those of the last elected
@@ -89,7 +95,7 @@ class LeaderRule(PeriodicRule):
             self._context.payload.pack().lerp_(self._leader_N, share)
             self._context.payload.unpack(end_of_round=False)
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Elect the lowest-loss replica as leader, and move the others towards its parameters.
 
         The leader broadcasts its parameters to the group.
@@ -103,7 +109,7 @@ class LeaderRule(PeriodicRule):
             raise NonFinite(
                 f"no replica has finite parameters and a finite score at step {at.step}"
             )
-        leader = self._elect_leader(scores_M, at.elapsed.in_unit(self._config.unit))
+        leader = self._elect_leader(scores_M, at.elapsed.progress_in_unit(self._config.unit))
         if members.rank == leader:
             self._leader_N.copy_(vector_N)
         members.broadcast(self._leader_N.numpy(), leader)
@@ -144,7 +150,7 @@ class LeaderRule(PeriodicRule):
         if self._config.drip:
             tensors["leader"] = Placed(self._leader_N, "per_rank", "reset")
         counters = {f"score.{name}": value for name, value in score.counters.items()}
-        return State(tensors, counters | self._trigger.counters())
+        return State(tensors, counters | self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore the recent losses and the recently elected leaders from a checkpoint. Local.
@@ -152,7 +158,7 @@ class LeaderRule(PeriodicRule):
         If the replicas changed, the election history starts empty and the per-step pull resumes
         after the next election.
         """
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)
         self._score.load_state(
             State(
                 {n.removeprefix("score."): p for n, p in state.tensors.items() if "." in n},
@@ -176,7 +182,7 @@ class LeaderRule(PeriodicRule):
 
 
 @dataclass
-class _PeerScore:
+class _PeerElectionScore:
     """The latest loss that a replica reported for the leader election, and when it arrived."""
 
     score: float = math.inf
@@ -184,7 +190,7 @@ class _PeerScore:
     """This replica's step at which the score was received."""
 
 
-class AsyncLeaderRule(AsyncRule):
+class AsyncLeaderSgdRule(AsyncSyncRule):
     """Asynchronous Leader SGD: replicas post their scores and fetch the best peer's parameters.
 
         every `every` local steps a replica sends (score, step) to the others and requests the
@@ -207,14 +213,14 @@ class AsyncLeaderRule(AsyncRule):
 
     mends = True
 
-    def __init__(self, config: Leader, score: ElectionScore, context: RuleContext) -> None:
+    def __init__(self, config: Leader, score: LeaderElectionScore, context: RuleContext) -> None:
         self._config = config
         self._lr_base = context.lr_base
         self._score = score
         self._payload = context.payload
         self.members = context.members
         self._mailbox = context.members.mailbox()
-        self._peer_scores = [_PeerScore() for _ in range(context.members.size)]
+        self._peer_scores = [_PeerElectionScore() for _ in range(context.members.size)]
         self._last_election_step = 0
         self._pending_leader: int | None = None
         self.pulls = 0
@@ -222,7 +228,7 @@ class AsyncLeaderRule(AsyncRule):
         """Number of steps by which the last fetched leader parameters lagged behind this replica.
         """
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Run asynchronous Leader SGD after one training step, without waiting for peers.
 
         It records the loss, handles messages from other replicas, and elects a leader when an
@@ -233,7 +239,7 @@ class AsyncLeaderRule(AsyncRule):
         self._score.record_loss(at.loss_sum, at.samples)
         if self.members.size == 1:
             return
-        self._handle_messages(self._mailbox.poll(), at)
+        self._handle_peer_messages(self._mailbox.poll_received(), at)
         if at.step - self._last_election_step >= self._config.period(at.epoch):
             self._last_election_step = at.step
             self._elect_leader(at)
@@ -244,8 +250,8 @@ class AsyncLeaderRule(AsyncRule):
         Collective over the group.
         """
         if self.members.size > 1:
-            self._mailbox.drain()
-            self._mailbox.drain()
+            self._mailbox.wait_for_all_messages()
+            self._mailbox.wait_for_all_messages()
             self._pending_leader = None
 
     def tally(self) -> dict[str, float]:
@@ -269,14 +275,14 @@ class AsyncLeaderRule(AsyncRule):
         """Restore the recent losses that leader elections use from a checkpoint. Local."""
         self._score.load_state(state)
 
-    def _elect_leader(self, at: StepInfo) -> None:
+    def _elect_leader(self, at: TrainingStepInfo) -> None:
         """Send this replica's loss to all peers, and request the lowest-loss peer's parameters."""
         vector_N = self._payload.pack()
         score = self._score.compute_score() if bool(torch.isfinite(vector_N).all()) else math.inf
         for other in range(self.members.size):
             if other != self.members.rank:
-                self._mailbox.post(other, np.array([score, at.step], np.float64))
-        self._peer_scores[self.members.rank] = _PeerScore(score, at.step)
+                self._mailbox.start_send(other, np.array([score, at.step], np.float64))
+        self._peer_scores[self.members.rank] = _PeerElectionScore(score, at.step)
         oldest = at.step - self._config.expires * self._config.period(at.epoch)
         candidates = [
             (peer.score, rank)
@@ -286,9 +292,11 @@ class AsyncLeaderRule(AsyncRule):
         leader = min(candidates, default=(math.inf, self.members.rank))[1]
         if leader != self.members.rank and self._pending_leader is None:
             self._pending_leader = leader
-            self._mailbox.post(leader, np.zeros(_REQUEST_BYTES, np.uint8))
+            self._mailbox.start_send(leader, np.zeros(_REQUEST_BYTES, np.uint8))
 
-    def _handle_messages(self, messages: list[tuple[int, np.ndarray]], at: StepInfo) -> None:
+    def _handle_peer_messages(
+        self, messages: list[tuple[int, np.ndarray]], at: TrainingStepInfo
+    ) -> None:
         """Process the messages that other replicas sent in asynchronous Leader SGD.
 
         A reported loss is stored, a request for this replica's parameters is answered, and the
@@ -297,22 +305,22 @@ class AsyncLeaderRule(AsyncRule):
         for source, payload in messages:
             if payload.nbytes == _SCORE_BYTES:
                 score, _ = payload.view(np.float64).tolist()
-                self._peer_scores[source] = _PeerScore(score, at.step)
+                self._peer_scores[source] = _PeerElectionScore(score, at.step)
             elif payload.nbytes == _REQUEST_BYTES:
-                self._send_parameters(source, at)
+                self._send_parameters_to_peer(source, at)
             elif source == self._pending_leader:
                 self._pending_leader = None
                 self._pull_towards_leader(payload, at)
 
-    def _send_parameters(self, source: int, at: StepInfo) -> None:
+    def _send_parameters_to_peer(self, source: int, at: TrainingStepInfo) -> None:
         """Send this replica's step and packed parameters to the peer that requested them."""
         vector = self._payload.pack().numpy().view(np.uint8)
         message = np.empty(_SCORE_BYTES + vector.nbytes, np.uint8)
         message[:8] = np.array([at.step], np.int64).view(np.uint8)
         message[_SCORE_BYTES:] = vector
-        self._mailbox.post(source, message)
+        self._mailbox.start_send(source, message)
 
-    def _pull_towards_leader(self, payload: np.ndarray, at: StepInfo) -> None:
+    def _pull_towards_leader(self, payload: np.ndarray, at: TrainingStepInfo) -> None:
         """Move towards the received leader parameters; copy them if ours are not finite."""
         vector_N = self._payload.pack()
         leader_N = torch.from_numpy(payload[_SCORE_BYTES:].view(vector_N.numpy().dtype))

@@ -26,7 +26,7 @@ from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
 
-class ElectionScore(Protocol):
+class LeaderElectionScore(Protocol):
     """Interface of the loss that ranks this replica in a leader election; smaller is better."""
 
     def record_loss(self, loss_sum: float, samples: int) -> None:
@@ -47,7 +47,7 @@ class ElectionScore(Protocol):
         """Restore the training losses recorded for leader election from a checkpoint. Local."""
 
 
-class TrainLossScore:
+class TrainLossElectionScore:
     """Leader election score: the replica's mean training loss over a sliding window of steps.
 
     Args:
@@ -91,7 +91,7 @@ class TrainLossScore:
             self._losses.extend((loss, int(samples)) for loss, samples in rows)
 
 
-class ProbeLossScore:
+class HeldOutLossElectionScore:
     """Leader election score: the replica's loss on a held-out batch that all replicas share.
 
     Args:

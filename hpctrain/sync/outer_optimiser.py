@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
-from hpctrain.config_base import KindUnion, Table
+from hpctrain.config_base import Table, TaggedConfigUnion
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -78,5 +78,5 @@ class Nesterov(Table):
         mean_P.copy_(start_P)
 
 
-OuterConfig = Annotated[SlowMo | Nesterov, KindUnion("sync.outer")]
+OuterConfig = Annotated[SlowMo | Nesterov, TaggedConfigUnion("sync.outer")]
 """Type of the [sync.outer] configuration section: the union of the outer optimizers."""

@@ -26,19 +26,19 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import BufferPolicy
 
 
-class ShardedPayloadSource(Protocol):
+class ShardedParameterCopy(Protocol):
     """Interface to a copy of this rank's shard of a sharded (FSDP) model's parameters."""
 
-    def copy_from_model(self) -> None:
+    def copy_params_from_fsdp(self) -> None:
         """Refresh the copy of this rank's FSDP parameter shards from the model. Local."""
         ...
 
-    def copy_to_model(self) -> None:
+    def copy_params_to_fsdp(self) -> None:
         """Write the copy of this rank's FSDP parameter shards back into the model. Local."""
         ...
 
 
-class SyncPayload:
+class FlatParameterPacker:
     """Packs a model's parameters, buffers and momentum into one flat host vector to communicate.
 
     This vector, with its parts in that order, is the payload that a synchronization rule averages
@@ -64,7 +64,7 @@ class SyncPayload:
         replica: Communicator,
         buffers: BufferPolicy = "mix",
         reset_optimizer: Callable[[], None] | None = None,
-        sharded: ShardedPayloadSource | None = None,
+        sharded: ShardedParameterCopy | None = None,
     ) -> None:
         self._replica, self._sharded = replica, sharded
         self.n_params = flat.n_params
@@ -75,7 +75,7 @@ class SyncPayload:
         """Shapes of the buffers that the payload includes, by name."""
         self._reset_optimizer = reset_optimizer
         self.dtype = flat.params_P.dtype
-        extra = self._extra_tensors()
+        extra = self._buffers_and_momentum()
         self.size = self.n_params + sum(part.numel() for part in extra)
         """Number of elements in the packed vector."""
         self._device = flat.params_P.device
@@ -89,7 +89,7 @@ class SyncPayload:
         that are synchronized between replicas are included. Collective over the replica.
         """
         if self._replica.size > 1 and self._shapes:
-            buffers = self._synced_buffers()
+            buffers = self._module_buffers_to_sync()
             mean = torch.cat([buffer.flatten().double() for buffer in buffers]).cpu()
             self._replica.allreduce(mean.numpy())
             mean /= self._replica.size
@@ -104,14 +104,14 @@ class SyncPayload:
         Overwrites the result of an earlier call. Collective over the replica.
         """
         if self._sharded:
-            self._sharded.copy_from_model()
+            self._sharded.copy_params_from_fsdp()
         self.average_buffers()
         if self._in_place:
             return self._flat.params_P.detach()
         if not self._host.numel():
             self._host = empty_host_buffer([self.size], self.dtype, self._device)
         offset = 0
-        for part in (self._flat.params_P, *self._extra_tensors()):
+        for part in (self._flat.params_P, *self._buffers_and_momentum()):
             self._host[offset : offset + part.numel()].copy_(part.flatten(), non_blocking=True)
             offset += part.numel()
         if self._device.type == "cuda":
@@ -126,23 +126,23 @@ class SyncPayload:
         """
         if not self._in_place:
             offset = 0
-            for part in (self._flat.params_P, *self._extra_tensors()):
+            for part in (self._flat.params_P, *self._buffers_and_momentum()):
                 packed = self._host[offset : offset + part.numel()]
                 part.copy_(packed.view(part.shape), non_blocking=True)
                 offset += part.numel()
         if self._sharded:
-            self._sharded.copy_to_model()
+            self._sharded.copy_params_to_fsdp()
         if end_of_round and self._reset_optimizer:
             self._reset_optimizer()
 
-    def _extra_tensors(self) -> list[Tensor]:
+    def _buffers_and_momentum(self) -> list[Tensor]:
         """Return the module buffers and optimizer momentum sent along with the parameters.
 
         Local.
         """
-        return [*self._synced_buffers(), *self._momentum]
+        return [*self._module_buffers_to_sync(), *self._momentum]
 
-    def _synced_buffers(self) -> list[Tensor]:
+    def _module_buffers_to_sync(self) -> list[Tensor]:
         """Return the module buffers that are synchronized along with the parameters. Local.
 
         They are looked up by name on every call.

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hpctrain.state import Placed, State, shard_bounds
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import AsyncRule, RuleContext, StepInfo
+from hpctrain.sync.rule import AsyncSyncRule, RuleContext, TrainingStepInfo
 
 _MSG_REQUEST, _MSG_SHARD, _MSG_UPDATE = 0, 1, 2
 
@@ -86,7 +86,7 @@ class ShardedParameterServer:
         """
         for owner, shard in enumerate(self._shard_slices):
             if owner == self._members.rank:
-                self._apply_update(update_N[shard])
+                self._apply_update_to_shard(update_N[shard])
             else:
                 self._post_message(owner, _MSG_UPDATE, update_N[shard])
 
@@ -98,7 +98,7 @@ class ShardedParameterServer:
         Returns:
             True if this call completed a fetch; the server's parameters are then in `fetched_N`.
         """
-        return self._handle_messages(self._mailbox.poll())
+        return self._handle_messages(self._mailbox.poll_received())
 
     def drain_messages(self) -> None:
         """Wait for and process all in-flight parameter server messages.
@@ -107,8 +107,8 @@ class ShardedParameterServer:
         the group.
         """
         # Twice: handling a request posts a reply, which must be received too.
-        self._handle_messages(self._mailbox.drain())
-        self._handle_messages(self._mailbox.drain())
+        self._handle_messages(self._mailbox.wait_for_all_messages())
+        self._handle_messages(self._mailbox.wait_for_all_messages())
         self._pending_owners = set()
 
     def gather_shards(self) -> Tensor:
@@ -121,7 +121,7 @@ class ShardedParameterServer:
         self._members.sum(centre_N.numpy())
         return centre_N
 
-    def load_centre(self, centre_N: Tensor) -> None:
+    def load_server_params(self, centre_N: Tensor) -> None:
         """Set the server's parameters from a full (N,) vector, as on a resume. Local.
 
         Both this replica's shard and its fetched copy of all shards are overwritten.
@@ -140,7 +140,7 @@ class ShardedParameterServer:
             if kind == _MSG_REQUEST:
                 self._post_message(source, _MSG_SHARD, self.shard_K)
             elif kind == _MSG_UPDATE:
-                self._apply_update(torch.from_numpy(content))
+                self._apply_update_to_shard(torch.from_numpy(content))
             elif source in self._pending_owners:
                 self.fetched_N[self._shard_slices[source]] = torch.from_numpy(content)
                 self._pending_owners.remove(source)
@@ -149,7 +149,7 @@ class ShardedParameterServer:
                     complete = True
         return complete
 
-    def _apply_update(self, update_K: Tensor) -> None:
+    def _apply_update_to_shard(self, update_K: Tensor) -> None:
         """Apply one replica's update to the parameter server shard that this replica holds.
 
         The update is added to the parameters; buffers and momentum are interpolated towards the
@@ -166,10 +166,10 @@ class ShardedParameterServer:
         message = np.empty(8 + len(body), np.uint8)
         message[:8] = kind
         message[8:] = np.frombuffer(body, np.uint8)
-        self._mailbox.post(dest, message)
+        self._mailbox.start_send(dest, message)
 
 
-class ParameterServerRule(AsyncRule, ABC):
+class ParameterServerRule(AsyncSyncRule, ABC):
     """Base class of asynchronous SGD methods that use a parameter server (DOWNPOUR, EASGD).
 
     Each replica keeps training while it fetches the server's parameters, the centre variable.
@@ -190,19 +190,19 @@ class ParameterServerRule(AsyncRule, ABC):
         self._n_exchanges = 0
 
     @abstractmethod
-    def apply_centre(self, vector_N: Tensor) -> None:
+    def apply_server_params(self, vector_N: Tensor) -> None:
         """Merge the parameters just fetched from the server into the local ones. Local.
 
         `vector_N` is this replica's (N,) flat parameter vector, which is updated in place.
         """
 
-    def push_before_fetch(self) -> None:
+    def push_update_to_server(self) -> None:
         """Send this replica's update to the parameter server before fetching its parameters.
 
         By default nothing is sent. Collective over the replica.
         """
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Communicate with the parameter server after one training step, without blocking.
 
         It answers other replicas' requests, applies the server's parameters once they have arrived,
@@ -213,12 +213,12 @@ class ParameterServerRule(AsyncRule, ABC):
         if self.members.size == 1:
             return
         if self.centre.poll_messages():
-            self.apply_centre(self._payload.pack())
+            self.apply_server_params(self._payload.pack())
             self._payload.unpack()
             self._n_exchanges += 1
         if at.step - self._fetched_at >= self._period(at.epoch) and not self.centre.fetch_pending:
             self._fetched_at = at.step
-            self.push_before_fetch()
+            self.push_update_to_server()
             self.centre.start_fetch()
 
     def finish_pending(self) -> None:
@@ -256,6 +256,6 @@ class ParameterServerRule(AsyncRule, ABC):
         start_N = self._payload.pack().clone()
         if "centre" not in state.tensors:
             self.members.mean(start_N.numpy())
-        self.centre.load_centre(start_N)
+        self.centre.load_server_params(start_N)
         if "centre" in state.tensors:
             self.centre.shard_K.copy_(state.tensors["centre"].tensor)

@@ -25,17 +25,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.sparse_codec import MessageHeader, MessageSlot, SparseEncoding
+from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageBuffer, SparseMessageHeader
 from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, check_param_dtype
+from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
 
 
-class QsparseRule(PeriodicRule):
+class QsparseLocalSgdRule(PeriodicRule):
     """Local SGD that all-gathers only the top-k of each parameter change, with error feedback."""
 
     def __init__(self, config: Qsparse, context: RuleContext) -> None:
@@ -53,7 +53,7 @@ class QsparseRule(PeriodicRule):
         self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.
 
         The mean of these sparse changes is applied to the shared parameters (the centre), which
@@ -66,7 +66,7 @@ class QsparseRule(PeriodicRule):
             return
         square = np.zeros(1)
         if members.across is not None:
-            square[0] = self._exchange_topk(vector_N)
+            square[0] = self._allgather_topk_updates(vector_N)
         members.sum_pieces(square)
         if not math.isfinite(square[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
@@ -90,7 +90,7 @@ class QsparseRule(PeriodicRule):
         Call it after `finish_pending`. Local.
         """
         tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._residual_P)}
-        return State(tensors, self._trigger.counters() | {"meetings": self._n_rounds})
+        return State(tensors, self._trigger.checkpoint_counters() | {"meetings": self._n_rounds})
 
     def load_state(self, state: State) -> None:
         """Restore the last synchronized parameters and the error-feedback residual. Local.
@@ -99,10 +99,10 @@ class QsparseRule(PeriodicRule):
         """
         self._centre_P.copy_(state.tensors["centre"].tensor)
         self._residual_P.copy_(state.tensors["memory"].tensor)
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)
         self._n_rounds = int(state.counters["meetings"] or 0)
 
-    def _exchange_topk(self, vector_N: Tensor) -> float:
+    def _allgather_topk_updates(self, vector_N: Tensor) -> float:
         """All-gather the replicas' top-k parameter changes and apply their mean.
 
         Only this rank's slice of the shared parameters (the centre) is updated.
@@ -117,14 +117,16 @@ class QsparseRule(PeriodicRule):
         self._residual_P[part] += self._centre_P[part] - vector_N[part]
         centre_K, residual_K = self._centre_P[part].numpy(), self._residual_P[part].numpy()
         n, coding = len(residual_K), self._coding
-        message = np.zeros(coding.slot_bytes(n, self._k), np.uint8)
-        slot = MessageSlot(message, n, self._k, coding)
+        message = np.zeros(coding.message_nbytes(n, self._k), np.uint8)
+        slot = SparseMessageBuffer(message, n, self._k, coding)
         picked = self._topk.select_topk(residual_K, self._k)
         entries = picked if picked.finite else NO_ENTRIES
-        sent_K = slot.encode(self._n_rounds, 0, entries, MessageHeader(picked.finite))
+        sent_K = slot.encode(self._n_rounds, 0, entries, SparseMessageHeader(picked.finite))
         residual_K[entries.indices_K] -= sent_K
         for row in members.gather_rows(message):
-            header, indices, values = MessageSlot(row, n, self._k, coding).decode(self._n_rounds, 0)
+            header, indices, values = SparseMessageBuffer(row, n, self._k, coding).decode(
+                self._n_rounds, 0
+            )
             if not header.finite:
                 return math.inf
             centre_K[indices] -= values / np.float32(members.size)

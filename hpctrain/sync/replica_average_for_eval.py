@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from hpctrain.models.flat import FlatModel
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
 
 
-class EvalWeights:
+class EvalWeightSwapper:
     """Context managers that swap evaluation weights into the model and restore it afterwards.
 
     Construction is collective.
@@ -25,7 +25,7 @@ class EvalWeights:
 
     def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
         self._flat, self._replicas = flat, replicas
-        self._payload = SyncPayload(flat, {}, replicas.replica_comm)
+        self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm)
         self._group = ReplicaGroup(
             comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
         )
@@ -67,7 +67,9 @@ class EvalWeights:
             for name, buffer in self._flat.buffers.items():
                 buffer.copy_(buffers[name])
 
-    def replica_statistics(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
+    def metric_stats_over_replicas(
+        self, results: dict[str, float], leader: int | None
+    ) -> dict[str, float]:
         """Return each evaluation metric's min, mean and max over the model replicas.
 
         If Leader SGD has elected a `leader` replica, its value is included too.

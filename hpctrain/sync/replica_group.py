@@ -15,8 +15,8 @@ from dataclasses import replace
 import numpy as np
 
 from hpctrain.state import State, shard_bounds
-from hpctrain.transport.communicator import Communicator, Mailbox
-from hpctrain.transport.topology import number_labels, ranks_within_groups
+from hpctrain.transport.communicator import AsyncMailbox, Communicator
+from hpctrain.transport.topology import labels_to_dense_ids, ranks_within_groups
 
 Messages = list[tuple[int, np.ndarray]]
 """Received messages as (source replica, payload) pairs."""
@@ -51,7 +51,7 @@ class HierarchicalAllreduce:
         """
         across, window = self._across, self._window
         node, topology = across.node(), across.topology
-        n_slices = min(len(topology.ranks_on(number)) for number in range(topology.n_nodes))
+        n_slices = min(len(topology.ranks_on_node(number)) for number in range(topology.n_nodes))
         buffers = [piece[: part_K.nbytes].view(part_K.dtype) for piece in window.slices]
         buffers[node.rank][:] = part_K
         window.fence()
@@ -83,29 +83,33 @@ class ReplicaMailbox:
         inside: The communicator of the replica's ranks.
     """
 
-    def __init__(self, box: Mailbox | None, inside: Communicator) -> None:
+    def __init__(self, box: AsyncMailbox | None, inside: Communicator) -> None:
         self._mailbox, self._replica_comm = box, inside
 
-    def post(self, dest: int, payload: np.ndarray) -> None:
+    def start_send(self, dest: int, payload: np.ndarray) -> None:
         """Send a message to replica `dest` without blocking; only the first rank sends it.
 
         All ranks of the replica must pass the same payload.
         """
         if self._mailbox is not None:
-            self._mailbox.post(dest, payload)
+            self._mailbox.start_send(dest, payload)
 
-    def poll(self) -> Messages:
+    def poll_received(self) -> Messages:
         """Return the (source, payload) messages that other replicas have sent so far.
 
         It does not wait for messages that are still in flight.
 
         Collective over the replica.
         """
-        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.poll())
+        return self._broadcast_messages(
+            [] if self._mailbox is None else self._mailbox.poll_received()
+        )
 
-    def drain(self) -> Messages:
+    def wait_for_all_messages(self) -> Messages:
         """Wait for all in-flight messages and return those received. Collective over the group."""
-        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.drain())
+        return self._broadcast_messages(
+            [] if self._mailbox is None else self._mailbox.wait_for_all_messages()
+        )
 
     def _broadcast_messages(self, messages: Messages) -> Messages:
         """Broadcast the first rank's received messages to the other ranks of the replica."""
@@ -157,7 +161,7 @@ class ReplicaGroup:
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
         group_ranks = [rank for rank in range(comm.size) if group_of[rank] == group_of[me]]
         self.everyone = len(group_ranks) == comm.size
-        replicas = number_labels([replica_of[rank] for rank in group_ranks])
+        replicas = labels_to_dense_ids([replica_of[rank] for rank in group_ranks])
         self.rank = replicas[group_ranks.index(me)]
         self.size = max(replicas) + 1
         places = int(np.bincount(replicas).min())
@@ -165,7 +169,7 @@ class ReplicaGroup:
         place = self.inside.rank if self.inside.rank < places else None
         local_ranks = ranks_within_groups(replica_of)
         places_of = [group * comm.size + local_ranks[r] for r, group in enumerate(group_of)]
-        across = comm.split_by(places_of, order=number_labels(replica_of))
+        across = comm.split_by(places_of, order=labels_to_dense_ids(replica_of))
         self.across = None if place is None else across
         self._parts = [slice(*shard_bounds(n, p, places)) for p in range(places)]
         self.part = self._parts[place] if place is not None else slice(0, 0)
@@ -319,7 +323,7 @@ class ReplicaGroup:
         if self.inside.size > 1:
             self.inside.allreduce(numbers)
 
-    def mailbox(self) -> Mailbox:
+    def mailbox(self) -> AsyncMailbox:
         """Create a mailbox for asynchronous messages between replicas. Collective over the group.
 
         Its `poll` is collective over each replica.

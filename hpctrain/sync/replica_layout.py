@@ -33,11 +33,11 @@ class ReplicaLayout:
     """Number of compression groups in each replica's gradient exchange; see `state.Pieces`."""
 
     @classmethod
-    def from_assignment(cls, comm: Communicator, of_rank: Sequence[int]) -> ReplicaLayout:
+    def from_replica_indices(cls, comm: Communicator, of_rank: Sequence[int]) -> ReplicaLayout:
         """Create the layout from each rank's replica index, splitting `comm`. Collective."""
         return cls(tuple(of_rank), comm.split_by(of_rank), comm.rank)
 
-    def with_compression_groups(self, comm: Communicator, exchange: State) -> ReplicaLayout:
+    def with_compression_group_counts(self, comm: Communicator, exchange: State) -> ReplicaLayout:
         """Return a copy that also records each replica's number of compression groups.
 
         A compression group is a set of ranks that compresses one gradient and keeps one
@@ -67,7 +67,7 @@ class ReplicaLayout:
         """Global ranks of this rank's replica, ascending; the first writes its checkpoints."""
         return tuple(r for r, i in enumerate(self.replica_of_rank) if i == self.replica_index)
 
-    def as_per_replica(self, state: State) -> State:
+    def mark_state_per_replica(self, state: State) -> State:
         """Mark checkpoint tensors as differing between model replicas, so each saves its own.
 
         This applies to the tensors that are otherwise replicated on all ranks.
@@ -97,7 +97,7 @@ class ReplicaLayout:
         return State(tensors, state.counters)
 
 
-def check_groups_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
+def check_replicas_not_split(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
     """Check that all ranks of each model replica belong to the same synchronization group. Local.
 
     Raises:
@@ -143,7 +143,7 @@ ScopeResolver = Callable[[str], tuple[int, ...]]
 """A function that maps a scope name to the group index of each rank."""
 
 
-def resolve_rule_groups(
+def assign_ranks_to_sync_groups(
     names: Iterable[str], scopes: ScopeResolver, topology: Topology, of_rank: Sequence[int]
 ) -> list[tuple[int, ...]]:
     """Work out which ranks synchronize their parameters with each other under each method. Local.
@@ -156,14 +156,14 @@ def resolve_rule_groups(
     """
     groups = []
     for name in names:
-        group_of = cross_node_groups(topology, of_rank) if name == "cross" else scopes(name)
-        check_groups_nested(of_rank, group_of, name)
+        group_of = cross_node_sync_groups(topology, of_rank) if name == "cross" else scopes(name)
+        check_replicas_not_split(of_rank, group_of, name)
         groups.append(group_of)
     check_replicas_connected(of_rank, groups)
     return groups
 
 
-def cross_node_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
+def cross_node_sync_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
     """Group the model replicas that have the same position on different nodes. Local.
 
     Returns each rank's group index for scope = "cross", which is its replica's index within its
@@ -172,6 +172,6 @@ def cross_node_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, 
     places: list[int] = []
     for rank, replica in enumerate(of_rank):
         node = topology.node_of[rank]
-        on_node = list(dict.fromkeys(of_rank[r] for r in topology.ranks_on(node)))
+        on_node = list(dict.fromkeys(of_rank[r] for r in topology.ranks_on_node(node)))
         places.append(on_node.index(replica))
     return tuple(places)

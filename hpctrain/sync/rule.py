@@ -12,9 +12,9 @@ from torch import Tensor
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import State
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.sync_schedule import ElapsedProgress, SyncTrigger
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime, PeriodicSyncTimer
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import RuleTable
@@ -26,13 +26,13 @@ the parameters at which the gradient was computed; "after_update" is after the o
 
 
 @dataclass(frozen=True)
-class StepInfo:
+class TrainingStepInfo:
     """This rank's progress, learning rate and loss at the current training step.
 
     It is passed to the parameter synchronization methods at every step.
     """
 
-    elapsed: ElapsedProgress
+    elapsed: ElapsedStepsAndTime
     lr: float
     """Learning rate of this step."""
     loss_sum: float
@@ -60,7 +60,7 @@ class RuleContext:
     """
 
     members: ReplicaGroup
-    payload: SyncPayload
+    payload: FlatParameterPacker
     gradient_norm: Callable[[], float]
     """Returns the Euclidean norm of the current step's gradient before clipping. Local."""
     probe: Callable[[], tuple[float, int]] | None = None
@@ -88,7 +88,9 @@ def check_param_dtype(config: RuleTable, params_P: Tensor) -> None:
         raise ConfigError(str(error)) from None
 
 
-def rms_distance(members: ReplicaGroup, vector_N: Tensor, reference_N: Tensor) -> float:
+def rms_distance_over_replicas(
+    members: ReplicaGroup, vector_N: Tensor, reference_N: Tensor
+) -> float:
     """Return the root mean square over replicas of |vector - reference|. Collective over the group.
 
     Raises:
@@ -115,23 +117,23 @@ class Rule(Protocol):
     mends: bool
     """True if the rule recovers a replica whose parameters have become inf or NaN."""
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Hook that a synchronization method runs at each training step; may change parameters.
 
         Called at every step, also between synchronization rounds. Collective over the replica.
         """
         ...
 
-    def due(self, at: StepInfo) -> bool:
+    def due(self, at: TrainingStepInfo) -> bool:
         """Return True if the model replicas must synchronize parameters at this step. Local."""
         ...
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Synchronize the model replicas' parameters once, in place. Collective over the group.
 
         Args:
             at: The current training step.
-            vector_N: (N,) the packed payload from `SyncPayload.pack`, parameters first.
+            vector_N: (N,) the packed payload from `FlatParameterPacker.pack`, parameters first.
 
         Raises:
             NonFinite: no replica has finite parameters.
@@ -184,20 +186,20 @@ class PeriodicRule:
         self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
     ) -> None:
         self.members = context.members
-        self._trigger = SyncTrigger(config.unit, period or config.period)
+        self._trigger = PeriodicSyncTimer(config.unit, period or config.period)
         self._metrics: dict[str, float] = {}
 
-    def observe(self, at: StepInfo) -> None:
+    def observe(self, at: TrainingStepInfo) -> None:
         """Hook called at every training step; does nothing unless a subclass overrides it.
 
         Local.
         """
 
-    def due(self, at: StepInfo) -> bool:
+    def due(self, at: TrainingStepInfo) -> bool:
         """Return True if a full period has passed since the replicas last synchronized. Local."""
         return self._trigger.is_due(at.elapsed)
 
-    def held(self, at: StepInfo, tally: dict[str, float]) -> None:
+    def held(self, at: TrainingStepInfo, tally: dict[str, float]) -> None:
         """Record that the replicas have just synchronized, and store the metrics to log. Local.
 
         This restarts the period until the next synchronization. Subclasses call it in `meet`.
@@ -222,14 +224,14 @@ class PeriodicRule:
 
     def state(self) -> State:
         """Return when the replicas last synchronized parameters, for the checkpoint. Local."""
-        return State({}, self._trigger.counters())
+        return State({}, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore from a checkpoint when the replicas last synchronized parameters. Local."""
-        self._trigger.load_counters(state.counters)
+        self._trigger.load_checkpoint_counters(state.counters)
 
 
-class AsyncRule:
+class AsyncSyncRule:
     """Base class of parameter synchronization methods in which no replica waits for another.
 
     They send non-blocking messages and poll for incoming ones at every training step.
@@ -238,11 +240,11 @@ class AsyncRule:
     phase: Phase = "after_update"
     mends = False
 
-    def due(self, at: StepInfo) -> bool:
+    def due(self, at: TrainingStepInfo) -> bool:
         """Return False: an asynchronous method never needs a blocking synchronization. Local."""
         return False
 
-    def meet(self, at: StepInfo, vector_N: Tensor) -> None:
+    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Raise `AssertionError`: an asynchronous method has no blocking synchronization."""
         raise AssertionError("an asynchronous rule has no synchronization rounds")
 

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from hpctrain.sync.parameter_payload import SyncPayload
-from hpctrain.sync.rule import PeriodicRule, Phase, Rule, StepInfo
+from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.rule import PeriodicRule, Phase, Rule, TrainingStepInfo
 
 
 @dataclass(frozen=True)
-class NamedRule:
+class NamedSyncRule:
     """A parameter synchronization method, with its name and the packer of the tensors it sends."""
 
     name: str
     """Prefix of the rule's metrics and checkpoint keys: its index in the list and its kind."""
     rule: Rule
-    payload: SyncPayload
+    payload: FlatParameterPacker
 
 
 class RuleChain:
@@ -29,16 +29,16 @@ class RuleChain:
     empty.
     """
 
-    def __init__(self, rules: Sequence[NamedRule]) -> None:
+    def __init__(self, rules: Sequence[NamedSyncRule]) -> None:
         self._rules = list(rules)
 
     @property
-    def names(self) -> list[str]:
+    def sync_rule_names(self) -> list[str]:
         """Names of the configured synchronization methods, each its index and its kind. Local."""
         return [named.name for named in self._rules]
 
     @property
-    def groups(self) -> list[tuple[int, ...]]:
+    def sync_group_indices(self) -> list[tuple[int, ...]]:
         """For each synchronization method, the index of the group that each rank is in. Local.
 
         Only the replicas within one group synchronize their parameters with each other.
@@ -46,7 +46,7 @@ class RuleChain:
         return [named.rule.members.group_of for named in self._rules]
 
     @property
-    def leader(self) -> int | None:
+    def leader_replica(self) -> int | None:
         """Index of the replica that Leader SGD last elected as the best of all, or None. Local.
 
         It is None unless the last configured method elects a leader among all ranks.
@@ -57,20 +57,20 @@ class RuleChain:
         return int(metrics["leader"]) if "leader" in metrics else None
 
     @property
-    def recovers_non_finite(self) -> bool:
+    def recovers_non_finite_params(self) -> bool:
         """True if a synchronization method can repair a replica with inf or NaN weights. Local."""
         return any(named.rule.mends for named in self._rules)
 
-    def before_update(self, at: StepInfo) -> None:
+    def before_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization due between backward and the optimizer step.
 
         Collective.
         """
-        self._run_phase("before_update", at)
+        self._run_rules_in_phase("before_update", at)
 
-    def after_update(self, at: StepInfo) -> None:
+    def after_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization that is due after the optimizer step. Collective."""
-        self._run_phase("after_update", at)
+        self._run_rules_in_phase("after_update", at)
 
     def finish_pending(self) -> None:
         """Complete the in-flight communication of all synchronization methods. Collective."""
@@ -127,7 +127,7 @@ class RuleChain:
                     "Resume with the [[sync]] tables the run was started with"
                 ) from error
 
-    def _run_phase(self, phase: Phase, at: StepInfo) -> None:
+    def _run_rules_in_phase(self, phase: Phase, at: TrainingStepInfo) -> None:
         """Run the synchronization methods that act before, or after, the optimizer step.
 
         Each method whose `phase` matches is told about the step, and synchronizes the replicas'

@@ -23,7 +23,7 @@ Unit = Literal["steps", "total_steps", "seconds"]
 
 
 @dataclass(frozen=True)
-class ElapsedProgress:
+class ElapsedStepsAndTime:
     """How far training has progressed, in steps, epochs and seconds.
 
     It is used to decide when the model replicas next synchronize their parameters.
@@ -37,12 +37,12 @@ class ElapsedProgress:
     seconds: float = 0.0
     """Seconds since this launch of the run started, from the latest control all-reduce."""
 
-    def in_unit(self, unit: Unit) -> float:
+    def progress_in_unit(self, unit: Unit) -> float:
         """Return the progress in local steps, mean steps or seconds, as `unit` selects. Local."""
         return {"steps": self.step, "total_steps": self.total_steps, "seconds": self.seconds}[unit]
 
 
-class SyncTrigger:
+class PeriodicSyncTimer:
     """Decides when the model replicas must next synchronize, from the time of their last sync.
 
     All replicas reach the same decision.
@@ -56,19 +56,19 @@ class SyncTrigger:
         self._unit, self._period = unit, period
         self._last_sync = 0.0
 
-    def is_due(self, now: ElapsedProgress) -> bool:
+    def is_due(self, now: ElapsedStepsAndTime) -> bool:
         """Return True if a full period has passed since the replicas last synchronized. Local."""
-        return now.in_unit(self._unit) - self._last_sync >= self._period(now.epoch)
+        return now.progress_in_unit(self._unit) - self._last_sync >= self._period(now.epoch)
 
-    def mark_synced(self, now: ElapsedProgress) -> None:
+    def mark_synced(self, now: ElapsedStepsAndTime) -> None:
         """Record that the replicas have just synchronized. Local."""
-        self._last_sync = now.in_unit(self._unit)
+        self._last_sync = now.progress_in_unit(self._unit)
 
-    def counters(self) -> dict[str, Counter]:
+    def checkpoint_counters(self) -> dict[str, Counter]:
         """Return when the replicas last synchronized, and in which unit, to checkpoint. Local."""
         return {"last_meeting": self._last_sync, "unit": self._unit}
 
-    def load_counters(self, counters: Mapping[str, Counter]) -> None:
+    def load_checkpoint_counters(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint when the replicas last synchronized parameters. Local.
 
         Seconds count from the start of each launch. If the unit changed or the rule is new, the

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.data.replica_probe_set import split_probe_set
+from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
@@ -24,21 +24,21 @@ from hpctrain.optimiser.base import NoOpOptimiser, Optimiser
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
-from hpctrain.sync.parameter_payload import ShardedPayloadSource, SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker, ShardedParameterCopy
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, resolve_rule_groups
+from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ranks_to_sync_groups
 from hpctrain.sync.rule import RuleContext
-from hpctrain.sync.rule_chain import NamedRule, RuleChain
+from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_reducer, register_horovod_process_sets
-from hpctrain.transport.network_hierarchy import Hierarchy
+from hpctrain.transport.dense_reducer import make_gradient_reducer, register_horovod_process_sets
+from hpctrain.transport.network_hierarchy import HardwareHierarchy
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
 
 
-def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
+def make_rank_group_resolver(run: Run, comm: Communicator) -> ScopeResolver:
     """Return a function that divides the ranks into groups by a topology level, such as "node".
 
     That function returns the group of each rank. Collective.
@@ -47,7 +47,8 @@ def resolve_scopes(run: Run, comm: Communicator) -> ScopeResolver:
         UsageError: The groups do not fit the ranks, or the network switches are unknown.
     """
     return partial(
-        Hierarchy.discover(comm, os.environ).groups_for_scope, groups=run.topology.groups
+        HardwareHierarchy.gather_from_all_ranks(comm, os.environ).group_id_per_rank,
+        groups=run.topology.groups,
     )
 
 
@@ -63,9 +64,9 @@ def build_exchange_and_optimizer(
         HpctrainError: The exchange does not fit these ranks.
     """
     device = flat.params_P.device
-    replicas = ReplicaLayout.from_assignment(comm, scopes(run.exchange.scope))
+    replicas = ReplicaLayout.from_replica_indices(comm, scopes(run.exchange.scope))
     reducers = partial(
-        make_reducer,
+        make_gradient_reducer,
         comm=replicas.replica_comm,
         device=device,
         stall_check_s=run.watchdog.warn_s,
@@ -85,7 +86,7 @@ def build_exchange_and_optimizer(
         NoOpOptimiser() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
     )
     optimizer.distribute_work(replicas.replica_comm)
-    return replicas.with_compression_groups(comm, exchange.state()), exchange, optimizer
+    return replicas.with_compression_group_counts(comm, exchange.state()), exchange, optimizer
 
 
 def build_sync_rules(
@@ -97,7 +98,7 @@ def build_sync_rules(
     optimizer: Optimiser | NoOpOptimiser,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
-    shard_source: ShardedPayloadSource | None = None,
+    shard_source: ShardedParameterCopy | None = None,
 ) -> RuleChain:
     """Build the algorithms that synchronize separately training copies of the model (replicas).
 
@@ -113,30 +114,30 @@ def build_sync_rules(
         optimizer: Its state is mixed or reset if a rule's `momentum` says so.
         make_context: Creates a `RuleContext` from the replica group, the payload and the probe.
         make_probe: Creates the function that computes the loss on a number of probe samples.
-        shard_source: Provides the parameters of a sharded model; see `SyncPayload`.
+        shard_source: Provides the parameters of a sharded model; see `FlatParameterPacker`.
 
     Raises:
         ConfigError: A rule's scope splits a replica, or some replicas are never synchronized.
     """
-    groups = resolve_rule_groups(
+    groups = assign_ranks_to_sync_groups(
         [config.scope for config in configs], scopes, comm.topology, replicas.replica_of_rank
     )
     rules = []
     for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
         reset_state = optimizer.reset if config.momentum == "reset" else None
-        payload = SyncPayload(
+        payload = FlatParameterPacker(
             flat, mixed_state, replicas.replica_comm, config.buffers, reset_state, shard_source
         )
         members = ReplicaGroup(comm, replicas.replica_of_rank, group_of, payload.size)
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
         rule = config.build(make_context(members, payload, probe=probe))
-        rules.append(NamedRule(f"{number}_{config.label}", rule, payload))
+        rules.append(NamedSyncRule(f"{number}_{config.label}", rule, payload))
     return RuleChain(rules)
 
 
-def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
+def split_off_comparison_samples(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
     """Split off the training samples on which the losses of different model copies are compared.
 
     Returns the remaining training set and these probe samples, which are None if no configured
@@ -148,10 +149,10 @@ def reserve_probe_set(run: Run, data: DataSets) -> tuple[Samples, Samples | None
     count = max((rule.probe_samples_wanted for rule in run.sync), default=0)
     if not count:
         return data.train, None
-    return split_probe_set(data.train, count, run.seed)
+    return hold_out_scoring_samples(data.train, count, run.seed)
 
 
-def make_probe_forward(
+def make_comparison_loss_fn(
     flat: FlatModel, spec: Spec, probe: Samples, replica_comm: Communicator, count: int
 ) -> Callable[[], tuple[float, int]]:
     """Return a function that computes the model's loss on fixed samples, to compare model copies.

@@ -22,7 +22,11 @@ from hpctrain.state import Placed, State
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.trainer.stop_request import describe_stop_reason
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import ControlMessage, MaxStats, SumStats
+from hpctrain.transport.control_allreduce import (
+    MaxReducedFlags,
+    StepStatsAllreduce,
+    SummedStepStats,
+)
 
 REDUCE_EVERY_STEPS = 16
 """The number of steps between two all-reduces of the sums over several replicas."""
@@ -36,15 +40,15 @@ _LOGGED_FIELDS = ("loss", "correct", "samples")
 
 
 @dataclass(frozen=True)
-class ControlUpdate:
+class ReducedStepStats:
     """The statistics whose all-reduce over all ranks completed at a training step.
 
     `sums` has the loss, sample counts and timings, and `maxima` the stop request and checkpoint
     progress. A field is None if its all-reduce did not complete at this step.
     """
 
-    sums: SumStats | None = None
-    maxima: MaxStats | None = None
+    sums: SummedStepStats | None = None
+    maxima: MaxReducedFlags | None = None
 
     @property
     def stop_reason(self) -> str | None:
@@ -56,7 +60,7 @@ class ControlUpdate:
         )
 
 
-class StopPoller:
+class StopRequestAllreducer:
     """All-reduces stop requests and checkpoint progress, so that all ranks act at the same step.
 
     It does so at every training step, or only every few seconds if the ranks do not run in
@@ -68,11 +72,11 @@ class StopPoller:
             all-reduce starts every `POLL_INTERVAL_S` seconds and is read when the next one starts.
     """
 
-    def __init__(self, message: ControlMessage, *, synchronous: bool) -> None:
+    def __init__(self, message: StepStatsAllreduce, *, synchronous: bool) -> None:
         self._message, self._synchronous = message, synchronous
-        self.reset()
+        self.reset_poll_interval()
 
-    def reset(self) -> None:
+    def reset_poll_interval(self) -> None:
         """Forget when stop requests were last all-reduced, and poll for them at every step again.
 
         This is needed when training has been rolled back to an earlier step.
@@ -88,11 +92,13 @@ class StopPoller:
         """
 
     @property
-    def delay_steps(self) -> int:
+    def steps_until_all_ranks_know(self) -> int:
         """The number of training steps until a stop request made on one rank is known to all."""
         return 0 if self._synchronous else 2 * self._interval_steps
 
-    def poll(self, step: int, maxima: MaxStats, *, done: bool = False) -> MaxStats | None:
+    def allreduce_if_due(
+        self, step: int, maxima: MaxReducedFlags, *, done: bool = False
+    ) -> MaxReducedFlags | None:
         """Start an all-reduce of this rank's stop request and checkpoint progress, if one is due.
 
         Returns the maxima over all ranks from an all-reduce that has completed, or None.
@@ -105,18 +111,18 @@ class StopPoller:
             done: True after the last step; no all-reduce is then left in flight.
         """
         if self._synchronous:
-            self._message.start_maxima(maxima)
-            return self._message.wait_maxima()
+            self._message.start_max_allreduce(maxima)
+            return self._message.wait_max_allreduce()
         if not done and step < self._last_poll_step + self._interval_steps:
             return None
-        reduced = self._message.wait_maxima()
+        reduced = self._message.wait_max_allreduce()
         if reduced:
-            self._adapt_interval(reduced.seconds)
-        self._message.start_maxima(maxima)
+            self._adapt_poll_interval(reduced.seconds)
+        self._message.start_max_allreduce(maxima)
         self._last_poll_step = step
-        return self._message.wait_maxima() if done else reduced
+        return self._message.wait_max_allreduce() if done else reduced
 
-    def _adapt_interval(self, seconds: float) -> None:
+    def _adapt_poll_interval(self, seconds: float) -> None:
         """Choose how many steps lie between two all-reduces of stop requests.
 
         The aim is one every `POLL_INTERVAL_S` seconds. The elapsed time `seconds` is itself
@@ -129,7 +135,7 @@ class StopPoller:
             self._interval_steps = min(max(int(steps), 1), REDUCE_EVERY_STEPS)
 
 
-class ControlPlane:
+class StepStatsAllreducer:
     """All-reduces each training step's loss, inf/NaN flag, stop request and checkpoint progress.
 
     This lets all ranks log the same values and take the same decisions. The constructor is
@@ -145,36 +151,40 @@ class ControlPlane:
         self, comm: Communicator, replicas: ReplicaLayout, *, asynchronous: bool = False
     ) -> None:
         self.asynchronous = asynchronous
-        self._local = self._replica = SumStats(), MaxStats()
+        self._local = self._replica = SummedStepStats(), MaxReducedFlags()
         """This rank's values of the last step; `_replica` has them reduced over its replica."""
-        self._replica_message = ControlMessage(replicas.replica_comm.duplicate())
+        self._replica_message = StepStatsAllreduce(replicas.replica_comm.duplicate())
         self._world_message = (
-            self._replica_message if replicas.n_replicas == 1 else ControlMessage(comm.duplicate())
+            self._replica_message
+            if replicas.n_replicas == 1
+            else StepStatsAllreduce(comm.duplicate())
         )
-        self._accumulated = SumStats()
+        self._accumulated = SummedStepStats()
         """This rank's sums since it started its last all-reduce over all ranks."""
-        self._in_flight = SumStats()
+        self._in_flight = SummedStepStats()
         """This rank's contribution to the all-reduce in flight, which a checkpoint must keep."""
         self._must_resend = False
-        self._poller = StopPoller(self._world_message, synchronous=False)
+        self._poller = StopRequestAllreducer(self._world_message, synchronous=False)
 
     @property
-    def synchronous(self) -> bool:
+    def reduces_every_step(self) -> bool:
         """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
         return self._world_message is self._replica_message
 
-    def start_allreduce(self, sums: SumStats, maxima: MaxStats) -> None:
+    def start_allreduce(self, sums: SummedStepStats, maxima: MaxReducedFlags) -> None:
         """Start a non-blocking all-reduce of this step's loss, counters and stop request.
 
         Collective over the replica, which is the group of ranks that hold identical parameters.
         """
         self._local = sums, maxima
         pending = (
-            self.asynchronous and self._world_message.in_flight and not self._world_message.test()
+            self.asynchronous
+            and self._world_message.has_pending_allreduce
+            and not self._world_message.test()
         )
-        self._replica_message.start(sums, replace(maxima, pending=float(pending)))
+        self._replica_message.start_sum_and_max(sums, replace(maxima, pending=float(pending)))
 
-    def wait_for_replica(self) -> tuple[SumStats, SumStats]:
+    def wait_for_replica_sums(self) -> tuple[SummedStepStats, SummedStepStats]:
         """Wait for the all-reduce of this step's loss and sample counts.
 
         Returns this rank's own values, and their sums over its replica (the ranks that hold
@@ -184,7 +194,7 @@ class ControlPlane:
         return self._local[0], self._replica[0]
 
     @property
-    def local_sums(self) -> SumStats:
+    def local_step_sums(self) -> SummedStepStats:
         """The loss, sample counts and timings that this rank last passed to an all-reduce.
 
         Local.
@@ -192,13 +202,13 @@ class ControlPlane:
         return self._local[0]
 
     @property
-    def poll_delay_steps(self) -> int:
+    def stop_request_delay_steps(self) -> int:
         """The number of training steps until a stop request made on one rank is known to all."""
-        if self.synchronous:
+        if self.reduces_every_step:
             return 0
-        return 2 if self.asynchronous else self._poller.delay_steps
+        return 2 if self.asynchronous else self._poller.steps_until_all_ranks_know
 
-    def collect_reduced(self, step: int, done: bool) -> ControlUpdate:
+    def collect_finished_allreduces(self, step: int, done: bool) -> ReducedStepStats:
         """Return the loss sums and stop requests whose all-reduce completed since the last call.
 
         It also starts the next all-reduce over all ranks if one is due. Collective.
@@ -209,32 +219,32 @@ class ControlPlane:
             step: The number of finished steps; identical on all ranks unless they are asynchronous.
             done: True after the last step; no all-reduce is then left in flight.
         """
-        if self.synchronous:
-            return ControlUpdate(*self._replica)
+        if self.reduces_every_step:
+            return ReducedStepStats(*self._replica)
         if self._must_resend:
-            self._world_message.start_sums(self._in_flight)
+            self._world_message.start_sum_allreduce(self._in_flight)
             self._must_resend = False
         local, maxima = self._local
-        self._accumulated = _accumulate(self._accumulated, local)
+        self._accumulated = _add_interval_sums(self._accumulated, local)
         if self.asynchronous:
-            return self._collect_async()
-        sums = self._collect_sums(done) if done or step % REDUCE_EVERY_STEPS == 0 else None
-        return ControlUpdate(sums, self._poller.poll(step, maxima, done=done))
+            return self._advance_async_allreduce()
+        sums = self._swap_sums_allreduce(done) if done or step % REDUCE_EVERY_STEPS == 0 else None
+        return ReducedStepStats(sums, self._poller.allreduce_if_due(step, maxima, done=done))
 
-    def flush_sums(self) -> SumStats | None:
+    def allreduce_remaining_sums(self) -> SummedStepStats | None:
         """All-reduce and return the loss and sample counts of steps that are not yet logged.
 
         It is called when training ends early, and returns None if every step is all-reduced at once
         anyway. Collective.
         """
-        return None if self.synchronous else self._collect_sums(done=True)
+        return None if self.reduces_every_step else self._swap_sums_allreduce(done=True)
 
     def state(self) -> State:
         """Return this rank's not yet logged loss, accuracy and sample sums, for a checkpoint.
 
         Training that resumes from the checkpoint then still logs them. Local.
         """
-        if self.synchronous:
+        if self.reduces_every_step:
             return State()
         pending = [
             [getattr(sums, name) for name in _LOGGED_FIELDS]
@@ -248,81 +258,84 @@ class ControlPlane:
 
         They enter the next all-reduce. Checkpoints of earlier releases do not have them. Local.
         """
-        if "unheard" in state.tensors and not self.synchronous:
+        if "unheard" in state.tensors and not self.reduces_every_step:
             sent, local = state.tensors["unheard"].tensor.tolist()
             self._in_flight, self._accumulated = (
-                SumStats(**dict(zip(_LOGGED_FIELDS, sums, strict=True))) for sums in (sent, local)
+                SummedStepStats(**dict(zip(_LOGGED_FIELDS, sums, strict=True)))
+                for sums in (sent, local)
             )
             if self.asynchronous:
                 self._in_flight, self._accumulated = (
-                    SumStats(),
-                    _accumulate(self._in_flight, self._accumulated),
+                    SummedStepStats(),
+                    _add_interval_sums(self._in_flight, self._accumulated),
                 )
             self._must_resend = not self.asynchronous
 
-    def _collect_sums(self, done: bool) -> SumStats | None:
+    def _swap_sums_allreduce(self, done: bool) -> SummedStepStats | None:
         """Finish the previous all-reduce of loss and sample sums, and start the next one.
 
         Returns the previous result. If training is `done`, it waits for the new all-reduce too and
         includes it. Collective.
         """
-        reduced = self._world_message.wait_sums()
-        self._world_message.start_sums(self._accumulated)
-        self._in_flight, self._accumulated = self._accumulated, SumStats()
+        reduced = self._world_message.wait_sum_allreduce()
+        self._world_message.start_sum_allreduce(self._accumulated)
+        self._in_flight, self._accumulated = self._accumulated, SummedStepStats()
         if done:
-            last = self._world_message.wait_sums()
-            self._in_flight = SumStats()
+            last = self._world_message.wait_sum_allreduce()
+            self._in_flight = SummedStepStats()
             assert last
-            return last if reduced is None else _accumulate(reduced, last)
+            return last if reduced is None else _add_interval_sums(reduced, last)
         return reduced
 
-    def _collect_async(self) -> ControlUpdate:
+    def _advance_async_allreduce(self) -> ReducedStepStats:
         """Advance the global all-reduce of losses and stop requests in asynchronous training.
 
         It starts one if none is in flight. Otherwise it returns the result once that has arrived on
         all ranks that share this rank's copy of the model.
         """
-        if not self._world_message.in_flight:
-            self._world_message.start(self._accumulated, self._local[1])
-            self._in_flight, self._accumulated = self._accumulated, SumStats()
-            return ControlUpdate()
+        if not self._world_message.has_pending_allreduce:
+            self._world_message.start_sum_and_max(self._accumulated, self._local[1])
+            self._in_flight, self._accumulated = self._accumulated, SummedStepStats()
+            return ReducedStepStats()
         if self._replica[1].pending:
-            return ControlUpdate()
+            return ReducedStepStats()
         # The next all-reduce starts only at the next step, after this one has been acted on.
-        self._in_flight = SumStats()
-        return self.drain()
+        self._in_flight = SummedStepStats()
+        return self.wait_for_allreduces()
 
-    def drain(self) -> ControlUpdate:
+    def wait_for_allreduces(self) -> ReducedStepStats:
         """Wait for any unfinished all-reduces of losses and stop requests; return their results.
 
         Collective.
         """
-        return ControlUpdate(self._world_message.wait_sums(), self._world_message.wait_maxima())
+        return ReducedStepStats(
+            self._world_message.wait_sum_allreduce(), self._world_message.wait_max_allreduce()
+        )
 
-    def reset(self) -> None:
+    def discard_unlogged_sums(self) -> None:
         """Discard the loss and sample sums not yet logged, after a rollback to an earlier step.
 
         Call `drain` first, so that no all-reduce is in flight. Local.
         """
-        self._in_flight, self._accumulated = SumStats(), SumStats()
-        self._poller.reset()
+        self._in_flight, self._accumulated = SummedStepStats(), SummedStepStats()
+        self._poller.reset_poll_interval()
 
-    def allreduce_totals(self, sums: SumStats) -> SumStats:
+    def allreduce_totals(self, sums: SummedStepStats) -> SummedStepStats:
         """Sum statistics such as timings and bytes sent over all ranks, in a blocking all-reduce.
 
         It is for use outside the training loop. Collective.
         """
-        self.drain()
-        self._world_message.start(sums, MaxStats())
+        self.wait_for_allreduces()
+        self._world_message.start_sum_and_max(sums, MaxReducedFlags())
         return self._world_message.wait()[0]
 
-    def ranks_with(self, condition: bool) -> list[int]:
+    def gather_ranks_where(self, condition: bool) -> list[int]:
         """Return the ranks on which `condition` is true. Collective."""
-        self.drain()
+        self.wait_for_allreduces()
         return self._world_message.gather_ranks_where(condition)
 
 
-def _accumulate(before: SumStats, after: SumStats) -> SumStats:
+def _add_interval_sums(before: SummedStepStats, after: SummedStepStats) -> SummedStepStats:
     """Add the loss, correct-answer, sample and inf/NaN counts of `before` to those of `after`.
 
     All other fields are running totals already, so the result takes them from `after`.

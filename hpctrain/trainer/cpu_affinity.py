@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 _MAX_LOADER_WORKERS = 16
 
@@ -24,12 +24,12 @@ class CpuAffinity:
     """The cores that the ranks of the node could use without the binding."""
 
     @property
-    def loader_workers(self) -> int:
+    def n_dataloader_workers(self) -> int:
         """The number of data-loading processes that fit beside a rank that computes on a GPU."""
         return min(max(self.rank_cores - 1, 1), _MAX_LOADER_WORKERS)
 
     @property
-    def warning(self) -> str:
+    def idle_cores_warning(self) -> str:
         """A warning if the MPI launcher's CPU binding leaves cores of the node idle, else ""."""
         if self.bound_cores >= self.available_cores:
             return ""
@@ -52,7 +52,7 @@ def _count_launcher_cores() -> int:
 
     Under SLURM it is unknown: ranks are bound as requested, and the daemon is not bound at all.
     """
-    if launch_from_environment().family in ("none", "slurm"):
+    if detect_launcher_from_env().family in ("none", "slurm"):
         return 0
     try:
         return len(os.sched_getaffinity(os.getppid()))

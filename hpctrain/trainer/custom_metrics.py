@@ -11,10 +11,15 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
-from hpctrain.models.loss import call_without_grad, cast_floats, parameter_dtype, user_method_args
+from hpctrain.models.loss import (
+    call_no_grad_if_possible,
+    cast_floats,
+    custom_loss_args,
+    parameter_dtype,
+)
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 
@@ -30,7 +35,7 @@ class CustomMetrics:
         self._ctx, self._function_name = ctx, ctx.config.evaluate.metrics
         self._batches: list[Any] = []
 
-    def add_batch(self, inputs: BatchData, targets: BatchData) -> None:
+    def store_batch_outputs(self, inputs: BatchData, targets: BatchData) -> None:
         """Run the model on a validation batch, and store its outputs and the targets on the CPU.
 
         They are the input of the user's metric function; nothing happens if none is configured.
@@ -39,7 +44,7 @@ class CustomMetrics:
         """
         if self._function_name:
             with self._ctx.autocast():
-                outputs = _predict(self._ctx.flat.module, inputs, targets)
+                outputs = _compute_model_outputs(self._ctx.flat.module, inputs, targets)
             pair = map_tensors([outputs, _unwrap_batch(targets)], _to_numpy_compatible)
             if target_std := self._ctx.spec.target_std:  # undoes the standardisation of the targets
                 mean, std = torch.tensor([self._ctx.spec.target_mean, target_std])
@@ -54,9 +59,9 @@ class CustomMetrics:
         Raises:
             ConfigError: The batches have shapes that cannot be concatenated.
         """
-        return [_concat_nested(self._batches, self._ctx)] if self._batches else []
+        return [_concat_nested_batches(self._batches, self._ctx)] if self._batches else []
 
-    def compute(self, comm: Communicator) -> dict[str, float]:
+    def gather_and_compute(self, comm: Communicator) -> dict[str, float]:
         """Gather all ranks' outputs and return the user's metrics on every rank. Collective.
 
         Raises:
@@ -67,9 +72,9 @@ class CustomMetrics:
         shares = _gather_on_rank_zero(self.concat_batches(), comm)
         metrics: dict[str, float] = {}
         if comm.rank == 0:
-            function = load_function("evaluate.metrics", self._function_name, None, None)
-            metrics = _check_metrics(
-                function(*_concat_nested(shares, self._ctx)), self._function_name
+            function = import_user_function("evaluate.metrics", self._function_name, None, None)
+            metrics = _validate_metric_dict(
+                function(*_concat_nested_batches(shares, self._ctx)), self._function_name
             )
             metrics = self._drop_invalid_names(metrics)
         return dict(comm.broadcast_json(metrics))
@@ -80,21 +85,23 @@ class CustomMetrics:
         Local.
         """
         ctx = self._ctx
-        named = [(ctx.metric_names.accept_name(name), value) for name, value in metrics.items()]
+        named = [
+            (ctx.metric_names.sanitize_or_reject(name), value) for name, value in metrics.items()
+        ]
         for text in ctx.metric_names.pop_warnings().values():
             ctx.logger.warn(ctx.clock, text)
         return {name: value for name, value in named if name is not None}
 
 
-def _predict(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
+def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
     """Run the model without gradients, and return its outputs for the user's metric function.
 
     If the model has a `predict` method, that is called in place of `forward`.
     """
     inputs = cast_floats(inputs, parameter_dtype(module))
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
-    args = user_method_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
-    outputs = call_without_grad(lambda: (predict or module)(*args))
+    args = custom_loss_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
+    outputs = call_no_grad_if_possible(lambda: (predict or module)(*args))
     # The output of a Hugging Face model is a dictionary with more than its logits.
     return (
         outputs
@@ -113,7 +120,7 @@ def _to_numpy_compatible(tensor: Tensor) -> Tensor:
     return tensor.detach().to("cpu", dtype)
 
 
-def _concat_nested(parts: Sequence[Any], ctx: TrainingContext) -> Any:
+def _concat_nested_batches(parts: Sequence[Any], ctx: TrainingContext) -> Any:
     """Concatenate batches that are nested dicts or lists of tensors along the sample axis.
 
     All batches must have the same structure. The result has the container types of the first one.
@@ -164,7 +171,7 @@ def _to_builtin_containers(tree: Any) -> Any:
     )
 
 
-def _check_metrics(returned: Any, function_name: str) -> dict[str, float]:
+def _validate_metric_dict(returned: Any, function_name: str) -> dict[str, float]:
     """Return the metric function's result as names and floats, or raise ConfigError."""
     try:
         if not isinstance(returned, Mapping):

@@ -37,8 +37,8 @@ def choose_device(
         return torch.device("cpu")
     node = comm.node()
     visible = gpu_assignment.visible_gpu_ids()
-    node_gpus = node.allgather_json((visible, gpu_assignment.find_nearby_gpus()))
-    index = gpu_assignment.assign_gpus(*zip(*node_gpus, strict=True))[node.rank]
+    node_gpus = node.allgather_json((visible, gpu_assignment.gpus_near_own_cpu_cores()))
+    index = gpu_assignment.assign_gpus_to_ranks(*zip(*node_gpus, strict=True))[node.rank]
     if index is None and share and visible:
         index = node.rank % len(visible)
     # The minimum gives two facts: no rank sees a GPU, and the first rank without its own.
@@ -104,7 +104,7 @@ def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) ->
 
 
 @contextmanager
-def apply_numeric_settings(
+def apply_tf32_and_determinism(
     train: Train, device: torch.device, *, fixed_shapes: bool
 ) -> Iterator[None]:
     """Set TF32, deterministic algorithms and cuDNN autotuning inside the block. Local.

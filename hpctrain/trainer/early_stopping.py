@@ -9,7 +9,7 @@ from typing import Any
 
 from hpctrain.config_base import Evaluate
 from hpctrain.errors import ConfigError
-from hpctrain.runs.status_text import read_last_line
+from hpctrain.runs.status_text import read_last_metrics_record
 from hpctrain.transport.communicator import Communicator
 
 
@@ -39,7 +39,7 @@ class EarlyStopping:
                 f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}'
             )
 
-    def update(self, results: Mapping[str, float], step: int) -> bool:
+    def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
         """Take an evaluation's results, and return True if they are the best so far. Local.
 
         Raises:
@@ -69,7 +69,7 @@ class EarlyStopping:
         """True if `evaluate.patience` evaluations in a row have brought no improvement."""
         return 0 < self._patience <= self.evals_since_best
 
-    def metrics_fields(self) -> dict[str, Any]:
+    def best_metric_log_fields(self) -> dict[str, Any]:
         """Return the best value and its step for the evaluation's row in the metrics file.
 
         Local.
@@ -78,7 +78,7 @@ class EarlyStopping:
             return {}
         return {"best": self.value, "best_step": self.step, "since_best": self.evals_since_best}
 
-    def restore_from_metrics(
+    def restore_from_metrics_file(
         self, metrics_file: Path | None, step: int, comm: Communicator
     ) -> None:
         """Restore the best validation result so far from the metrics log when training resumes.
@@ -93,7 +93,9 @@ class EarlyStopping:
         if not self._name or self.metric != self._configured_metric:
             return
         row = (
-            read_last_line(metrics_file, "eval", step) if metrics_file and comm.rank == 0 else None
+            read_last_metrics_record(metrics_file, "eval", step)
+            if metrics_file and comm.rank == 0
+            else None
         ) or {}
         value, best_step, since, at = comm.broadcast_json(
             [row.get(key) for key in ("best", "best_step", "since_best", "step")]

@@ -13,21 +13,25 @@ from torch import Tensor
 
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
-from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.checkpoint.manifest import step_folder_name
 from hpctrain.runs.hf_model_files import (
-    copy_pretrained_files,
-    has_pretrained_files,
-    save_pretrained_files,
+    copy_hf_config_and_tokenizer,
+    has_hf_config,
+    save_hf_config_and_tokenizer,
 )
-from hpctrain.runs.model_export import MODEL_FILE, export_model, write_model
+from hpctrain.runs.model_export import MODEL_FILE, export_model, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
-from hpctrain.trainer.sanity_check import sanity_check
+from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.startup_banner import find_changed_data_files
 from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.units import parse_duration_option
 
@@ -35,7 +39,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
-class RunOutcome:
+class TrainingResult:
     """The result of `hpctrain.train`, identical on all ranks."""
 
     complete: bool
@@ -56,7 +60,7 @@ def train(
     out: str | os.PathLike[str] | None = None,
     resume: str = "never",
     walltime: str | float | None = None,
-) -> RunOutcome:
+) -> TrainingResult:
     """Train from a configuration, as the command `hpctrain train` does. Collective.
 
     Call it on every rank that the launcher started.
@@ -82,18 +86,18 @@ def train(
         raise UsageError(f'train(set={set!r}): a list of texts, such as ["lr.base=0.1"]')
     else:
         loaded = load_config(config, set)
-    options = parse_options(
+    options = parse_start_options(
         out=None if out is None else Path(out), resume=resume, walltime=walltime
     )
     return run_training(_start_mpi(), loaded, options)
 
 
-def parse_options(
+def parse_start_options(
     *, out: Path | None, resume: str, walltime: str | float | None, dry_run: bool = False
-) -> StartOptions:
+) -> TrainCommandOptions:
     """Validate the options --out, --resume, --walltime and --dry-run of `hpctrain train`.
 
-    Returns them converted into a `StartOptions`. Local.
+    Returns them converted into a `TrainCommandOptions`. Local.
 
     Raises:
         UsageError: --walltime is not a duration, or --resume is neither a keyword nor a folder.
@@ -102,10 +106,10 @@ def parse_options(
     resume = os.path.expanduser(str(resume))
     if resume not in ("auto", "never") and not Path(resume).is_dir():
         raise UsageError(f"--resume {resume}: write auto, never or a run folder that there is")
-    return StartOptions(out and out.expanduser(), resume, walltime_s, dry_run)
+    return TrainCommandOptions(out and out.expanduser(), resume, walltime_s, dry_run)
 
 
-def run_from_command_line(loaded: LoadedConfig, options: StartOptions) -> int:
+def train_and_get_exit_code(loaded: LoadedConfig, options: TrainCommandOptions) -> int:
     """Start MPI, train, and return the exit code of the process. Collective."""
     outcome = call_on_all_ranks(lambda world: run_training(world, loaded, options))
     return EXIT_COMPLETE if outcome.complete or options.dry_run else EXIT_STOPPED
@@ -121,30 +125,30 @@ def call_on_all_ranks(body: Callable[[ProcessGroupInfo], Result]) -> Result:
 
 
 def run_training(
-    world: ProcessGroupInfo, loaded: LoadedConfig, options: StartOptions
-) -> RunOutcome:
+    world: ProcessGroupInfo, loaded: LoadedConfig, options: TrainCommandOptions
+) -> TrainingResult:
     """Build the trainer, train, export the model and close the run's files. Collective."""
     with (
         explain_out_of_memory(world.comm),
-        open_trainer(loaded, world, options) as trainer,
+        build_or_resume_trainer(loaded, world, options) as trainer,
         explain_out_of_memory(world.comm, trainer.ctx),
     ):
         ctx, clock, logger = trainer.ctx, trainer.ctx.clock, trainer.ctx.logger
         folder, results = logger.folder, trainer.evaluator.results
         if options.dry_run:
-            logger.print_lines(_dry_run(trainer))
-            return RunOutcome(False, "dry run", folder, clock.step, clock.samples, results)
+            logger.print_lines(_dry_run_one_batch(trainer))
+            return TrainingResult(False, "dry run", folder, clock.step, clock.samples, results)
         if ctx.comm.rank == 0 and folder:
             tokenizer = getattr(ctx.config.data, "tokenizer", None)
-            save_pretrained_files(folder, ctx.flat.module, tokenizer, clock.step)
-        logger.load_totals(clock)
+            save_hf_config_and_tokenizer(folder, ctx.flat.module, tokenizer, clock.step)
+        logger.load_totals_before_resume(clock)
         stop_reason = trainer.train()
         if ctx.comm.rank == 0 and folder:
             for text in find_changed_data_files(ctx.config, folder / "env.json"):
-                logger.log_note(clock, text)
+                logger.log_message(clock, text)
         if stop_reason:
             text = f"stopped after step {clock.step} by {stop_reason}; its checkpoint is good"
-            logger.log_note(clock, text)
+            logger.log_message(clock, text)
         else:
             _export_final_model(ctx)
         hints = _suggest_next_commands(loaded, folder, stop_reason, world)
@@ -153,19 +157,21 @@ def run_training(
         try:
             logger.close()
         except WriteError as error:  # the run has failed, but its checkpoint may be usable
-            raise WriteError(f"{error}. {ctx.run_manager.checkpointer.resume_hint}") from None
+            raise WriteError(
+                f"{error}. {ctx.run_manager.checkpointer.last_checkpoint_message}"
+            ) from None
         logger.log_exit(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
-    return RunOutcome(not stop_reason, stop_reason, folder, clock.step, clock.samples, results)
+    return TrainingResult(not stop_reason, stop_reason, folder, clock.step, clock.samples, results)
 
 
-def _dry_run(trainer: Trainer) -> list[str]:
+def _dry_run_one_batch(trainer: Trainer) -> list[str]:
     """Run forward and backward on one batch without an optimizer step, to test a configuration.
 
     Returns the lines of a report on the memory that it used. Collective.
     """
     ctx = trainer.ctx
-    sanity_check(ctx, trainer.evaluator.early_stopping, ctx.config.evaluate.batch)
-    decision = ctx.batch_controller.next_batch(ctx.clock).decision
+    run_validation_sanity_check(ctx, trainer.evaluator.early_stopping, ctx.config.evaluate.batch)
+    decision = ctx.batch_controller.next_batch_size(ctx.clock).decision
     batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
     accumulate_gradients(ctx, batch)
     return [
@@ -180,8 +186,10 @@ def _start_mpi() -> ProcessGroupInfo:
     from hpctrain.transport import mpi
 
     comm, guard = mpi.start(), mpi.get_abort_guard()
-    mpi.begin_training()
-    return ProcessGroupInfo(comm, mpi.get_mpi_info, guard.abort, guard.before_abort.append)
+    mpi.free_previous_communicators()
+    return ProcessGroupInfo(
+        comm, mpi.get_mpi_info, guard.abort_all_ranks, guard.before_abort.append
+    )
 
 
 def _export_final_model(ctx: TrainingContext) -> None:
@@ -193,20 +201,20 @@ def _export_final_model(ctx: TrainingContext) -> None:
     saved = ctx.run_manager.checkpointer.saved_step == step
     tensors: dict[str, Tensor] = {}
     if not saved:
-        with ctx.eval_weights.use_averaged_weights(), ctx.ema.swapped_in():
+        with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
             tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
     if ctx.comm.rank != 0 or folder is None:
         return
     try:
-        copy_pretrained_files(folder, folder)
+        copy_hf_config_and_tokenizer(folder, folder)
         if saved:
             export_model(folder / "checkpoints" / step_folder_name(step), folder / MODEL_FILE)
         else:
-            write_model(tensors, folder / MODEL_FILE)
+            write_model_safetensors(tensors, folder / MODEL_FILE)
     except OSError as error:
         later = "; `hpctrain export` does it later" if saved else ""
-        ctx.logger.log_note(
-            ctx.clock, f"{MODEL_FILE} could not be written ({describe_error(error)}){later}"
+        ctx.logger.log_message(
+            ctx.clock, f"{MODEL_FILE} could not be written ({format_os_error(error)}){later}"
         )
 
 
@@ -240,6 +248,6 @@ def _suggest_next_commands(
         ]
     if folder and (model := folder / MODEL_FILE).exists():
         lines.append(f'model.load_state_dict(safetensors.torch.load_file("{model}"))')
-        if has_pretrained_files(folder):
+        if has_hf_config(folder):
             lines[-1] = f'from_pretrained("{folder}") loads the model'
     return lines

@@ -13,7 +13,7 @@ from hpctrain.clock import IntervalTrigger
 from hpctrain.data.eval_loader import iter_eval_batches
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.sampler import eval_batch_indices
-from hpctrain.models.loss import count_targets, regression_rmse, validation_loss
+from hpctrain.models.loss import count_loss_targets, regression_rmse, validation_loss
 from hpctrain.models.module_state import unwrapped_state_dict
 from hpctrain.state import Counter
 from hpctrain.trainer.custom_metrics import CustomMetrics
@@ -35,7 +35,7 @@ class Evaluator:
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
 
-    def is_due(self) -> bool:
+    def is_validation_due(self) -> bool:
         """Return True if the configured number of steps or epochs calls for a validation now.
 
         It returns True only once per interval. Local, and identical on all ranks.
@@ -45,11 +45,11 @@ class Evaluator:
             clock.step
         )  # advances both
         if due and self._ctx.budget:
-            self._ctx.budget.note_evaluation(clock.samples)
+            self._ctx.budget.exclude_evaluation_time(clock.samples)
         return due
 
     @torch.no_grad()
-    def run(self) -> None:
+    def run_validation(self) -> None:
         """Evaluate the model, each rank on its share of the validation set, and log it. Collective.
 
         The training state stays unchanged. With several replicas their average is evaluated, and
@@ -57,22 +57,26 @@ class Evaluator:
         """
         ctx, stopping, started_s = self._ctx, self.early_stopping, time.perf_counter()
         ctx.sync_rules.finish_pending()
-        with ctx.eval_weights.use_averaged_weights(), ctx.ema.swapped_in():
+        with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
             custom_metrics = CustomMetrics(ctx)
-            results = validate(ctx, ctx.comm, custom_metrics.add_batch)
-            custom = custom_metrics.compute(ctx.comm)
-            if stopping.update(results | custom, ctx.clock.step) and ctx.comm.rank == 0:
+            results = compute_validation_metrics(ctx, ctx.comm, custom_metrics.store_batch_outputs)
+            custom = custom_metrics.gather_and_compute(ctx.comm)
+            if stopping.update_best_metric(results | custom, ctx.clock.step) and ctx.comm.rank == 0:
                 ctx.logger.save_best_model(cpu_state_dict(ctx))
         is_last, when = ctx.clock.done or stopping.should_stop, ctx.config.evaluate.replicas
         if ctx.replicas.n_replicas > 1 and (when == "always" or (when == "end" and is_last)):
             with ctx.eval_weights.use_local_weights():
-                replica_results = validate(ctx, ctx.replicas.replica_comm)
-            results |= ctx.eval_weights.replica_statistics(replica_results, ctx.sync_rules.leader)
+                replica_results = compute_validation_metrics(ctx, ctx.replicas.replica_comm)
+            results |= ctx.eval_weights.metric_stats_over_replicas(
+                replica_results, ctx.sync_rules.leader_replica
+            )
         self.results = results | custom
         eval_s = time.perf_counter() - started_s
-        ctx.logger.log_evaluation(ctx.clock, results, eval_s, custom, stopping.metrics_fields())
+        ctx.logger.log_evaluation(
+            ctx.clock, results, eval_s, custom, stopping.best_metric_log_fields()
+        )
 
-    def state_counters(self) -> dict[str, Counter]:
+    def schedule_state_dict(self) -> dict[str, Counter]:
         """Return the counters that decide when the next validation is due, for a checkpoint.
 
         The name of the metric that selects the best model is included. Local.
@@ -80,17 +84,19 @@ class Evaluator:
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
         return {**fired, "keep_best": self.early_stopping.metric}
 
-    def load_counters(self, counters: Mapping[str, Counter]) -> None:
+    def load_schedule_state(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint the counters that decide when the next validation is due.
 
         The training step and epoch must have been restored before. Local.
         """
-        self._by_epochs.resume(int(counters["by_epochs"] or 0), self._ctx.clock.epoch)
-        self._by_steps.resume(int(counters["by_steps"] or 0), self._ctx.clock.step)
+        self._by_epochs.restore_from_checkpoint(
+            int(counters["by_epochs"] or 0), self._ctx.clock.epoch
+        )
+        self._by_steps.restore_from_checkpoint(int(counters["by_steps"] or 0), self._ctx.clock.step)
         self.early_stopping.metric = str(counters.get("keep_best", self.early_stopping.metric))
 
 
-def validate(
+def compute_validation_metrics(
     ctx: TrainingContext,
     comm: Communicator,
     on_batch: Callable[[BatchData, BatchData], None] = lambda *_: None,
@@ -105,7 +111,7 @@ def validate(
         with ctx.autocast():
             losses = validation_loss(module, spec, inputs, targets, compiles=ctx.compiles_loss)
         sums += torch.stack([values.sum() for values in losses]).double()
-        count += count_targets(module, spec, inputs, targets)
+        count += count_loss_targets(module, spec, inputs, targets)
         on_batch(inputs, targets)
     totals = torch.tensor([*sums.tolist(), count], dtype=torch.float64)
     comm.allreduce(totals.numpy())
@@ -121,7 +127,7 @@ def validation_batches(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
     for batch in iter_eval_batches(samples, ranges, ctx.device, ctx.data.processes):
-        ctx.heartbeat("evaluate")
+        ctx.send_watchdog_heartbeat("evaluate")
         yield batch
 
 

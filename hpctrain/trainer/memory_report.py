@@ -11,7 +11,7 @@ import torch
 from hpctrain.errors import BackendError
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import format_size
+from hpctrain.units import format_bytes
 
 _NEARLY_FULL = 0.9
 
@@ -58,12 +58,12 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
         sizes["optimiser"] //= ranks
     rest = max(0, peak_bytes - sum(sizes.values()))
     entries = [*sizes.items(), ("activations, batch, libraries", rest)]
-    breakdown = ", ".join(f"{name} {format_size(size)}" for name, size in entries if size)
+    breakdown = ", ".join(f"{name} {format_bytes(size)}" for name, size in entries if size)
     placement = f"on each of {ranks} ranks" if ranks and ranks > 1 else "on rank 0"
-    lines = [f"memory    at most {format_size(peak_bytes)} {placement}: {breakdown}"]
+    lines = [f"memory    at most {format_bytes(peak_bytes)} {placement}: {breakdown}"]
     if device.type == "cuda":
         capacity = torch.cuda.get_device_properties(device).total_memory
-        lines[0] += f"; {device} has {format_size(capacity)}"
+        lines[0] += f"; {device} has {format_bytes(capacity)}"
         if peak_bytes > _NEARLY_FULL * capacity:
             savings = "; ".join(suggest_memory_savings(ctx))
             return [*lines, f"          that is nearly all. To use less: {savings}"]
@@ -73,7 +73,7 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
         and ctx.optimizer.vectors
         and saved_bytes > peak_bytes / 20
     ):
-        saving = format_size(saved_bytes)
+        saving = format_bytes(saved_bytes)
         lines.append(f"          optimiser.sharded = true would save {saving} on each rank")
     return lines
 

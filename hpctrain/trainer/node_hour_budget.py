@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from hpctrain.batch import Replay
-from hpctrain.batch.batch_size_controller import NextBatch
-from hpctrain.batch.budget_lr_schedule import BudgetSchedule, LrSegment
-from hpctrain.batch.replay_policy import PlanEntry, load_configured_plan
+from hpctrain.batch.batch_size_controller import NextBatchSizeDecision
+from hpctrain.batch.budget_lr_schedule import LrDecaySegment, NodeHourBudgetLrSchedule
+from hpctrain.batch.replay_policy import RecordedBatchDecision, load_recorded_batch_sizes
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.config.run_config import Run
 from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import format_node_hours, parse_node_seconds
+from hpctrain.units import format_node_hours, parse_node_hour_budget
 
 
 class NodeHourBudget:
@@ -37,16 +37,20 @@ class NodeHourBudget:
         usage = (meter.total_node_seconds(), meter.nodes) if meter else (0.0, comm.topology.n_nodes)
         self.used_before_s, self.nodes = comm.broadcast_json(usage)
         """The node-seconds that were used before this job's first step, and this job's nodes."""
-        self.total_s = parse_node_seconds(run.train.budget)
-        self._schedule = BudgetSchedule(self.total_s, run.lr.decay_fraction, run.lr.final_fraction)
-        self._plan: list[PlanEntry] | None = None
+        self.total_s = parse_node_hour_budget(run.train.budget)
+        self._schedule = NodeHourBudgetLrSchedule(
+            self.total_s, run.lr.decay_fraction, run.lr.final_fraction
+        )
+        self._plan: list[RecordedBatchDecision] | None = None
         """The decisions of a recorded run that is being replayed; otherwise None."""
         if isinstance(run.batch, Replay):
             self._plan = [
-                line for line in load_configured_plan(run.batch) if line.lr_height is not None
+                line for line in load_recorded_batch_sizes(run.batch) if line.lr_height is not None
             ]
 
-    def update_schedule(self, next_batch: NextBatch, clock: TrainingClock) -> tuple[NextBatch, str]:
+    def update_lr_schedule(
+        self, next_batch: NextBatchSizeDecision, clock: TrainingClock
+    ) -> tuple[NextBatchSizeDecision, str]:
         """Fit the learning-rate schedule to the node-hours that remain, before a training step.
 
         A change of the schedule is added to the step's batch-size decision, so that it is logged
@@ -63,9 +67,11 @@ class NodeHourBudget:
         clock.budget_used = used_s / self.total_s
         before, decision = self._schedule.segment, next_batch.decision
         if self._plan is not None:
-            segment = self._replay_segment(clock.samples)
+            segment = self._load_recorded_lr_segment(clock.samples)
         else:
-            segment = self._schedule.update_plan(clock.samples, decision.batch_global, used_s)
+            segment = self._schedule.update_lr_decay_plan(
+                clock.samples, decision.batch_global, used_s
+            )
         if segment is None:
             return next_batch, ""
         clock.total_samples = segment.end or UNBOUNDED_SAMPLES
@@ -87,27 +93,27 @@ class NodeHourBudget:
         """Return the learning-rate multiplier that applies after `samples` training samples."""
         return self._schedule.segment.lr_factor_at(samples, self._schedule.final_fraction)
 
-    def state_counters(self) -> dict[str, Counter]:
+    def lr_schedule_state_dict(self) -> dict[str, Counter]:
         """Return the state of the budget-driven learning-rate schedule, for a checkpoint."""
-        return self._schedule.counters()
+        return self._schedule.checkpoint_counters()
 
-    def load_counters(self, counters: Mapping[str, Counter], clock: TrainingClock) -> None:
+    def load_lr_schedule_state(self, counters: Mapping[str, Counter], clock: TrainingClock) -> None:
         """Restore the budget-driven learning-rate schedule from a checkpoint.
 
         It also sets the sample count at which training ends, so training that was complete
         continues if its node-hour budget has been raised.
         """
-        same = self._schedule.load_counters(counters)
+        same = self._schedule.load_checkpoint_counters(counters)
         clock.total_samples = (same and self._schedule.segment.end) or UNBOUNDED_SAMPLES
 
-    def note_evaluation(self, samples: int) -> None:
+    def exclude_evaluation_time(self, samples: int) -> None:
         """Report a validation pass, so that its duration is not counted as training time.
 
         The learning-rate schedule needs the training speed to predict when the budget runs out.
         """
-        self._schedule.mark_evaluation(samples)
+        self._schedule.mark_evaluation_start(samples)
 
-    def _replay_segment(self, samples: int) -> LrSegment | None:
+    def _load_recorded_lr_segment(self, samples: int) -> LrDecaySegment | None:
         """Switch to the learning-rate schedule that an earlier training run logged at `samples`.
 
         This reproduces that run without measuring time. Returns the piece of the schedule that now
@@ -119,7 +125,7 @@ class NodeHourBudget:
             return None
         line = self._plan[reached - 1]
         assert line.lr_height is not None
-        course = LrSegment(line.samples, line.lr_height, line.ends_at)
+        course = LrDecaySegment(line.samples, line.lr_height, line.ends_at)
         if course == self._schedule.segment:
             return None
         self._schedule.segment = course

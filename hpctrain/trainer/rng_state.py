@@ -22,14 +22,14 @@ class RngState:
         self.gpu: torch.device | None = None
         """The GPU whose generator is saved; None for the current one."""
 
-    def seed_model(self) -> None:
+    def seed_for_model_init(self) -> None:
         """Seed all ranks identically, so that they initialize the same parameters. Local."""
-        self._seed_all(self._seed)
+        self._seed_all_generators(self._seed)
 
-    def seed_rank(self, samples: int) -> None:
+    def seed_per_rank(self, samples: int) -> None:
         """Seed each rank differently, so that dropout masks are independent. Local."""
         sequence = np.random.SeedSequence((self._seed, self._rank, samples))
-        self._seed_all(int(sequence.generate_state(1)[0]))
+        self._seed_all_generators(int(sequence.generate_state(1)[0]))
 
     def state(self) -> State:
         """Return the Python, NumPy and torch RNG states as integer tensors, for a checkpoint.
@@ -55,6 +55,6 @@ class RngState:
             torch.cuda.set_rng_state(tensors["cuda"], self.gpu or "cuda")
 
     @staticmethod
-    def _seed_all(seed: int) -> None:
+    def _seed_all_generators(seed: int) -> None:
         torch.manual_seed(seed)  # seeds the GPUs too
         GLOBAL_RNGS.seed(seed)

@@ -19,18 +19,21 @@ from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
-from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencyCheck, ConsistencySpec
+from hpctrain.runs.checkpoint.rank_consistency_check import (
+    RankConsistencyCheck,
+    RankConsistencySpec,
+)
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
-from hpctrain.runs.lock.open_run import LockedRun
-from hpctrain.runs.metrics.async_writer import BackgroundWriter
-from hpctrain.runs.metrics.batch_size_log import BatchPlanWriter
+from hpctrain.runs.lock.open_run import LockedRunFolder
+from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
+from hpctrain.runs.metrics.batch_size_log import BatchSizeLogWriter
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
-from hpctrain.runs.node_hours import NodeHourMeter, current_job_usage
+from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.state import State
-from hpctrain.trainer.stop_request import StopRequest, process_start_s
+from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.watchdog import Watchdog
 
@@ -58,7 +61,7 @@ class RunManager:
     def __init__(
         self,
         comm: Communicator,
-        claimed_run: LockedRun | None,
+        claimed_run: LockedRunFolder | None,
         config: CheckpointConfig,
         walltime_s: float | None,
         cleanup: ExitStack,
@@ -69,11 +72,11 @@ class RunManager:
         self.meter: NodeHourMeter | None = None
         """Counts the run's node-hours on rank 0; None on other ranks and in a dry run."""
         if claimed_run and comm.rank == 0:
-            job = current_job_usage(process_start_s(), comm.topology.n_nodes)
+            job = current_job_node_usage(process_start_time_s(), comm.topology.n_nodes)
             self.meter = cleanup.enter_context(NodeHourMeter(claimed_run.folder.path, job))
         folder = claimed_run.folder if claimed_run else None
-        stop_file = folder.stop_file if folder and comm.rank == 0 else None
-        self.stop = cleanup.enter_context(StopRequest(walltime_s, stop_file))
+        stop_file = folder.stop_request_file if folder and comm.rank == 0 else None
+        self.stop = cleanup.enter_context(StopRequestWatcher(walltime_s, stop_file))
         self.resume_checkpoint: VerifiedCheckpoint | None = (
             claimed_run.checkpoint if claimed_run else None
         )
@@ -91,7 +94,7 @@ class RunManager:
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
 
-    def enable_finite_check(
+    def reject_non_finite_checkpoints(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
     ) -> None:
         """Make later checkpoint saves fail if the model or optimizer state holds inf or NaN.
@@ -121,11 +124,11 @@ class RunManager:
         """
         if self.resume_checkpoint is None:
             return {}
-        return restore.load_states(
+        return restore.load_checkpoint_states(
             self.resume_checkpoint.path, self._comm.rank, self._comm.size, parts, lazy
         )
 
-    def open_metrics(
+    def start_metrics_logger(
         self,
         config: RecordConfig,
         progress: ProgressDisplay,
@@ -154,7 +157,7 @@ class RunManager:
             self.logger = RunLogger(progress, size, config.every_steps, folder_of)
             return
         claimed_run.check_writable()  # loading took long, and files are changed from here on
-        folder, writer = claimed_run.folder, BackgroundWriter(claimed_run.check_lease)
+        folder, writer = claimed_run.folder, BackgroundFileWriter(claimed_run.check_lease)
         recorder = MetricsWriter(
             folder.metrics,
             attempt=folder.attempt,
@@ -166,7 +169,9 @@ class RunManager:
         plan = None
         if plans:
             plan = cleanup.enter_context(
-                BatchPlanWriter(folder.batch_plan, step, writer.submit, claimed_run.check_lease)
+                BatchSizeLogWriter(
+                    folder.batch_size_log_path, step, writer.submit, claimed_run.check_lease
+                )
             )
         tensorboard = None
         if config.tensorboard:
@@ -180,7 +185,7 @@ class RunManager:
         )
         self.checkpointer.before_change = self.logger.flush
 
-    def poll_control_values(
+    def poll_stop_and_save_status(
         self, late: int = 0, update_s: float = 0.0
     ) -> tuple[int, tuple[float, float, float]]:
         """Return whether this rank was asked to stop, and how far its checkpoint write has come.
@@ -192,10 +197,16 @@ class RunManager:
             late: The number of further steps until all ranks know the result.
             update_s: How long a stop may then have to wait for the end of a gradient accumulation.
         """
-        done, failed, requested = self.checkpointer.progress_values()
-        return self.stop.poll(self.checkpointer.save_s + update_s, late), (done, failed, requested)
+        done, failed, requested = self.checkpointer.status_for_allreduce()
+        return self.stop.poll_stop_reason(self.checkpointer.save_s + update_s, late), (
+            done,
+            failed,
+            requested,
+        )
 
-    def advance_checkpoint(self, position: TrainingProgress, reduced: Sequence[float]) -> None:
+    def advance_async_checkpoint(
+        self, position: TrainingProgress, reduced: Sequence[float]
+    ) -> None:
         """Move the checkpoint that is written in the background on to its next stage, and log it.
 
         `reduced` is the all-reduced write progress; the checkpoint is committed once all ranks have
@@ -205,13 +216,13 @@ class RunManager:
             WriteError: On all ranks, if writing failed and `checkpoint.on_error = "stop"`.
             NonFinite: On all ranks, if the state held inf or NaN.
         """
-        self.logger.log_checkpoint(position, self.checkpointer.advance(reduced))
+        self.logger.log_checkpoint(position, self.checkpointer.update_save_state(reduced))
 
     def start_checkpoint(
         self,
         position: TrainingProgress,
         parts: dict[str, State],
-        compared: Mapping[str, ConsistencySpec],
+        compared: Mapping[str, RankConsistencySpec],
     ) -> None:
         """Start writing a checkpoint in the background. Collective.
 
@@ -224,10 +235,10 @@ class RunManager:
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
             return
-        comparison = ConsistencyCheck(
+        comparison = RankConsistencyCheck(
             self._comm, parts, compared, partial(self._warn_of_rank_mismatch, position)
         )
-        self.checkpointer.save(position.step, parts, comparison.finish)
+        self.checkpointer.save(position.step, parts, comparison.compare_with_rank_0)
 
     def _warn_of_rank_mismatch(self, position: TrainingProgress, difference: str) -> None:
         if self._comm.rank == 0 and not self._warned_of_mismatch:
@@ -239,7 +250,7 @@ class RunManager:
                 "rank's values; an export and another world size take those of rank 0"
             )
             warn_user(f"warning: {text}")
-            self.logger.log_note(position, text)
+            self.logger.log_message(position, text)
 
     def wait_for_checkpoint(self, position: TrainingProgress) -> None:
         """Wait until the checkpoint that is being written, if any, is on disk. Collective."""
@@ -247,7 +258,7 @@ class RunManager:
             position, self.checkpointer.wait_for_save(partial(self._comm.allreduce, op="max"))
         )
 
-    def save_final(
+    def save_final_checkpoint(
         self,
         position: TrainingProgress,
         save: Callable[[], None],
@@ -267,10 +278,10 @@ class RunManager:
             WriteError: The checkpoint could not be written.
             NonFinite: The state holds inf or NaN.
         """
-        self._watchdog.enter_phase("checkpoint")
+        self._watchdog.mark_step_phase("checkpoint")
         self.wait_for_checkpoint(position)
         while self.checkpointer.should_save_final(position.step, stopped=stopped, moved=moved):
             save()
             self.wait_for_checkpoint(position)
             moved = False
-        self.checkpointer.raise_if_last_failed()
+        self.checkpointer.raise_if_last_save_failed()

@@ -6,9 +6,9 @@ from itertools import islice
 
 import torch
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
-from hpctrain.models.compile_and_recompute import force_eager
+from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import validation_loss
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
@@ -17,7 +17,9 @@ from hpctrain.trainer.training_context import TrainingContext
 
 
 @torch.no_grad()
-def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_samples: int) -> None:
+def run_validation_sanity_check(
+    ctx: TrainingContext, early_stopping: EarlyStopping, max_samples: int
+) -> None:
     """Run the model on one or two small validation batches, to find mistakes before training.
 
     The model's buffers and the RNG state stay unchanged. Local.
@@ -29,10 +31,10 @@ def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_sample
     _check_batchnorm_batch_size(ctx)
     module, metrics = ctx.flat.module, ctx.config.evaluate.metrics
     # Layers that were compiled for a few samples on a GPU would get dynamic shapes from then on.
-    with ctx.preserve_rng_and_buffers(), force_eager(ctx.device.type == "cuda"):
+    with ctx.preserve_rng_and_buffers(), force_eager_mode(ctx.device.type == "cuda"):
         module.eval()
         if metrics:
-            load_function("evaluate.metrics", metrics, None, None)
+            import_user_function("evaluate.metrics", metrics, None, None)
         custom_metrics = CustomMetrics(ctx)
         batches = validation_batches(ctx, ctx.comm, min(max_samples, ctx.config.evaluate.batch))
         first_batches = list(islice(batches, 2 if metrics else 1))
@@ -40,7 +42,7 @@ def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_sample
         for inputs, targets in first_batches:
             with ctx.autocast():
                 _, correct_B = validation_loss(module, ctx.spec, inputs, targets)
-            custom_metrics.add_batch(inputs, targets)
+            custom_metrics.store_batch_outputs(inputs, targets)
             if not metrics:
                 early_stopping.check_metric_exists(
                     build_eval_metrics(ctx, 0.0, float(correct_B.sum()))
@@ -51,7 +53,7 @@ def sanity_check(ctx: TrainingContext, early_stopping: EarlyStopping, max_sample
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
     """Raise ConfigError if batch normalisation would get a batch of a single sample. Local."""
     batch = ctx.config.batch
-    if ctx.loader.never_single and batch.micro_batch == 1:
+    if ctx.loader.avoids_batches_of_one and batch.micro_batch == 1:
         raise ConfigError(
             "batch.micro_batch = 1 takes every sample by itself, and batch normalisation cannot "
             "normalise that: set it to 3 or more, or choose another normalisation"
@@ -62,4 +64,4 @@ def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
             "of one sample: give it more (data.limit_test, data.test_fraction)"
         )
     if ctx.clock.step == 0 or not batch.adaptive:
-        ctx.loader.check_min_rank_batch(batch.batch_global)
+        ctx.loader.check_no_batch_of_one(batch.batch_global)

@@ -15,22 +15,22 @@ from hpctrain.config.diff import diff_configs
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import check_completed_run_settings, load_checkpoint_config
 from hpctrain.config.run_config import Run
-from hpctrain.config.topology_warnings import ineffective_method_warnings
+from hpctrain.config.topology_warnings import ineffective_comm_warnings
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
-from hpctrain.data.map_dataset import DatasetSamples
+from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.runs import environment_info
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
 from hpctrain.runs.status import read_status
-from hpctrain.runs.terminal_output import choose_display, find_terminal, make_console
+from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
 from hpctrain.trainer.cpu_affinity import CpuAffinity
 from hpctrain.trainer.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.launcher_env import launch_from_environment
-from hpctrain.units import format_node_hours, format_size
+from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.units import format_bytes, format_node_hours
 
 _MAX_CLASS_NAMES = 10
 _MIN_SAMPLES_PER_CLASS = 10
@@ -40,9 +40,9 @@ _MIN_SAMPLES_PER_CLASS = 10
 def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
     """Create the progress bar or plain-text display of the run. Local, on rank 0."""
     record = ctx.config.record
-    launched = launch_from_environment().family != "none"
+    launched = detect_launcher_from_env().family != "none"
     terminal = find_terminal(launched)
-    display = choose_display(record.progress, terminal, os.environ)
+    display = choose_progress_display(record.progress, terminal, os.environ)
     return ProgressDisplay(
         make_console(display, terminal, os.environ),
         display,
@@ -53,7 +53,7 @@ def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
     )
 
 
-def describe_task(data: DataSets) -> str:
+def describe_learning_task(data: DataSets) -> str:
     """Describe the learning task in one line for the startup summary: "3 classes: cat, dog, owl".
 
     This lets the user notice wrongly loaded data. Local.
@@ -87,7 +87,7 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
         return
     present = []
     for samples in (data.train, data.test):
-        if isinstance(samples, DatasetSamples) and not samples.has_label_array:
+        if isinstance(samples, TorchDatasetAdapter) and not samples.has_label_array:
             return
         labels = samples.labels()
         assert labels is not None
@@ -100,26 +100,28 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
         yield f"{missing:,} of them without a held-out sample"
 
 
-def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity) -> list[str]:
+def format_startup_summary(
+    loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
+) -> list[str]:
     """Return the summary printed when training starts: ranks, data, model, batch size and more.
 
     Each list item is one line. Local.
     """
     run, data, comm = loaded.run, ctx.data, ctx.comm
-    location, policy = _describe_data_location(run), _describe_batch_policy(run)
+    location, policy = _describe_data_location(run), _describe_adaptive_batch(run)
     placement = f"{comm.topology.describe()}, {describe_device(ctx.device)}"
     if ctx.device.type == "cpu":
         threads = torch.get_num_threads()
         placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
-    if cores.warning:
-        placement += f"; {cores.warning}"
+    if cores.idle_cores_warning:
+        placement += f"; {cores.idle_cores_warning}"
     lines = [
         f"hpctrain {__version__}  {run.name} ({loaded.source})",
         f"ranks     {placement}",
         f"data      {run.data.kind}: {len(data.train):,} training samples, "
-        f"{len(data.test):,} held out, {format_size(data.nbytes)} per node{location}",
+        f"{len(data.test):,} held out, {format_bytes(data.nbytes)} per node{location}",
         *([f"columns   {data.columns}"] if data.columns else []),
-        f"task      {describe_task(data)}",
+        f"task      {describe_learning_task(data)}",
         f"model     {run.model.kind}: {ctx.flat.n_params:,} parameters, {run.train.dtype}",
         f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{policy}",
         f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}"
@@ -136,11 +138,11 @@ def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
     if faster := suggest_gpu_speedups(run.train, ctx.device):
         lines.append(f"speed     unused: {faster}")
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
-    cautions += ineffective_method_warnings(
+    cautions += ineffective_comm_warnings(
         run,
         comm.topology,
         ctx.replicas.replica_of_rank,
-        ctx.sync_rules.groups,
+        ctx.sync_rules.sync_group_indices,
         on_cpu=ctx.device.type == "cpu",
     )
     lines += [f"caution   {text}" for text in dict.fromkeys(cautions)]
@@ -151,7 +153,7 @@ def format_banner(loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
     return lines
 
 
-def _describe_batch_policy(run: Run) -> str:
+def _describe_adaptive_batch(run: Run) -> str:
     """Describe the method that adapts the batch size during training, for the startup summary.
 
     Returns "" if no adaptive method is configured.
@@ -169,7 +171,7 @@ def _describe_data_location(run: Run) -> str:
     It is shown because the files are searched for in several folders.
     """
     try:
-        files = run.data.find_files().values()
+        files = run.data.find_data_files().values()
     except DataError:  # the files were removed after they were read, which does no harm
         return ""
     places = {os.path.normpath(path if len(files) == 1 else path.parent) for path in files}
@@ -208,24 +210,24 @@ def log_run_start(
             check_completed_run_settings(claimed_run.folder.path, changed)
             status = read_status(claimed_run.folder.path)
             finished = status is not None and status.state == "complete"
-    run_manager.open_metrics(
+    run_manager.start_metrics_logger(
         resolved.record, open_progress_display(ctx), clock.step, writes=not finished
     )
     logger = run_manager.logger
-    logger.print_lines(format_banner(loaded, ctx, cores))
+    logger.print_lines(format_startup_summary(loaded, ctx, cores))
     if finished:
         logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])
     elif claimed_run:
         config = add_version_header(ctx.config_toml)
-        changed_files = find_changed_data_files(resolved, claimed_run.folder.environment)
+        changed_files = find_changed_data_files(resolved, claimed_run.folder.env_json_path)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
-        all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_files())}
-        description = environment_info.collect_info(ctx.comm.topology, all_facts)
-        claimed_run.folder.start_attempt(None if checkpoint else config, description)
+        all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
+        description = environment_info.collect_environment_info(ctx.comm.topology, all_facts)
+        claimed_run.folder.write_startup_files(None if checkpoint else config, description)
         if checkpoint:
             logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
             for text in changed_files:
-                logger.log_note(clock, text)
+                logger.log_message(clock, text)
 
 
 def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
@@ -234,9 +236,9 @@ def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
     That file, env.json, is written when training starts. Local.
     """
     try:
-        files = run.data.find_files()
+        files = run.data.find_data_files()
     except DataError:  # the files were removed after they were read, which does no harm
         return []
     return describe_changed_files(
-        environment_info.read_data_entry(env_file), stat_data_files(files)
+        environment_info.read_dataset_description(env_file), stat_data_files(files)
     )

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hpctrain.clock import TrainingProgress
-from hpctrain.data.loader import Batch
+from hpctrain.data.loader import RankBatch
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 
 _UNUSED_PARAMS_STEP = 10
 """The step at which parameters without a gradient are reported; they often reveal a mistake."""
@@ -25,7 +25,7 @@ class StepLogger:
         self._setup_bytes = ctx.comm.ledger.bytes_sent_intra, ctx.comm.ledger.bytes_sent_inter
 
     def log_step(
-        self, sums: SumStats | None, progress: TrainingProgress, batch: Batch, lr: float
+        self, sums: SummedStepStats | None, progress: TrainingProgress, batch: RankBatch, lr: float
     ) -> None:
         """Log a finished training step: loss, learning rate, batch size, traffic and warnings.
 
@@ -45,16 +45,16 @@ class StepLogger:
             ctx.regularizers.collect_metrics(),
             ctx.measurement.collect_metrics,
         )
-        for warning in self._find_warnings(sums, progress.step):
+        for warning in self._find_training_warnings(sums, progress.step):
             if warning not in self._logged_warnings:
                 self._logged_warnings.add(warning)
-                ctx.logger.log_note(progress, warning)
+                ctx.logger.log_message(progress, warning)
         ctx.totals.measure_s = ctx.measurement.elapsed_s
         ctx.totals.unreadable = len(ctx.data.unreadable)
         ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes[0]
         ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes[1]
 
-    def _find_warnings(self, sums: SumStats | None, step: int) -> Iterator[str]:
+    def _find_training_warnings(self, sums: SummedStepStats | None, step: int) -> Iterator[str]:
         ctx, totals = self._ctx, self._ctx.totals
         yield from (*ctx.sync_rules.collect_warnings(), *ctx.measurement.collect_warnings())
         if sums and sums.left_out:
@@ -67,7 +67,7 @@ class StepLogger:
         if (
             step == _UNUSED_PARAMS_STEP
             and ctx.comm.rank == 0
-            and (names := ctx.unused_params.names)
+            and (names := ctx.unused_params.never_used_names)
         ):
             others = f" and {len(names) - 3} more" if len(names) > 3 else ""
             yield (
@@ -85,9 +85,9 @@ class StepLogger:
             sums and ctx.device.type == "cuda" and sums.steps_timed >= 100 * ctx.comm.size
         )
         if sums and timed_enough and sums.input_s > 0.1 * sums.step_s:
-            yield f"the GPUs wait for data more than a tenth of the time: {self._advise_on_input()}"
+            yield f"the GPUs wait for data more than a tenth of the time: {self._suggest_loader_speedups()}"
 
-    def _advise_on_input(self) -> str:
+    def _suggest_loader_speedups(self) -> str:
         """Return the settings that would make data loading faster."""
         config, workers, remedies = self._ctx.config.data, self._ctx.data.processes, []
         if hasattr(config, "workers"):

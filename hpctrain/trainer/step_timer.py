@@ -15,11 +15,11 @@ from typing import Any, Literal
 
 import torch
 
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 
 
 @dataclass(frozen=True)
-class _TimedStep:
+class _StepTimestamps:
     """The timestamps or CUDA events of one training step, kept until the GPU has finished it."""
 
     marks: list[tuple[str, Any]]
@@ -37,12 +37,12 @@ class StepTimer:
     The seconds are added to `totals`. All methods are local.
     """
 
-    def __init__(self, device: torch.device, totals: SumStats) -> None:
+    def __init__(self, device: torch.device, totals: SummedStepStats) -> None:
         self._on_gpu, self._totals = device.type == "cuda", totals
         self._marks: list[tuple[str, Any]] = []
         self._last_mark: Any = None
         """The last mark of the most recent step."""
-        self._uncounted: deque[_TimedStep] = deque()
+        self._uncounted: deque[_StepTimestamps] = deque()
         self._started_s = self._fetched_s = 0.0
 
     def begin_step(self, started_s: float) -> None:
@@ -51,14 +51,14 @@ class StepTimer:
         `started_s` is the value of `time.perf_counter()` when the batch was requested.
         """
         self._started_s, self._fetched_s = started_s, time.perf_counter()
-        self._marks = [("", self._record_time())]
+        self._marks = [("", self._record_time_or_event())]
 
     def end_phase(self, phase: Literal["compute", "exchange", "sync"]) -> None:
         """End a timed phase of the training step, which began where the previous phase ended.
 
         "exchange" is gradient communication, and "sync" the synchronization of model copies.
         """
-        self._marks.append((f"{phase}_s", self._record_time()))
+        self._marks.append((f"{phase}_s", self._record_time_or_event()))
 
     def end_step(self, samples: int) -> None:
         """Finish timing a training step in which this rank processed `samples` samples.
@@ -66,15 +66,17 @@ class StepTimer:
         The durations of all steps that the device has completed by now are added to the totals.
         """
         step_s, input_s = time.perf_counter() - self._started_s, self._fetched_s - self._started_s
-        self._uncounted.append(_TimedStep(self._marks, self._last_mark, step_s, input_s, samples))
+        self._uncounted.append(
+            _StepTimestamps(self._marks, self._last_mark, step_s, input_s, samples)
+        )
         self._last_mark = self._marks[-1][1]
-        while self._uncounted and self._has_finished(self._uncounted[0]):
+        while self._uncounted and self._has_gpu_finished_step(self._uncounted[0]):
             self._add_to_totals(self._uncounted.popleft())
 
-    def _has_finished(self, step: _TimedStep) -> bool:
+    def _has_gpu_finished_step(self, step: _StepTimestamps) -> bool:
         return not self._on_gpu or bool(step.marks[-1][1].query())
 
-    def _add_to_totals(self, step: _TimedStep) -> None:
+    def _add_to_totals(self, step: _StepTimestamps) -> None:
         totals, input_s = self._totals, step.input_s
         for (_, before), (part, after) in pairwise(step.marks):
             setattr(totals, part, getattr(totals, part) + self._seconds_between(before, after))
@@ -89,7 +91,7 @@ class StepTimer:
         seconds: float = before.elapsed_time(after) / 1e3 if self._on_gpu else after - before
         return seconds
 
-    def _record_time(self) -> Any:
+    def _record_time_or_event(self) -> Any:
         if not self._on_gpu:
             return time.perf_counter()
         event = torch.cuda.Event(enable_timing=True)

@@ -1,6 +1,6 @@
 """Handles requests to stop a run: SIGUSR1, SIGTERM, Ctrl-C, the walltime limit and the STOP file.
 
-A signal handler only sets a flag. `StopRequest.poll` reads it after each step, the control
+A signal handler only sets a flag. `StopRequestWatcher.poll_stop_reason` reads it after each step, the control
 all-reduce (`control_plane.py`) passes it to all ranks, and the training loop (`trainer.py`, or
 `custom_loop/resume/resume_manager.py`) writes a checkpoint and exits with code 75. The handler must
 not do more: it runs between any two instructions, so even printing a line can crash (a buffered
@@ -37,7 +37,7 @@ from types import FrameType
 from typing import Any
 
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 NONE, STOP_FILE, DEADLINE, USR1, TERM, INT = range(6)
 """The codes of the stop reasons, the most urgent last, because ranks all-reduce their maximum."""
@@ -65,7 +65,7 @@ def describe_stop_reason(code: int) -> str:
     return _DESCRIPTIONS[code]
 
 
-def stop_margin_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
+def walltime_safety_margin_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
     """Return how many seconds before the job's time limit training must stop to checkpoint safely.
 
     `save_s` is the longest checkpoint write, `poll_s` the longest time between two checks for a
@@ -77,7 +77,7 @@ def stop_margin_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -
     return min(needed + reserve, max(total_s / 2, needed))
 
 
-def process_start_s() -> float:
+def process_start_time_s() -> float:
     """Return when this process started, in seconds since the epoch; now if /proc is absent. Local.
 
     That is before Python and torch were imported, which takes up to a minute on a parallel file
@@ -103,7 +103,7 @@ _early_signal = NONE
 def catch_early_sigusr1() -> None:
     """Install a handler that remembers a SIGUSR1 (checkpoint and stop) sent during startup.
 
-    A `StopRequest` that is created later acts on it. Local.
+    A `StopRequestWatcher` that is created later acts on it. Local.
 
     A program calls this first: schedulers send the signal up to a minute early, and importing torch
     and starting MPI take long. Without a handler the signal would kill the process.
@@ -121,7 +121,7 @@ def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> 
     """
     if threading.current_thread() is not threading.main_thread():
         return
-    launch = launch_from_environment(environment)
+    launch = detect_launcher_from_env(environment)
     started = SIGNAL_BLOCKED_ENV in environment or launch.in_batch_job or launch.family != "none"
     if started and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         catch_early_sigusr1()
@@ -145,7 +145,7 @@ def _remember_early_signal(number: int, frame: FrameType | None) -> None:
     _early_signal = USR1
 
 
-class StopRequest:
+class StopRequestWatcher:
     """Context manager that detects on one rank when training should checkpoint and stop.
 
     It watches for signals, for the approach of the job's time limit, and for a file named STOP in
@@ -175,7 +175,7 @@ class StopRequest:
         if walltime_s is not None and walltime_s <= 0:
             raise UsageError(f"--walltime {walltime_s:g}: must be more than 0 seconds, e.g. 30m")
         self._clock = clock
-        self._start_s = process_start_s() if start_s is None else start_s
+        self._start_s = process_start_time_s() if start_s is None else start_s
         self._walltime_end_s = math.inf if walltime_s is None else self._start_s + walltime_s
         slurm_end = environment.get("SLURM_JOB_END_TIME", "")
         known = stop_file is not None and slurm_end.isdigit() and int(slurm_end) > 0
@@ -192,7 +192,7 @@ class StopRequest:
         self._closed = threading.Event()
         self._old_handlers: dict[signal.Signals, Any] = {}
 
-    def __enter__(self) -> StopRequest:
+    def __enter__(self) -> StopRequestWatcher:
         if threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
                 self._old_handlers[number] = signal.signal(number, self._handle_signal)
@@ -208,7 +208,7 @@ class StopRequest:
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
         self._old_handlers.clear()
 
-    def poll(self, save_s: float, late: int = 0) -> int:
+    def poll_stop_reason(self, save_s: float, late: int = 0) -> int:
         """Check whether a signal, the time limit or a STOP file asks this rank to stop training.
 
         Returns the code of the most urgent reason, or NONE. Call it once per step. `save_s` is the
@@ -219,9 +219,9 @@ class StopRequest:
         if self._last_poll_s is not None:
             self._poll_s = max(self._poll_s, now - self._last_poll_s)
         self._last_poll_s = now
-        if math.isfinite(end_s := self.end_s):
+        if math.isfinite(end_s := self.job_end_time_s):
             total_s = max(end_s - self._start_s, 0.0)
-            spare_s = end_s - now - stop_margin_s(save_s, self._poll_s, total_s, late)
+            spare_s = end_s - now - walltime_safety_margin_s(save_s, self._poll_s, total_s, late)
             if end_s == self._slurm_end_s != self._queried_end_s and spare_s <= _QUERY_AHEAD_S:
                 self._queried_end_s = end_s
                 threading.Thread(
@@ -233,18 +233,18 @@ class StopRequest:
             self._reason = max(self._reason, STOP_FILE)
         return max(self._reason, self._signalled)
 
-    def is_last_chance(self, save_s: float) -> bool:
+    def must_checkpoint_now(self, save_s: float) -> bool:
         """Return True if the job's time limit is so near that a checkpoint must start now.
 
         That is when half of the safety reserve before the limit has been used up. Local.
         """
-        total_s = max(self.end_s - self._start_s, 0.0)
+        total_s = max(self.job_end_time_s - self._start_s, 0.0)
         needed_s = save_s + 2 * self._poll_s
-        limit_s = (needed_s + stop_margin_s(save_s, self._poll_s, total_s)) / 2
-        return self.end_s - self._clock() <= limit_s
+        limit_s = (needed_s + walltime_safety_margin_s(save_s, self._poll_s, total_s)) / 2
+        return self.job_end_time_s - self._clock() <= limit_s
 
     @property
-    def end_s(self) -> float:
+    def job_end_time_s(self) -> float:
         """The earliest known end of the job, in seconds since the epoch; inf without a limit."""
         return min(self._walltime_end_s, self._slurm_end_s)
 

@@ -2,9 +2,9 @@
 
 There are two step runners, because the order of their collectives differs:
 
-- `BlockingStep` (on a CPU, or with sync rules) all-reduces the loss before the optimizer step, and
+- `BlockingStepRunner` (on a CPU, or with sync rules) all-reduces the loss before the optimizer step, and
   skips the update if any rank found inf or NaN.
-- `DeferredStep` (on a GPU) enqueues the optimizer step first, and the GPU itself skips a
+- `NonBlockingGpuStepRunner` (on a GPU) enqueues the optimizer step first, and the GPU itself skips a
   non-finite update. The host reads the loss afterwards, if possible only in the next step.
 """
 
@@ -22,17 +22,17 @@ import torch
 from torch import Tensor
 
 from hpctrain.clock import ProgressSnapshot
-from hpctrain.data.loader import Batch
+from hpctrain.data.loader import RankBatch
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.errors import DataError, NonFinite
-from hpctrain.models.loss import count_targets, has_variable_counts, per_sample_loss
-from hpctrain.noise.noise_monitor import MeasuredStep
-from hpctrain.sync.rule import StepInfo
-from hpctrain.sync.sync_schedule import ElapsedProgress
-from hpctrain.trainer.control_plane import ControlUpdate
+from hpctrain.models.loss import count_loss_targets, is_loss_per_token_or_pixel, per_sample_loss
+from hpctrain.noise.noise_monitor import StepGradNormMeasurement
+from hpctrain.sync.rule import TrainingStepInfo
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
+from hpctrain.trainer.control_plane import ReducedStepStats
 from hpctrain.trainer.step_logger import StepLogger
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.control_allreduce import MaxStats
+from hpctrain.transport.control_allreduce import MaxReducedFlags
 
 
 class StepRunner(ABC):
@@ -50,7 +50,7 @@ class StepRunner(ABC):
         """True if only the norm of the reduced gradient reveals inf and NaN in it."""
 
     @abstractmethod
-    def run(self, batch: Batch, lr: float, started_s: float) -> ControlUpdate:
+    def run_step(self, batch: RankBatch, lr: float, started_s: float) -> ReducedStepStats:
         """Train on one global batch, advance the step and sample counters, and log the step.
 
         Collective.
@@ -71,14 +71,14 @@ class StepRunner(ABC):
                 skipped. With several replicas it is raised some steps later.
         """
 
-    def flush(self) -> ControlUpdate:
+    def log_pending_step(self) -> ReducedStepStats:
         """Fetch from the GPU and log the loss of the last training step, if that was postponed.
 
         Collective.
         """
-        return ControlUpdate()
+        return ReducedStepStats()
 
-    def _forward_backward(self, batch: Batch, lr: float) -> None:
+    def _forward_backward(self, batch: RankBatch, lr: float) -> None:
         """Run forward and backward on this rank's micro-batches, accumulating their gradients.
 
         Local, except that the last backward pass starts the gradient exchange.
@@ -86,28 +86,30 @@ class StepRunner(ABC):
         ctx = self._ctx
         ctx.flat.zero_grad()
         ctx.exchange.look_ahead()
-        ctx.regularizers.perturb(ctx.clock.local_step, partial(accumulate_gradients, ctx, batch))
-        ctx.unused_params.begin_step()
+        ctx.regularizers.perturb_parameters(
+            ctx.clock.local_step, partial(accumulate_gradients, ctx, batch)
+        )
+        ctx.unused_params.clear_used_flags()
         losses: list[Tensor] = []
         micro_batches = ctx.measurement.begin_step(ctx.clock.step, batch)
         if not micro_batches:  # this rank still takes part in the exchange, with zeros
-            ctx.clipping.scale_if_outlier()
+            ctx.clipping.scale_residual_if_outlier()
             ctx.exchange.arm(lr)
         for position, (inputs, targets) in enumerate(micro_batches, start=1):
-            ctx.heartbeat("compute")
+            ctx.send_watchdog_heartbeat("compute")
             ctx.measurement.begin_micro_batch(len(targets))
             if position == len(micro_batches):  # earlier micro-batches only accumulate
                 ctx.exchange.arm(lr)
             losses.append(_backward_micro_batch(ctx, inputs, targets, batch))
         loss_sums = torch.stack(losses).sum(0) if losses else ctx.flat.grads_P.new_zeros(2).double()
         ctx.measurement.end_backward(batch, loss_sums)
-        ctx.regularizers.restore()
+        ctx.regularizers.restore_parameters()
         ctx.exchange.look_back()
         ctx.timer.end_phase("compute")
-        ctx.heartbeat("exchange")
+        ctx.send_watchdog_heartbeat("exchange")
 
     def _optimizer_step(
-        self, lr: float, batch: Batch, unused: Sequence[int], norm_sq: Tensor | None = None
+        self, lr: float, batch: RankBatch, unused: Sequence[int], norm_sq: Tensor | None = None
     ) -> None:
         """Update the parameters from the reduced gradient. Collective with a sharded optimizer.
 
@@ -115,19 +117,19 @@ class StepRunner(ABC):
         the update by itself if the gradient's squared norm `norm_sq` is not finite.
         """
         ctx = self._ctx
-        ctx.regularizers.adjust_gradient(ctx.clock.local_step, batch.batch_replica)
+        ctx.regularizers.add_regulariser_gradients(ctx.clock.local_step, batch.batch_replica)
         norm = ctx.optimizer.step(lr, batch.batch_replica, norm_sq, unused)
-        ctx.clipping.record_clipping(norm, ctx.config.optimiser.clip_norm)
+        ctx.clipping.record_gradient_clipping(norm, ctx.config.optimiser.clip_norm)
         ctx.exchange.spread()  # all-gathers the parameters of a sharded optimizer
         ctx.timer.end_phase("compute")
 
-    def _start_control_allreduce(self, samples: int) -> None:
+    def _start_stats_allreduce(self, samples: int) -> None:
         """Start the all-reduce of this rank's loss, non-finite flag and stop request.
 
         Waits for the GPU, but not for other ranks. Collective over the replica.
         """
         ctx = self._ctx
-        (loss, correct), squared_norms = ctx.measurement.read_results()
+        (loss, correct), squared_norms = ctx.measurement.read_grad_norms()
         sums = replace(
             ctx.totals,
             loss=loss,
@@ -135,18 +137,18 @@ class StepRunner(ABC):
             samples=samples,
             steps_done=ctx.clock.local_step + 1,
             samples_done=ctx.clock.local_samples + samples,
-            non_finite=float(not (math.isfinite(loss) and ctx.measurement.mean_is_finite)),
+            non_finite=float(not (math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite)),
             reached_all=float(ctx.unused_params.all_used_locally),
             **vars(squared_norms),
         )
-        stop_code, progress = ctx.run_manager.poll_control_values(
-            ctx.control_plane.poll_delay_steps
+        stop_code, progress = ctx.run_manager.poll_stop_and_save_status(
+            ctx.control_plane.stop_request_delay_steps
         )
         ctx.control_plane.start_allreduce(
-            sums, MaxStats(stop_code, progress, time.monotonic() - self._created_s)
+            sums, MaxReducedFlags(stop_code, progress, time.monotonic() - self._created_s)
         )
 
-    def _collect_control(self) -> ControlUpdate:
+    def _collect_reduced_stats(self) -> ReducedStepStats:
         """Fetch the all-reduced losses, timings and stop requests that have arrived.
 
         They are passed on to the progress counters, the gradient-noise measurement and the
@@ -156,15 +158,19 @@ class StepRunner(ABC):
             NonFinite: A replica has inf or NaN, and no sync rule can restore it.
         """
         ctx = self._ctx
-        control = ctx.control_plane.collect_reduced(ctx.clock.step, ctx.clock.done)
+        control = ctx.control_plane.collect_finished_allreduces(ctx.clock.step, ctx.clock.done)
         if control.maxima:
             ctx.clock.seconds = control.maxima.seconds
         if sums := control.sums:
-            ctx.clock.update_from_totals(sums.steps_done, sums.samples_done, ctx.comm.size)
-            ctx.measurement.update_throttle(sums)
-            ctx.batch_controller.record_reduced_stats(ctx.clock.step, sums)
-        if sums and (sums.non_finite or sums.left_out) and not ctx.sync_rules.recovers_non_finite:
-            ctx.control_plane.drain()
+            ctx.clock.set_from_allreduced_counts(sums.steps_done, sums.samples_done, ctx.comm.size)
+            ctx.measurement.adjust_measuring_interval(sums)
+            ctx.batch_controller.record_loss_and_step_times(ctx.clock.step, sums)
+        if (
+            sums
+            and (sums.non_finite or sums.left_out)
+            and not ctx.sync_rules.recovers_non_finite_params
+        ):
+            ctx.control_plane.wait_for_allreduces()
             ctx.run_manager.wait_for_checkpoint(ctx.clock)
             raise NonFinite(
                 f"the loss or a gradient of an update up to step {ctx.clock.step} was inf or NaN "
@@ -173,7 +179,7 @@ class StepRunner(ABC):
             )
         return control
 
-    def _raise_non_finite(self, step: int, batch: Batch, local_loss: float) -> None:
+    def _raise_non_finite_error(self, step: int, batch: RankBatch, local_loss: float) -> None:
         """Raise an error on all ranks that says which ranks had inf or NaN in their loss or data.
 
         It first waits for any checkpoint that is being written. Collective.
@@ -183,8 +189,8 @@ class StepRunner(ABC):
             NonFinite: The samples are finite. All ranks raise the same error.
         """
         ctx, micro = self._ctx, batch.micro_batches
-        bad_loss = ctx.control_plane.ranks_with(not math.isfinite(local_loss))
-        bad_data = ctx.control_plane.ranks_with(not micro.is_finite() if micro else False)
+        bad_loss = ctx.control_plane.gather_ranks_where(not math.isfinite(local_loss))
+        bad_data = ctx.control_plane.gather_ranks_where(not micro.is_finite() if micro else False)
         ctx.run_manager.wait_for_checkpoint(ctx.clock)
         if bad_data:
             raise DataError(
@@ -201,100 +207,104 @@ class StepRunner(ABC):
         )
 
 
-class BlockingStep(StepRunner):
+class BlockingStepRunner(StepRunner):
     """Runs training steps that wait for the all-reduced loss before the optimizer step.
 
     The host can then skip the update if any rank has found inf or NaN.
     """
 
-    def run(self, batch: Batch, lr: float, started_s: float) -> ControlUpdate:
+    def run_step(self, batch: RankBatch, lr: float, started_s: float) -> ReducedStepStats:
         ctx, clock, on_gpu = self._ctx, self._ctx.clock, self._ctx.device.type == "cuda"
         ctx.timer.begin_step(started_s)
         batch = _normalize_by_token_count(ctx, batch)
         saved_buffers = {}
-        if not ctx.control_plane.synchronous:  # one of several replicas may skip its update
+        if not ctx.control_plane.reduces_every_step:  # one of several replicas may skip its update
             saved_buffers = {name: buffer.clone() for name, buffer in ctx.flat.buffers.items()}
         self._forward_backward(batch, lr)
 
         # On a CPU the control all-reduce overlaps with the gradient exchange. A GPU has not
         # computed the loss yet, and waiting for it would delay the exchange.
         if not on_gpu:
-            self._start_control_allreduce(batch.batch_local)
+            self._start_stats_allreduce(batch.batch_local)
         finite = ctx.exchange.finish()
-        ctx.measurement.measure_mean_gradient(needed=self._needs_grad_norm)
+        ctx.measurement.measure_reduced_grad_norm(needed=self._needs_grad_norm)
         if on_gpu:
-            self._start_control_allreduce(batch.batch_local)
-        local, replica = ctx.control_plane.wait_for_replica()
-        ctx.unused_params.allreduce_flags(replica.reached_all > 0)
-        finite = finite and ctx.measurement.mean_is_finite and not replica.non_finite
+            self._start_stats_allreduce(batch.batch_local)
+        local, replica = ctx.control_plane.wait_for_replica_sums()
+        ctx.unused_params.allreduce_used_flags(replica.reached_all > 0)
+        finite = finite and ctx.measurement.reduced_grad_is_finite and not replica.non_finite
         updates = finite and batch.batch_replica > 0
         unused = ctx.exchange.apply(keep=updates, unreached=ctx.unused_params.positions)
         if not finite:
-            if ctx.control_plane.synchronous:
-                self._raise_non_finite(clock.step, batch, local.loss)
+            if ctx.control_plane.reduces_every_step:
+                self._raise_non_finite_error(clock.step, batch, local.loss)
             ctx.totals.left_out += 1
             for name, buffer in ctx.flat.buffers.items():  # running statistics have overflowed
                 buffer.copy_(saved_buffers[name])
         ctx.batch_controller.accumulate_epoch_diversity(
-            ctx.measurement.record_step_sums(replica, batch.batch_replica)
+            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica)
         )
         ctx.timer.end_phase("exchange")
 
-        ctx.heartbeat("sync")
-        elapsed = ElapsedProgress(clock.local_step + 1, clock.epoch, clock.step, clock.seconds)
-        step_info = StepInfo(elapsed, lr, local.loss, batch.batch_local)
-        ctx.sync_rules.before_update(step_info)
+        ctx.send_watchdog_heartbeat("sync")
+        elapsed = ElapsedStepsAndTime(clock.local_step + 1, clock.epoch, clock.step, clock.seconds)
+        step_info = TrainingStepInfo(elapsed, lr, local.loss, batch.batch_local)
+        ctx.sync_rules.before_optimizer_step(step_info)
         ctx.timer.end_phase("sync")
         if updates and len(unused) < len(ctx.flat.parameters):
             self._optimizer_step(lr, batch, unused)
-        ctx.sync_rules.after_update(step_info)
+        ctx.sync_rules.after_optimizer_step(step_info)
         ctx.ema.update()
         ctx.timer.end_phase("sync")
         ctx.timer.end_step(batch.batch_local)
 
-        clock.advance(batch.batch_global, batch.batch_local)
-        control = self._collect_control()
+        clock.count_step(batch.batch_global, batch.batch_local)
+        control = self._collect_reduced_stats()
         self._step_logger.log_step(control.sums, clock, batch, lr)
         return control
 
 
 @dataclass(frozen=True)
-class _PendingStep:
+class _EnqueuedGpuStep:
     """A step that is enqueued on the GPU, and whose loss the host has not read yet."""
 
     clock: ProgressSnapshot
     """The progress of the run including this step."""
-    batch: Batch
+    batch: RankBatch
     lr: float
-    measured: MeasuredStep
+    measured: StepGradNormMeasurement
     finite: bool
     """False if the exchange found inf or NaN; identical on all ranks."""
 
 
-class DeferredStep(StepRunner):
+class NonBlockingGpuStepRunner(StepRunner):
     """Runs a step on a GPU without a host synchronization before the optimizer step."""
 
     def __init__(self, ctx: TrainingContext) -> None:
         super().__init__(ctx)
         # The next step can be enqueued first if its batch size depends on no measurement.
         self.defers_readback = not (ctx.config.batch.needs or ctx.config.needs_gradient_noise)
-        self._pending: _PendingStep | None = None
+        self._pending: _EnqueuedGpuStep | None = None
 
-    def run(self, batch: Batch, lr: float, started_s: float) -> ControlUpdate:
-        step = self._enqueue(batch, lr, started_s)
+    def run_step(self, batch: RankBatch, lr: float, started_s: float) -> ReducedStepStats:
+        step = self._enqueue_step_on_gpu(batch, lr, started_s)
         if self.defers_readback:
-            control = self.flush()  # of the previous step, which the GPU has finished meanwhile
+            control = (
+                self.log_pending_step()
+            )  # of the previous step, which the GPU has finished meanwhile
             self._pending = step
         else:
-            control = self._read_back(step)
+            control = self._read_loss_and_log_step(step)
         self._ctx.timer.end_step(batch.batch_local)
         return control
 
-    def flush(self) -> ControlUpdate:
+    def log_pending_step(self) -> ReducedStepStats:
         step, self._pending = self._pending, None
-        return ControlUpdate() if step is None else self._read_back(step)
+        return ReducedStepStats() if step is None else self._read_loss_and_log_step(step)
 
-    def _enqueue(self, batch: Batch, lr: float, started_s: float) -> _PendingStep:
+    def _enqueue_step_on_gpu(
+        self, batch: RankBatch, lr: float, started_s: float
+    ) -> _EnqueuedGpuStep:
         """Enqueue forward, backward, gradient exchange and update on the GPU. Collective."""
         ctx = self._ctx
         ctx.timer.begin_step(started_s)
@@ -303,29 +313,31 @@ class DeferredStep(StepRunner):
         if batch.micro_batches:
             batch.micro_batches.first_transfer = None  # frees its GPU memory
         finite = ctx.exchange.finish()
-        norm_sq = ctx.measurement.measure_mean_gradient(needed=self._needs_grad_norm)
-        ctx.unused_params.allreduce_flags()
+        norm_sq = ctx.measurement.measure_reduced_grad_norm(needed=self._needs_grad_norm)
+        ctx.unused_params.allreduce_used_flags()
         unused = ctx.exchange.apply(keep=finite, unreached=ctx.unused_params.positions)
         ctx.timer.end_phase("exchange")
         if finite and len(unused) < len(ctx.flat.parameters):
             self._optimizer_step(lr, batch, unused, norm_sq)
         ctx.ema.update()
         ctx.timer.end_phase("sync")
-        ctx.clock.advance(batch.batch_global, batch.batch_local)
-        return _PendingStep(ctx.clock.snapshot(), batch, lr, ctx.measurement.current_step, finite)
+        ctx.clock.count_step(batch.batch_global, batch.batch_local)
+        return _EnqueuedGpuStep(
+            ctx.clock.snapshot(), batch, lr, ctx.measurement.current_step, finite
+        )
 
-    def _read_back(self, step: _PendingStep) -> ControlUpdate:
+    def _read_loss_and_log_step(self, step: _EnqueuedGpuStep) -> ReducedStepStats:
         """Wait for a step's loss on the GPU, all-reduce it and log the step. Collective."""
         ctx, batch = self._ctx, step.batch
         ctx.measurement.current_step = step.measured
-        self._start_control_allreduce(batch.batch_local)
-        local, replica = ctx.control_plane.wait_for_replica()
+        self._start_stats_allreduce(batch.batch_local)
+        local, replica = ctx.control_plane.wait_for_replica_sums()
         if replica.non_finite or not step.finite:
-            self._raise_non_finite(step.clock.step - 1, batch, local.loss)
+            self._raise_non_finite_error(step.clock.step - 1, batch, local.loss)
         ctx.batch_controller.accumulate_epoch_diversity(
-            ctx.measurement.record_step_sums(replica, batch.batch_replica)
+            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica)
         )
-        control = self._collect_control()
+        control = self._collect_reduced_stats()
         self._step_logger.log_step(control.sums, step.clock, batch, step.lr)
         return control
 
@@ -333,21 +345,21 @@ class DeferredStep(StepRunner):
 def make_step_runner(ctx: TrainingContext) -> StepRunner:
     """Create the object that executes training steps, without GPU synchronization if possible.
 
-    That is a `DeferredStep` where the device and the configuration allow the loss to be read after
-    the optimizer step, and otherwise a `BlockingStep`. Local.
+    That is a `NonBlockingGpuStepRunner` where the device and the configuration allow the loss to be read after
+    the optimizer step, and otherwise a `BlockingStepRunner`. Local.
     """
     can_defer = (
         ctx.device.type == "cuda"
-        and ctx.control_plane.synchronous
+        and ctx.control_plane.reduces_every_step
         and not ctx.config.sync  # sync rules need the step's loss, and act with one replica too
         # Either the optimizer skips a non-finite update, or a compressed exchange reports it.
         and (ctx.optimizer.skips_non_finite or not ctx.config.exchange.exact)
         and "epoch" not in ctx.config.batch.needs
     )
-    return DeferredStep(ctx) if can_defer else BlockingStep(ctx)
+    return NonBlockingGpuStepRunner(ctx) if can_defer else BlockingStepRunner(ctx)
 
 
-def accumulate_gradients(ctx: TrainingContext, batch: Batch) -> None:
+def accumulate_gradients(ctx: TrainingContext, batch: RankBatch) -> None:
     """Run forward and backward on this rank's micro-batches, adding to the existing gradients.
 
     Local.
@@ -357,7 +369,7 @@ def accumulate_gradients(ctx: TrainingContext, batch: Batch) -> None:
 
 
 def _backward_micro_batch(
-    ctx: TrainingContext, inputs: BatchData, targets: BatchData, batch: Batch
+    ctx: TrainingContext, inputs: BatchData, targets: BatchData, batch: RankBatch
 ) -> Tensor:
     """Run forward and backward on one micro-batch, adding to the existing gradients.
 
@@ -372,12 +384,12 @@ def _backward_micro_batch(
             ctx.flat.module, ctx.spec, inputs, targets, compiles=ctx.compiles_loss
         )
     loss = loss_B.sum() * batch.scale
-    ctx.clipping.scale_if_outlier()
+    ctx.clipping.scale_residual_if_outlier()
     (loss / batch.batch_replica).backward()
     return torch.stack([loss.detach(), correct_B.sum() * batch.scale]).double()
 
 
-def _normalize_by_token_count(ctx: TrainingContext, batch: Batch) -> Batch:
+def _normalize_by_token_count(ctx: TrainingContext, batch: RankBatch) -> RankBatch:
     """Scale the loss so that it is a mean over the unmasked tokens or pixels of all ranks.
 
     Samples and ranks have different numbers of them. Scaling each sample's summed loss by
@@ -385,10 +397,10 @@ def _normalize_by_token_count(ctx: TrainingContext, batch: Batch) -> Batch:
     tokens. Collective over the replica for such losses, otherwise local.
     """
     module, micro = ctx.flat.module, batch.micro_batches
-    if not has_variable_counts(module, ctx.spec):
+    if not is_loss_per_token_or_pixel(module, ctx.spec):
         return batch
     total = np.array(
-        [count_targets(module, ctx.spec, micro.inputs, micro.targets) if micro else 0.0]
+        [count_loss_targets(module, ctx.spec, micro.inputs, micro.targets) if micro else 0.0]
     )
     ctx.replicas.replica_comm.allreduce(total)
     return replace(batch, scale=batch.batch_replica / total[0] if total[0] else 0.0)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 
 from hpctrain.batch.policy import Decision
-from hpctrain.data.loader import Batch
-from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencySpec
+from hpctrain.data.loader import RankBatch
+from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
 from hpctrain.trainer.evaluator import Evaluator
-from hpctrain.trainer.sanity_check import sanity_check
+from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner
 from hpctrain.trainer.training_context import TrainingContext
 
@@ -40,52 +40,56 @@ class Trainer:
                 and `checkpoint.on_error = "stop"`.
         """
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
-        sanity_check(ctx, early_stopping, max_samples=8)
+        run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         while not ctx.clock.done:
-            if evaluator.is_due() or early_stopping.should_stop:  # possibly before a resume
-                self.step_runner.flush()  # a deferred step is logged before the evaluation
-                evaluator.run()
+            if (
+                evaluator.is_validation_due() or early_stopping.should_stop
+            ):  # possibly before a resume
+                self.step_runner.log_pending_step()  # a deferred step is logged before the evaluation
+                evaluator.run_validation()
                 if early_stopping.should_stop:
                     text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"
-                    ctx.logger.log_note(ctx.clock, f"early stopping: {text}")
-                    self._save_final(stopped=False)
+                    ctx.logger.log_message(ctx.clock, f"early stopping: {text}")
+                    self._save_final_checkpoint(stopped=False)
                     return None
 
             started_s = time.perf_counter()
-            decision = self.next_batch_decision()
+            decision = self.choose_next_batch_size()
             batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
             lr = self.learning_rate(batch, decision.gain)
-            control = self.step_runner.run(batch, lr, started_s)
+            control = self.step_runner.run_step(batch, lr, started_s)
 
             if control.stop_reason:  # SIGUSR1, SIGTERM, the walltime limit or `hpctrain stop`
-                self._save_final(stopped=True)
+                self._save_final_checkpoint(stopped=True)
                 return control.stop_reason
             if control.maxima:  # commits a background checkpoint that all ranks have written
-                ctx.run_manager.advance_checkpoint(ctx.clock, control.maxima.saves)
+                ctx.run_manager.advance_async_checkpoint(ctx.clock, control.maxima.saves)
             if ctx.run_manager.checkpointer.should_save(ctx.clock.step):
                 self._start_checkpoint()
-        self._save_final(stopped=False)  # before the evaluation, whose user code may fail
-        evaluator.run()
+        self._save_final_checkpoint(
+            stopped=False
+        )  # before the evaluation, whose user code may fail
+        evaluator.run_validation()
         return None
 
-    def next_batch_decision(self) -> Decision:
+    def choose_next_batch_size(self) -> Decision:
         """Choose and log the next step's global batch size and its learning-rate multiplier.
 
         Collective if the batch policy measures something, otherwise local.
         """
         ctx = self.ctx
-        next_batch = ctx.batch_controller.next_batch(ctx.clock)
+        next_batch = ctx.batch_controller.next_batch_size(ctx.clock)
         if ctx.budget:
-            next_batch, message = ctx.budget.update_schedule(next_batch, ctx.clock)
+            next_batch, message = ctx.budget.update_lr_schedule(next_batch, ctx.clock)
             if message:
-                ctx.logger.log_note(ctx.clock, message)
+                ctx.logger.log_message(ctx.clock, message)
         if next_batch.should_log:
-            ctx.logger.log_batch_decision(
+            ctx.logger.log_batch_size_choice(
                 ctx.clock, next_batch.decision, announce=next_batch.batch_size_changed
             )
         return next_batch.decision
 
-    def learning_rate(self, batch: Batch, gain: float) -> float:
+    def learning_rate(self, batch: RankBatch, gain: float) -> float:
         """Return the learning rate of the next step, scaled for its batch size. Local."""
         config, clock, budget = self.ctx.config, self.ctx.clock, self.ctx.budget
         return config.lr.lr_at(
@@ -105,10 +109,10 @@ class Trainer:
         The keys are the names of these components. Local.
         """
         ctx = self.ctx
-        counters = self.evaluator.state_counters() | {"settings": ctx.config_toml}
+        counters = self.evaluator.schedule_state_dict() | {"settings": ctx.config_toml}
         counters |= (
-            ctx.budget.state_counters() if ctx.budget else {}
-        ) | ctx.unused_params.state_counters()
+            ctx.budget.lr_schedule_state_dict() if ctx.budget else {}
+        ) | ctx.unused_params.never_used_state_dict()
         return ctx.state_dict() | {
             "evaluation": State(ctx.control_plane.state().tensors, counters),
             "replicas": State(
@@ -125,30 +129,32 @@ class Trainer:
         ctx, counters = self.ctx, states["evaluation"].counters
         ctx.load_state_dict(states)  # first, because the others read the restored clock
         ctx.control_plane.load_state(states["evaluation"])
-        self.evaluator.load_counters(counters)
+        self.evaluator.load_schedule_state(counters)
         self.checkpoint_config_toml = str(counters.get("settings", ""))
-        ctx.unused_params.load_counters(counters)
+        ctx.unused_params.load_never_used_state(counters)
         if ctx.budget:
-            ctx.budget.load_counters(counters, ctx.clock)
+            ctx.budget.load_lr_schedule_state(counters, ctx.clock)
 
     def _start_checkpoint(self) -> None:
         """Finish all pending communication and start a checkpoint in the background. Collective."""
-        self.step_runner.flush()
+        self.step_runner.log_pending_step()
         self.ctx.sync_rules.finish_pending()
         self.ctx.measurement.finish_pending()
         states = self.state_dict()
         parameters = [name for name in states["model"].tensors if name.startswith("param.")]
-        compared = {"model": ConsistencySpec(parameters), "optimiser": ConsistencySpec()}
+        compared = {"model": RankConsistencySpec(parameters), "optimiser": RankConsistencySpec()}
         self.ctx.run_manager.start_checkpoint(self.ctx.clock, states, compared)
 
-    def _save_final(self, *, stopped: bool) -> None:
+    def _save_final_checkpoint(self, *, stopped: bool) -> None:
         """Log the last steps, write the last checkpoint and wait for the disk. Collective."""
         ctx = self.ctx
-        self.step_runner.flush()
-        ctx.heartbeat("checkpoint")
+        self.step_runner.log_pending_step()
+        ctx.send_watchdog_heartbeat("checkpoint")
         if not (stopped or ctx.clock.done):  # early stopping
             ctx.logger.log_final_step(
-                ctx.clock, ctx.control_plane.flush_sums(), ctx.measurement.collect_metrics
+                ctx.clock,
+                ctx.control_plane.allreduce_remaining_sums(),
+                ctx.measurement.collect_metrics,
             )
-        ctx.control_plane.drain()
-        ctx.run_manager.save_final(ctx.clock, self._start_checkpoint, stopped=stopped)
+        ctx.control_plane.wait_for_allreduces()
+        ctx.run_manager.save_final_checkpoint(ctx.clock, self._start_checkpoint, stopped=stopped)

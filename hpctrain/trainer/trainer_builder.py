@@ -16,27 +16,31 @@ from pathlib import Path
 import torch
 
 from hpctrain.config.loader import LoadedConfig, load_config
-from hpctrain.config.resume_check import find_run_config, is_run_complete, with_original_classes
+from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_class_labels
 from hpctrain.config.run_config import Run
-from hpctrain.data.node_staging import stage_data
+from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import warn_user
 from hpctrain.models import CustomModel
-from hpctrain.models.compile_and_recompute import checkpoint_activations, compile_layers
+from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.warm_start import load_initial_weights
-from hpctrain.runs.io_timeout import current_activity, warn_if_slow
-from hpctrain.runs.lock.open_run import open_locked_run
+from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
+from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.trainer.cpu_affinity import find_cpu_affinity
-from hpctrain.trainer.device_setup import apply_numeric_settings, choose_device, set_thread_count
+from hpctrain.trainer.device_setup import (
+    apply_tf32_and_determinism,
+    choose_device,
+    set_thread_count,
+)
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.trainer.startup_banner import log_run_start
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.abort import exit_code_of
+from hpctrain.transport.abort import exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.watchdog import Watchdog
 
@@ -44,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class StartOptions:
+class TrainCommandOptions:
     """The options of `hpctrain train` that may differ each time a run is started or resumed.
 
     They are not part of the run's configuration file.
@@ -75,8 +79,8 @@ class ProcessGroupInfo:
 
 
 @contextmanager
-def open_trainer(
-    loaded: LoadedConfig, world: ProcessGroupInfo, options: StartOptions
+def build_or_resume_trainer(
+    loaded: LoadedConfig, world: ProcessGroupInfo, options: TrainCommandOptions
 ) -> Iterator[Trainer]:
     """Build a trainer that is ready for its first step or resumed from a checkpoint. Collective.
 
@@ -98,20 +102,20 @@ def open_trainer(
             warn_user,
             world.abort,
             heartbeat_s=limits.heartbeat_s,
-            startup_phase=current_activity,
+            startup_phase=current_slow_operation,
         )
-        cleanup.callback(watchdog.stop_locally)
+        cleanup.callback(watchdog.stop_without_waiting)
         loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog)
         run = loaded.run
         watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
         device = choose_device(run.train.device, comm, share=run.train.share_gpus)
         cleanup.enter_context(
-            apply_numeric_settings(run.train, device, fixed_shapes=_has_fixed_shapes(run))
+            apply_tf32_and_determinism(run.train, device, fixed_shapes=_has_fixed_batch_shapes(run))
         )
         set_thread_count(run.train.threads, comm)
         cores = find_cpu_affinity(comm)
         data_config = (
-            run.data.with_default_workers(cores.loader_workers)
+            run.data.with_default_workers(cores.n_dataloader_workers)
             if device.type == "cuda"
             else run.data
         )
@@ -122,7 +126,7 @@ def open_trainer(
         )
         ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
         trainer, exchange = Trainer(ctx), ctx.exchange
-        watchdog.configure_training(
+        watchdog.set_buckets_and_async_mode(
             exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
         )
         _resume_from_checkpoint(trainer)
@@ -131,12 +135,12 @@ def open_trainer(
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
-            run_manager.checkpointer.preallocate(trainer.state_dict())
+            run_manager.checkpointer.preallocate_host_buffers(trainer.state_dict())
         flat.train()
         try:
             yield trainer
         except BaseException as error:
-            ctx.logger.log_exit(ctx.clock, exit_code_of(error))
+            ctx.logger.log_exit(ctx.clock, exit_code_for_exception(error))
             raise
         watchdog.close()
         exchange.close()
@@ -147,7 +151,7 @@ def open_trainer(
 def build_run_manager(
     loaded: LoadedConfig,
     comm: Communicator,
-    options: StartOptions,
+    options: TrainCommandOptions,
     cleanup: ExitStack,
     watchdog: Watchdog,
 ) -> tuple[LoadedConfig, RunManager]:
@@ -162,7 +166,7 @@ def build_run_manager(
     claimed_run = None
     if not options.dry_run:
         claimed_run = cleanup.enter_context(
-            open_locked_run(loaded.run.name, options.out, options.resume, comm)
+            open_and_lock_run_folder(loaded.run.name, options.out, options.resume, comm)
         )
         if claimed_run.checkpoint and loaded.source.startswith("embedded"):
             # No configuration was named, so the resumed run keeps the one in its folder.
@@ -170,7 +174,9 @@ def build_run_manager(
         if comm.rank == 0:  # fails before the data are loaded, which can take minutes
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
-            loaded = replace(loaded, run=with_original_classes(loaded.run, claimed_run.folder.path))
+            loaded = replace(
+                loaded, run=with_saved_class_labels(loaded.run, claimed_run.folder.path)
+            )
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )
@@ -180,11 +186,11 @@ def build_run_manager(
 def _resume_from_checkpoint(trainer: Trainer) -> None:
     """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
     ctx, run_manager, rng = trainer.ctx, trainer.ctx.run_manager, trainer.ctx.rng
-    rng.seed_rank(0)
+    rng.seed_per_rank(0)
     if run_manager.claimed_run:
         checked = ("model", "average", "optimiser")
-        run_manager.enable_finite_check(
-            trainer.state_dict(), checked, may_recover=ctx.sync_rules.recovers_non_finite
+        run_manager.reject_non_finite_checkpoints(
+            trainer.state_dict(), checked, may_recover=ctx.sync_rules.recovers_non_finite_params
         )
     if checkpoint := run_manager.resume_checkpoint:
         trainer.load_state_dict(
@@ -193,9 +199,9 @@ def _resume_from_checkpoint(trainer: Trainer) -> None:
             )
         )
         if checkpoint.size != ctx.comm.size:
-            rng.seed_rank(ctx.clock.samples)
+            rng.seed_per_rank(ctx.clock.samples)
     metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None
-    trainer.evaluator.early_stopping.restore_from_metrics(metrics, ctx.clock.step, ctx.comm)
+    trainer.evaluator.early_stopping.restore_from_metrics_file(metrics, ctx.clock.step, ctx.comm)
 
 
 def load_data(run: Run, comm: Communicator) -> DataSets:
@@ -205,10 +211,12 @@ def load_data(run: Run, comm: Communicator) -> DataSets:
         ConfigError: A key of [data] does not fit the files.
         DataError: Data are missing or damaged, or differ between nodes.
     """
-    with warn_if_slow(f"reading the data: {run.data.format_summary()}"):
+    with warn_if_slow(f"reading the data: {run.data.format_dataset_summary()}"):
         node = comm.node()
-        source = run.data if isinstance(run.model, CustomModel) else run.data.with_pair_items()
-        source = stage_data(source, node, warn_user if comm.rank == 0 else _log.info)
+        source = (
+            run.data if isinstance(run.model, CustomModel) else run.data.with_input_target_pairs()
+        )
+        source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
         data: DataSets = source.load(node, run.seed)
         check_equal_sample_counts(data, comm)
     return data
@@ -231,7 +239,7 @@ def build_model(
         ConfigError: The model does not fit the data, or `model.start` does not fit the model.
         DataError: `model.start` cannot be read, or the data have only one class.
     """
-    rng.seed_model()
+    rng.seed_for_model_init()
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     module = run.model.build(data.spec)
     check_class_labels(module, data)
@@ -240,12 +248,14 @@ def build_model(
         warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
     flat.broadcast(comm)
     if run.train.recompute:
-        checkpoint_activations(flat.module)
+        enable_activation_checkpoints(flat.module)
     if run.train.compile:
-        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and _has_fixed_shapes(run))
+        compile_layers(
+            flat.module, fixed_shapes=device.type == "cuda" and _has_fixed_batch_shapes(run)
+        )
     return flat
 
 
-def _has_fixed_shapes(run: Run) -> bool:
+def _has_fixed_batch_shapes(run: Run) -> bool:
     """Return True if the run's batches have only a few different shapes. Local."""
     return not (run.batch.adaptive or getattr(run.data, "collate", None))

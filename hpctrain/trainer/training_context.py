@@ -17,42 +17,42 @@ import torch
 from hpctrain import torch_compat
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.clock import TrainingClock
-from hpctrain.compress.numba_fallback import report_fallbacks
+from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import config_to_toml
-from hpctrain.data.loader import Loader
+from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.residual_clipping import ResidualClipping
-from hpctrain.models.compile_and_recompute import force_eager
+from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.ema import EmaWeights
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
-from hpctrain.noise.noise_monitor import NoiseMonitor
+from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.regularise.regularisers import RegulariserChain
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
-from hpctrain.sync.replica_average_for_eval import EvalWeights
+from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
 from hpctrain.trainer.build_exchange_and_sync import (
     build_exchange_and_optimizer,
     build_sync_rules,
-    make_probe_forward,
-    reserve_probe_set,
-    resolve_scopes,
+    make_comparison_loss_fn,
+    make_rank_group_resolver,
+    split_off_comparison_samples,
 )
-from hpctrain.trainer.control_plane import ControlPlane
+from hpctrain.trainer.control_plane import StepStatsAllreducer
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.trainer.step_timer import StepTimer
-from hpctrain.trainer.unused_params import UnusedParameters
+from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.watchdog import Watchdog
 
 
@@ -84,19 +84,19 @@ class TrainingContext:
     ) -> None:
         self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
-        self.device, scopes = flat.params_P.device, resolve_scopes(config, comm)
-        with report_fallbacks(comm):
+        self.device, scopes = flat.params_P.device, make_rank_group_resolver(config, comm)
+        with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
                 config, comm, flat, scopes
             )
             self.clipping = ResidualClipping(self.exchange)
-            train, probe = reserve_probe_set(config, data)
+            train, probe = split_off_comparison_samples(config, data)
             rule_context = partial(
                 RuleContext, gradient_norm=self._grad_norm, lr_base=config.lr.base, seed=config.seed
             )
             inside = self.replicas.replica_comm
             make_probe = (
-                partial(make_probe_forward, flat, data.spec, probe, inside) if probe else None
+                partial(make_comparison_loss_fn, flat, data.spec, probe, inside) if probe else None
             )
             self.sync_rules = build_sync_rules(
                 config.sync,
@@ -108,9 +108,9 @@ class TrainingContext:
                 rule_context,
                 make_probe,
             )
-        self.clock, sampler = self._build_sampler(train)
-        self.measurement = self._build_noise_measurement()
-        heartbeat = partial(self.heartbeat, "measure")
+        self.clock, sampler = self._build_clock_and_sampler(train)
+        self.measurement = self._build_grad_noise_monitor()
+        heartbeat = partial(self.send_watchdog_heartbeat, "measure")
         self.batch_controller = BatchController(
             config.batch,
             config.lr,
@@ -123,13 +123,17 @@ class TrainingContext:
             ),
         )
         micro_batch, prefetch = config.batch.micro_for(comm.size), config.data.prefetch
-        self.loader = Loader(train, sampler, micro_batch, prefetch, self.device, data.processes)
-        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
+        self.loader = PrefetchingLoader(
+            train, sampler, micro_batch, prefetch, self.device, data.processes
+        )
+        self.control_plane = StepStatsAllreducer(
+            comm, self.replicas, asynchronous=config.is_asynchronous
+        )
         seed = config.seed + self.replicas.replica_index
         self.regularizers = RegulariserChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
         )
-        self.eval_weights = EvalWeights(flat, self.replicas, comm)
+        self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm)
         self.eval_needs_two_samples = self._batchnorm_rejects_single_sample(
             data.test, training=False
         )
@@ -143,9 +147,9 @@ class TrainingContext:
         self.budget = (
             NodeHourBudget(config, comm, run_manager.meter) if config.train.budget else None
         )
-        self.totals = SumStats()
+        self.totals = SummedStepStats()
         """The seconds that this rank has spent in its steps, and the bytes that it has sent."""
-        self.unused_params = UnusedParameters(flat, inside)
+        self.unused_params = UnusedParameterTracker(flat, inside)
         self.timer = StepTimer(self.device, self.totals)
         self.metric_names = MetricNameFilter()
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
@@ -157,7 +161,7 @@ class TrainingContext:
         """The writer of the metrics file, the status file and the progress display."""
         return self.run_manager.logger
 
-    def heartbeat(self, phase: str) -> None:
+    def send_watchdog_heartbeat(self, phase: str) -> None:
         """Tell the watchdog that detects hung ranks which step and phase this rank has reached.
 
         Local.
@@ -190,10 +194,10 @@ class TrainingContext:
         The keys are the names under which the checkpoint stores these components. Local.
         """
         states = {
-            name: component.state() for name, component in self._stateful_components().items()
+            name: component.state() for name, component in self._checkpointed_components().items()
         }
         for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
-            states[name] = self.replicas.as_per_replica(states[name])
+            states[name] = self.replicas.mark_state_per_replica(states[name])
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -202,16 +206,18 @@ class TrainingContext:
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.
         """
-        for name, component in self._stateful_components().items():
+        for name, component in self._checkpointed_components().items():
             component.load_state(states[name])
         clock = self.clock
         if clock.total_steps is not None and not (clock.legacy_schedule or clock.asynchronous):
             # The remaining steps may have another batch size than the earlier ones.
             steps_left = max(clock.total_steps - clock.step, 0)
-            samples_left = self.loader.count_samples(steps_left, self.config.batch.batch_global)
+            samples_left = self.loader.samples_in_next_steps(
+                steps_left, self.config.batch.batch_global
+            )
             clock.total_samples = clock.samples + samples_left
 
-    def _stateful_components(self) -> dict[str, Stateful]:
+    def _checkpointed_components(self) -> dict[str, Stateful]:
         """Return the checkpointed components in the order in which they are restored."""
         return {
             "clock": self.clock,
@@ -231,7 +237,7 @@ class TrainingContext:
         norm = self.optimizer.norm
         return self.flat.grad_norm() if norm is None else float(norm)
 
-    def _build_sampler(self, train: Samples) -> tuple[TrainingClock, GlobalBatchSampler]:
+    def _build_clock_and_sampler(self, train: Samples) -> tuple[TrainingClock, GlobalBatchSampler]:
         """Build the step and sample counter, and the sampler that splits batches among ranks.
 
         Local.
@@ -244,7 +250,7 @@ class TrainingContext:
         )
         sampler.never_single = self._batchnorm_rejects_single_sample(train, training=True)
         if config.train.steps:
-            clock.total_samples = sampler.count_samples(
+            clock.total_samples = sampler.samples_in_next_steps(
                 config.train.steps, config.batch.batch_global
             )
         if self._batchnorm_layers() and config.batch.adaptive:
@@ -266,7 +272,7 @@ class TrainingContext:
         if not any(training or layer.running_mean is None for layer in self._batchnorm_layers()):
             return False
         # A model that was compiled for a batch of one would be slower for all other batches.
-        with self.preserve_rng_and_buffers(), force_eager(), torch.no_grad():
+        with self.preserve_rng_and_buffers(), force_eager_mode(), torch.no_grad():
             self.flat.train() if training else self.flat.module.eval()
             try:
                 inputs, targets = samples.batch(np.arange(1), epoch=0)
@@ -278,7 +284,7 @@ class TrainingContext:
                 return False
         return False
 
-    def _build_noise_measurement(self) -> NoiseMonitor:
+    def _build_grad_noise_monitor(self) -> GradientNoiseMonitor:
         """Build the monitor that estimates the gradient noise scale during training.
 
         The estimator is chosen to suit the configuration and the number of ranks. Collective.
@@ -292,7 +298,7 @@ class TrainingContext:
             replicas=replicas,
             asynchronous=config.is_asynchronous,
         )
-        return NoiseMonitor(
+        return GradientNoiseMonitor(
             estimator,
             self.comm,
             self.flat,

@@ -19,7 +19,7 @@ from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 
 
-class UnusedParameters:
+class UnusedParameterTracker:
     """Uses gradient hooks to find the parameters that receive no gradient in a training step.
 
     The optimizer then skips them, as PyTorch does where `.grad` is None.
@@ -37,10 +37,12 @@ class UnusedParameters:
         self._never_used = set(range(len(flat.parameters)))
         self._used_locally = np.zeros(len(flat.parameters), np.uint8)
         for position, parameter in enumerate(flat.parameters):
-            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, position))
+            parameter.register_post_accumulate_grad_hook(
+                partial(self._mark_parameter_used, position)
+            )
 
     @property
-    def names(self) -> list[str]:
+    def never_used_names(self) -> list[str]:
         """The names of the parameters that have not received a gradient in any step. Local."""
         return [self._names[position] for position in sorted(self._never_used)]
 
@@ -49,11 +51,11 @@ class UnusedParameters:
         """True if every parameter received a gradient on this rank in this step. Local."""
         return bool(self._used_locally.all())
 
-    def begin_step(self) -> None:
+    def clear_used_flags(self) -> None:
         """Mark all parameters as having no gradient yet, before a step's backward passes. Local."""
         self._used_locally[:] = 0
 
-    def allreduce_flags(self, all_used: bool = False) -> None:
+    def allreduce_used_flags(self, all_used: bool = False) -> None:
         """Find with an all-reduce the parameters that got no gradient on any rank in this step.
 
         Their indices are stored in `positions`. Call it before the optimizer step.
@@ -67,11 +69,11 @@ class UnusedParameters:
         self.positions = [] if all_used else np.flatnonzero(used == 0).tolist()
         self._never_used.intersection_update(self.positions)
 
-    def state_counters(self) -> dict[str, Counter]:
+    def never_used_state_dict(self) -> dict[str, Counter]:
         """Return the names of the parameters that never got a gradient, for a checkpoint. Local."""
-        return {"unreached": json.dumps(self.names)} if self._never_used else {}
+        return {"unreached": json.dumps(self.never_used_names)} if self._never_used else {}
 
-    def load_counters(self, counters: dict[str, Counter]) -> None:
+    def load_never_used_state(self, counters: dict[str, Counter]) -> None:
         """Restore from a checkpoint which parameters have never received a gradient.
 
         Checkpoints of earlier releases list none. Local.
@@ -79,5 +81,5 @@ class UnusedParameters:
         names = json.loads(str(counters.get("unreached", "[]")))
         self._never_used = {p for p, name in enumerate(self._names) if name in names}
 
-    def _on_gradient(self, position: int, _: Tensor) -> None:
+    def _mark_parameter_used(self, position: int, _: Tensor) -> None:
         self._used_locally[position] = 1

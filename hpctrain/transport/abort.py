@@ -40,7 +40,7 @@ MPI_Abort would bury the message.
 """
 
 
-def exit_code_of(error: BaseException) -> int:
+def exit_code_for_exception(error: BaseException) -> int:
     """Return the process exit code that corresponds to an exception. Local."""
     if isinstance(error, SystemExit):
         if error.code is None or isinstance(error.code, int):
@@ -57,7 +57,7 @@ def _format_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-class AbortGuard:
+class AbortAllRanksGuard:
     """Exception handler that terminates all ranks when one rank fails.
 
     Args:
@@ -87,12 +87,12 @@ class AbortGuard:
         self._all_ranks_exit = all_ranks_exit
         self._lock = threading.Lock()
 
-    def install(self) -> None:
+    def install_excepthooks(self) -> None:
         """Set `sys.excepthook` and `threading.excepthook` to end all ranks on an error. Local."""
-        sys.excepthook = self._on_exception
-        threading.excepthook = self._on_thread_exception
+        sys.excepthook = self._main_thread_excepthook
+        threading.excepthook = self._worker_thread_excepthook
 
-    def abort(
+    def abort_all_ranks(
         self, code: int, message: str | None = None, delay_s: float | None = None
     ) -> NoReturn:
         """Print an error message, and terminate all ranks with the exit code `code`. Local.
@@ -110,11 +110,11 @@ class AbortGuard:
         if delay_s is None:
             delay_s = min(_DELAY_PER_RANK_S * self._rank, _MAX_DELAY_S)
         time.sleep(delay_s)
-        self._print_and_flush(message, code)
+        self._print_error_and_flush_logs(message, code)
         self._abort_all(code or errors.EXIT_INTERNAL)
         raise SystemExit(code or errors.EXIT_INTERNAL)
 
-    def _print_and_flush(self, message: str | None, code: int) -> None:
+    def _print_error_and_flush_logs(self, message: str | None, code: int) -> None:
         """Print the error message and flush all output, just before the process ends.
 
         The `before_abort` callbacks are run in between, since MPI_Abort skips atexit handlers.
@@ -122,7 +122,7 @@ class AbortGuard:
         if message:
             lines = message.rstrip("\n").split("\n")
             labelled = "\n".join(f"[{self._label}] {line}" for line in lines)
-            print(errors.escape_controls(labelled), file=sys.stderr)
+            print(errors.escape_control_chars(labelled), file=sys.stderr)
             log.info("%s", message.rstrip())  # a warning would be printed a second time
         for callback in self.before_abort:
             with contextlib.suppress(Exception):
@@ -143,25 +143,27 @@ class AbortGuard:
             yield
         except SystemExit as request:
             message = request.code if isinstance(request.code, str) else None
-            self.coordinate_exit(exit_code_of(request), message)
+            self.abort_unless_all_exit(exit_code_for_exception(request), message)
             raise
         except BaseException as error:  # whatever it is, the others must not wait
-            self._exit_or_abort(error)
+            self._exit_together_or_abort(error)
 
-    def coordinate_exit(self, code: int, message: str | None = None) -> None:
+    def abort_unless_all_exit(self, code: int, message: str | None = None) -> None:
         """Abort all ranks if this rank is about to exit with an error while others continue.
 
         Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
         if code and not self._all_ranks_exit(""):
             reason = message or f"exits with code {code}"
-            self.abort(code, f"{reason} while other ranks continue; ending all ranks")
+            self.abort_all_ranks(code, f"{reason} while other ranks continue; ending all ranks")
 
     def abort_with_exception(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
-        code = exit_code_of(error)
+        code = exit_code_for_exception(error)
         if isinstance(error, errors.HpctrainError):
-            self.abort(code, _format_error(error), _NONZERO_RANK_DELAY_S if self._rank else 0.0)
+            self.abort_all_ranks(
+                code, _format_error(error), _NONZERO_RANK_DELAY_S if self._rank else 0.0
+            )
         text = "".join(traceback.format_exception(error))
         if code == errors.EXIT_PROCESS_LOST:
             time.sleep(_PEER_LOSS_DELAY_S)
@@ -169,34 +171,38 @@ class AbortGuard:
                 "another process of this run died or did not answer: ending all ranks; the run can "
                 "resume from its last checkpoint"
             )
-        self.abort(code, text)
+        self.abort_all_ranks(code, text)
 
-    def _exit_or_abort(self, error: BaseException) -> NoReturn:
+    def _exit_together_or_abort(self, error: BaseException) -> NoReturn:
         """End the job after an uncaught exception, by a normal exit or by aborting all ranks.
 
         The exit is normal only if all ranks raised the same usage, configuration or data error.
         """
         if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
             message = _format_error(error) if self._rank == 0 else None
-            self._print_and_flush(message, error.exit_code)
+            self._print_error_and_flush_logs(message, error.exit_code)
             raise SystemExit(error.exit_code)
         self.abort_with_exception(error)
 
-    def _on_exception(
+    def _main_thread_excepthook(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
         if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
             message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
-            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort, (errors.EXIT_INTERNAL, message))
+            timer = threading.Timer(
+                _EXIT_TIMEOUT_S, self.abort_all_ranks, (errors.EXIT_INTERNAL, message)
+            )
             timer.daemon = True
             timer.start()
             raise SystemExit(0)
-        self._exit_or_abort(error)
+        self._exit_together_or_abort(error)
 
-    def _on_thread_exception(self, args: threading.ExceptHookArgs) -> None:
+    def _worker_thread_excepthook(self, args: threading.ExceptHookArgs) -> None:
         if args.exc_value is None or isinstance(args.exc_value, SystemExit):
             return
         thread = args.thread.name if args.thread else "?"
         text = "".join(traceback.format_exception(args.exc_value))
-        self.abort(exit_code_of(args.exc_value), f"in thread {thread}:\n{text}")
+        self.abort_all_ranks(
+            exit_code_for_exception(args.exc_value), f"in thread {thread}:\n{text}"
+        )

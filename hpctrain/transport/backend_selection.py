@@ -15,7 +15,7 @@ from hpctrain.transport.half_allreduce import WireDtype
 Backend = Literal["horovod", "mpi", "nccl"]
 
 
-def choose_backend(
+def choose_allreduce_backend(
     choice: Literal["auto", "horovod", "mpi", "nccl"],
     comm: Communicator,
     device: torch.device,
@@ -43,15 +43,15 @@ def choose_backend(
         return choice, ""
     from hpctrain.transport import horovod_reducer, nccl_reducer
 
-    gpu = gpu_assignment.gpu_id(device.index or 0) if device.type == "cuda" else ""
+    gpu = gpu_assignment.unique_gpu_id(device.index or 0) if device.type == "cuda" else ""
     horovod = (False, "")
     if choice != "nccl":
-        horovod = horovod_reducer.is_usable(comm, device, wire_dtype)
-    status = nccl_reducer.process_group_status(comm)
+        horovod = horovod_reducer.can_use_horovod(comm, device, wire_dtype)
+    status = nccl_reducer.default_group_creator(comm)
     gathered = comm.allgather_json((gpu, _has_nccl(), status, *horovod))
     gpus, has_nccl, groups, has_horovod, problems = zip(*gathered, strict=True)
     used = {(node, uuid) for node, uuid in zip(comm.topology.node_of, gpus, strict=True) if uuid}
-    exclusive = len(used) == comm.size and all(map(gpu_assignment.is_full_gpu, gpus))
+    exclusive = len(used) == comm.size and all(map(gpu_assignment.is_non_mig_gpu, gpus))
     if choice == "nccl" and not exclusive:
         raise BackendError(
             f'exchange.dense_backend = "nccl" needs a whole GPU for each of the {comm.size} ranks, '

@@ -1,7 +1,7 @@
 """Protocols for communication between ranks, and a counter of the bytes and time it takes.
 
 `Communicator` (MPI, threads) moves numpy buffers between ranks. `DenseReducer` (MPI, Horovod, NCCL,
-threads) all-reduces gradient buckets while the backward pass still runs. `GpuCollectives` (NCCL)
+threads) all-reduces gradient buckets while the backward pass still runs. `TwoLevelGpuCollectives` (NCCL)
 moves GPU tensors for exchanges that do their own reduction. Exchanges and synchronization methods
 use only these protocols, and never import MPI or Horovod.
 
@@ -58,7 +58,7 @@ class TrafficCounter:
             self.source = "formula"
 
 
-class Handle(Protocol):
+class AsyncOpHandle(Protocol):
     """Handle of a non-blocking communication call, like an MPI request.
 
     The call's buffers must not be touched until it completes.
@@ -71,7 +71,7 @@ class Handle(Protocol):
         """Block until the non-blocking call has completed, like MPI_Wait. Local."""
 
 
-class SharedWindow(Protocol):
+class SharedMemoryWindow(Protocol):
     """Shared memory that all ranks of a node read and write directly, with one slice per rank."""
 
     slices: Sequence[np.ndarray]
@@ -84,23 +84,23 @@ class SharedWindow(Protocol):
         """Free the shared memory; the slices must not be used afterwards. Collective."""
 
 
-class Mailbox(Protocol):
+class AsyncMailbox(Protocol):
     """Non-blocking message queue between ranks that needs no matching receive calls.
 
     Asynchronous training methods, such as the parameter server, use it. Messages from one source
     arrive in the order in which they were sent.
     """
 
-    def post(self, dest: int, payload: np.ndarray) -> None:
+    def start_send(self, dest: int, payload: np.ndarray) -> None:
         """Send a copy of `payload` to rank `dest` without blocking; it arrives as uint8. Local."""
 
-    def poll(self) -> list[tuple[int, np.ndarray]]:
+    def poll_received(self) -> list[tuple[int, np.ndarray]]:
         """Return the messages that have arrived since the last call, without blocking. Local.
 
         Each message is a pair of the source rank and the payload as a uint8 array.
         """
 
-    def drain(self) -> list[tuple[int, np.ndarray]]:
+    def wait_for_all_messages(self) -> list[tuple[int, np.ndarray]]:
         """Wait for all messages that are still on their way to this rank, and return them.
 
         That covers every message that was posted before any rank made this call. Collective.
@@ -128,16 +128,16 @@ class Communicator(Protocol):
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         """All-reduce `buffer` in place; the result is bitwise identical on all ranks."""
 
-    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
+    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         """Start a non-blocking in-place all-reduce of `buffer`, and return its handle."""
 
-    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         """Start a non-blocking all-gather of every rank's `send` into `recv`, in rank order.
 
         `recv` has size * send.size elements.
         """
 
-    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         """Start a non-blocking all-to-all of equally long slices.
 
         Slice j of `send` goes to rank j, and slice i of `recv` comes from rank i.
@@ -175,10 +175,10 @@ class Communicator(Protocol):
     def broadcast_json(self, value: Any, root: int = 0) -> Any:
         """Broadcast a JSON-serializable value from `root`; the others' values are ignored."""
 
-    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
+    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
         """Start a non-blocking send of `buffer` to rank `dest`. Local."""
 
-    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
+    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
         """Start a non-blocking receive from `source`, which must fill `buffer` exactly. Local."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
@@ -208,7 +208,7 @@ class Communicator(Protocol):
         have smaller communicators.
         """
 
-    def window(self, nbytes: int) -> SharedWindow:
+    def window(self, nbytes: int) -> SharedMemoryWindow:
         """Allocate a shared-memory window with `nbytes` for this rank (may differ, or be 0).
 
         Raises:
@@ -216,7 +216,7 @@ class Communicator(Protocol):
                 This is checked before the allocation, and the message gives the free space.
         """
 
-    def mailbox(self) -> Mailbox: ...
+    def mailbox(self) -> AsyncMailbox: ...
 
 
 class DenseReducer(Protocol):
@@ -232,20 +232,20 @@ class DenseReducer(Protocol):
     """The all-reduce algorithm, as far as known, such as "ring >= 1 MiB (Open MPI tuned)"."""
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none.
 
         The watchdog thread reads it to report where a hung job is stuck.
         """
 
-    def start(self, index: int, bucket: torch.Tensor) -> None:
+    def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
         """Start the in-place all-reduce of a gradient bucket, a contiguous 1-D tensor.
 
         Returns immediately; the tensor must not be touched before `wait_for_all_buckets`.
         Collective.
         """
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         """Wait until the all-reduces of all started gradient buckets are done. Collective."""
 
     def close(self) -> None:
@@ -275,20 +275,20 @@ class GpuReducer(DenseReducer, Protocol):
     averages: bool
     """True if the all-reduce averages instead of summing. Initially False."""
 
-    def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
+    def warm_up_connections(self, buckets: Sequence[torch.Tensor]) -> None:
         """Open the connections needed to all-reduce these buckets, ahead of training.
 
         The buckets are not changed. Collective.
         """
 
-    def make_collectives(self, groups: Sequence[Sequence[int]]) -> GpuCollectives:
+    def make_two_level_collectives(self, groups: Sequence[Sequence[int]]) -> TwoLevelGpuCollectives:
         """Create the process groups for collectives within and across groups of ranks.
 
         The groups must be equally large and contain every rank once. Collective.
         """
 
 
-class GpuCollectives(Protocol):
+class TwoLevelGpuCollectives(Protocol):
     """GPU collectives for a hierarchical reduction over equally large groups of ranks.
 
     Each one runs either within a group (such as a node), or across the groups among ranks of the
@@ -305,13 +305,13 @@ class GpuCollectives(Protocol):
     group_size: int
     """Number of ranks in each group."""
 
-    def side_stream(self) -> AbstractContextManager[object]:
+    def use_comm_stream(self) -> AbstractContextManager[object]:
         """Return a context manager that enqueues GPU work on the communication stream.
 
         That work waits for what the current stream holds so far, and overlaps with what follows.
         """
 
-    def wait_stream(self) -> None:
+    def wait_for_comm_stream(self) -> None:
         """Make the current stream wait for all work enqueued on the communication stream."""
 
     def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:

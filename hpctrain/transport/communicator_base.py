@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.communicator import Communicator, Handle, ReduceOp, TrafficCounter
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, ReduceOp, TrafficCounter
 from hpctrain.transport.topology import Topology
 
 _SEGMENTS_IN_FLIGHT = 4
@@ -23,7 +23,7 @@ REDUCIBLE_DTYPES = ("float32", "float64", "int32", "int64", "uint8")
 _NUMPY_DTYPES = frozenset(map(np.dtype, REDUCIBLE_DTYPES))
 
 
-def check_buffer(buffer: np.ndarray) -> None:
+def check_contiguous_array(buffer: np.ndarray) -> None:
     """Check that a buffer is a C-contiguous numpy array, which can be sent without a copy. Local.
 
     Raises:
@@ -42,14 +42,14 @@ def check_buffer(buffer: np.ndarray) -> None:
         )
 
 
-def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
+def check_reduce_op_and_dtype(buffer: np.ndarray, op: ReduceOp) -> None:
     """Check that MPI libraries can correctly reduce this array's dtype with `op`. Local.
 
     Raises:
         TypeError: the dtype is not in `REDUCIBLE_DTYPES`.
         ValueError: not contiguous, or an unknown `op`.
     """
-    check_buffer(buffer)
+    check_contiguous_array(buffer)
     if op not in ("sum", "max", "min"):
         raise ValueError(f'a reduction is "sum", "max" or "min"; got "{op}"')
     if buffer.dtype not in _NUMPY_DTYPES:
@@ -65,8 +65,8 @@ def check_send_recv_buffers(send: np.ndarray, recv: np.ndarray, *, size: int, op
     Raises:
         ValueError: dtypes differ, or the lengths do not fit.
     """
-    check_buffer(send)
-    check_buffer(recv)
+    check_contiguous_array(send)
+    check_contiguous_array(recv)
     expected = send.size * size if op == "iallgather" else send.size
     if send.dtype != recv.dtype or recv.size != expected:
         raise ValueError(
@@ -79,7 +79,7 @@ def check_send_recv_buffers(send: np.ndarray, recv: np.ndarray, *, size: int, op
         )
 
 
-def as_bytes(buffer: np.ndarray) -> np.ndarray:
+def as_uint8_view(buffer: np.ndarray) -> np.ndarray:
     """Return a flat uint8 view of a buffer's memory. Local."""
     return buffer.reshape(-1).view(np.uint8) if buffer.size else np.empty(0, np.uint8)
 
@@ -112,11 +112,11 @@ class CommunicatorBase(ABC):
     _cross: Communicator | None = None
 
     @abstractmethod
-    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
+    def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
         """Start a non-blocking send of one uint8 chunk of a pipelined broadcast. Local."""
 
     @abstractmethod
-    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
+    def irecv_broadcast_chunk(self, buffer: np.ndarray, source: int) -> AsyncOpHandle:
         """Start a non-blocking receive of one uint8 chunk of a pipelined broadcast. Local."""
 
     @abstractmethod
@@ -146,14 +146,14 @@ class CommunicatorBase(ABC):
 
         The bytes sent are added to the traffic counter.
         """
-        check_buffer(buffer)
+        check_contiguous_array(buffer)
         if not 0 <= root < self.size or segment_bytes < 1:
             raise ValueError(
                 f"broadcast needs a root from 0 to {self.size - 1} and segments of at least one "
                 f"byte; got root {root}, segment_bytes {segment_bytes}"
             )
         with time_communication(self.ledger):
-            self._pipeline_broadcast(as_bytes(buffer), root, segment_bytes)
+            self._pipeline_broadcast(as_uint8_view(buffer), root, segment_bytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
         """Broadcast a byte string of any length from rank `root`, and return it. Collective.
@@ -168,7 +168,7 @@ class CommunicatorBase(ABC):
             )
         with time_communication(self.ledger):
             length = np.array([len(payload or b"")], np.int64)
-            self._pipeline_broadcast(as_bytes(length), root, length.nbytes)
+            self._pipeline_broadcast(as_uint8_view(length), root, length.nbytes)
             if payload is None:
                 data = np.empty(int(length[0]), np.uint8)
             else:
@@ -200,12 +200,12 @@ class CommunicatorBase(ABC):
             self._cross = self.split_by(self.topology.local_ranks)
         return self._cross
 
-    def count_message(self, dest: int, nbytes: int) -> None:
+    def count_p2p_bytes_sent(self, dest: int, nbytes: int) -> None:
         """Add the size of a message sent to rank `dest` to the traffic statistics. Local."""
-        intra, inter = self.topology.p2p_bytes(self.rank, dest, nbytes)
+        intra, inter = self.topology.intra_inter_node_bytes(self.rank, dest, nbytes)
         self.ledger.add(intra=intra, inter=inter, source="counted")
 
-    def _count_bytes(self, sent: tuple[int, int]) -> None:
+    def _count_collective_bytes(self, sent: tuple[int, int]) -> None:
         """Add the bytes that this rank sends in a collective to the traffic statistics.
 
         `sent` is (intra-node, inter-node), estimated from the formula of the collective's
@@ -226,17 +226,17 @@ class CommunicatorBase(ABC):
 
         Each rank receives a chunk from its predecessor and forwards it while later ones arrive.
         """
-        source, destinations = self.topology.broadcast_route(self.rank, root)
+        source, destinations = self.topology.broadcast_chain_neighbors(self.rank, root)
         segments = [data[at : at + segment_bytes] for at in range(0, data.size, segment_bytes)]
-        receiving: deque[Handle] = deque()
-        sending: deque[Handle] = deque()
+        receiving: deque[AsyncOpHandle] = deque()
+        sending: deque[AsyncOpHandle] = deque()
         for index, segment in enumerate(segments):
             if source is not None:
                 ahead = index + len(receiving)
                 for later in segments[ahead : index + _SEGMENTS_IN_FLIGHT]:
-                    receiving.append(self.recv_segment(later, source))
+                    receiving.append(self.irecv_broadcast_chunk(later, source))
                 receiving.popleft().wait()
-            sending.extend(self.send_segment(segment, dest) for dest in destinations)
+            sending.extend(self.isend_broadcast_chunk(segment, dest) for dest in destinations)
             while len(sending) > _SEGMENTS_IN_FLIGHT * len(destinations):
                 sending.popleft().wait()
         for handle in sending:

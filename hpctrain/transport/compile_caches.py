@@ -27,7 +27,7 @@ _HOME_CACHES = {
 """Subdirectory of the private directory for each environment variable."""
 
 
-def use_private_cache_dirs(environ: MutableMapping[str, str] = os.environ) -> None:
+def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -> None:
     """Move the compile caches of torch and others to a directory private to this user. Local.
 
     This sets environment variables such as TORCHINDUCTOR_CACHE_DIR.

@@ -13,11 +13,11 @@ from dataclasses import dataclass, fields
 
 import numpy as np
 
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
 @dataclass
-class SumStats:
+class SummedStepStats:
     """Per-step statistics that are summed over ranks: losses, sample counts, timings and bytes.
 
     Holds one rank's contribution before the all-reduce, or the totals after it. The order of the
@@ -54,14 +54,14 @@ class SumStats:
     """Number of steps so far. This and `samples_done` include the current step."""
     samples_done: float = 0.0
     groups: float = 0.0
-    """Number of gradient groups. This and the fields below are this step's `GradNormSums`."""
+    """Number of gradient groups. This and the fields below are this step's `SquaredGradNormSums`."""
     weighted_sq: float = 0.0
     pieces: float = 0.0
     piece_weighted_sq: float = 0.0
 
 
 @dataclass
-class MaxStats:
+class MaxReducedFlags:
     """Values that are max-reduced over the ranks at each step, such as a request to stop.
 
     They let all ranks take the same decision to stop or to checkpoint. Holds one rank's
@@ -71,14 +71,14 @@ class MaxStats:
     stop_code: float = 0.0
     """Code of the reason to stop; 0 means continue."""
     saves: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """State of the checkpoint writer, from `Checkpointer.progress_values()`."""
+    """State of the checkpoint writer, from `Checkpointer.status_for_allreduce()`."""
     seconds: float = 0.0
     """Seconds since the start of the run."""
     pending: float = 0.0
     """1 while an earlier all-reduce over all ranks is in flight, in asynchronous training."""
 
 
-class ControlMessage:
+class StepStatsAllreduce:
     """Small non-blocking all-reduces that share each step's loss, timings and stop flags.
 
     Sums and maxima are separate all-reduces. They may be started together or at different times,
@@ -90,39 +90,39 @@ class ControlMessage:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._sums = np.zeros(len(fields(SumStats)), dtype=np.float64)
+        self._sums = np.zeros(len(fields(SummedStepStats)), dtype=np.float64)
         self._maxima = np.zeros(6, dtype=np.float64)
-        self._handles: dict[str, Handle] = {}
+        self._handles: dict[str, AsyncOpHandle] = {}
 
-    def start(self, sums: SumStats, maxima: MaxStats) -> None:
+    def start_sum_and_max(self, sums: SummedStepStats, maxima: MaxReducedFlags) -> None:
         """Start both the sum all-reduce of step statistics and the max all-reduce of flags.
 
         Neither blocks. Collective.
         """
-        self.start_sums(sums)
-        self.start_maxima(maxima)
+        self.start_sum_allreduce(sums)
+        self.start_max_allreduce(maxima)
 
-    def start_sums(self, sums: SumStats) -> None:
+    def start_sum_allreduce(self, sums: SummedStepStats) -> None:
         """Start a non-blocking all-reduce that sums losses, counts and timings. Collective."""
         self._sums[:] = list(vars(sums).values())
         self._handles["sums"] = self._comm.iallreduce(self._sums)
 
-    def start_maxima(self, maxima: MaxStats) -> None:
+    def start_max_allreduce(self, maxima: MaxReducedFlags) -> None:
         """Start a non-blocking max all-reduce of the stop and checkpoint flags. Collective."""
         self._maxima[:] = [maxima.stop_code, *maxima.saves, maxima.seconds, maxima.pending]
         self._handles["maxima"] = self._comm.iallreduce(self._maxima, "max")
 
-    def wait(self) -> tuple[SumStats, MaxStats]:
+    def wait(self) -> tuple[SummedStepStats, MaxReducedFlags]:
         """Wait for the all-reduces of step statistics and of stop flags. Collective.
 
         Returns the statistics summed over all ranks, and the maxima of the flags.
         """
-        sums, maxima = self.wait_sums(), self.wait_maxima()
+        sums, maxima = self.wait_sum_allreduce(), self.wait_max_allreduce()
         assert sums is not None, "wait() without start()"
         assert maxima is not None
         return sums, maxima
 
-    def wait_sums(self) -> SumStats | None:
+    def wait_sum_allreduce(self) -> SummedStepStats | None:
         """Wait for the all-reduce of losses, counts and timings, and return their sums.
 
         Returns None if no such all-reduce was started. Collective.
@@ -130,9 +130,9 @@ class ControlMessage:
         if "sums" not in self._handles:
             return None
         self._handles.pop("sums").wait()
-        return SumStats(*self._sums.tolist())
+        return SummedStepStats(*self._sums.tolist())
 
-    def wait_maxima(self) -> MaxStats | None:
+    def wait_max_allreduce(self) -> MaxReducedFlags | None:
         """Wait for the all-reduce of the stop and checkpoint flags, and return their maxima.
 
         Returns None if no such all-reduce was started. Collective.
@@ -141,10 +141,10 @@ class ControlMessage:
             return None
         self._handles.pop("maxima").wait()
         stop_code, done, failed, requested, seconds, pending = self._maxima.tolist()
-        return MaxStats(stop_code, (done, failed, requested), seconds, pending)
+        return MaxReducedFlags(stop_code, (done, failed, requested), seconds, pending)
 
     @property
-    def in_flight(self) -> bool:
+    def has_pending_allreduce(self) -> bool:
         """True if an all-reduce has been started and not yet waited for. Local."""
         return bool(self._handles)
 

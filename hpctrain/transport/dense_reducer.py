@@ -14,7 +14,7 @@ from hpctrain.transport.half_allreduce import WireDtype
 _NO_TIMEOUT_S = 1e8
 
 
-def make_reducer(
+def make_gradient_reducer(
     backend: Literal["auto", "horovod", "mpi", "nccl"],
     wire_dtype: Literal["native", "float32", "float16", "bfloat16"],
     names: Sequence[str],
@@ -50,9 +50,9 @@ def make_reducer(
         from hpctrain.transport.threads import ThreadReducer
 
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
-    from hpctrain.transport.backend_selection import choose_backend
+    from hpctrain.transport.backend_selection import choose_allreduce_backend
 
-    chosen, note = choose_backend(backend, comm, device, wire)
+    chosen, note = choose_allreduce_backend(backend, comm, device, wire)
     if chosen == "nccl":
         from hpctrain.transport.nccl_reducer import NcclReducer
 
@@ -87,7 +87,7 @@ def register_horovod_process_sets(
         add_process_sets(comm, labels, stall_check_s)
 
 
-def reducer_metrics(reducer: DenseReducer | None) -> dict[str, float]:
+def horovod_step_metrics(reducer: DenseReducer | None) -> dict[str, float]:
     """Return the number of Horovod all-reduces in the last step, as a metric to log. Local.
 
     The result is empty for other backends.

@@ -31,7 +31,7 @@ _MIG_PREFIX = "MIG-"
 _CONTAINER_ENV = "NVIDIA_VISIBLE_DEVICES"
 
 
-def gpu_id(index: int) -> str:
+def unique_gpu_id(index: int) -> str:
     """Return an ID of a GPU that is unique on its node and the same for all ranks. Local.
 
     Args:
@@ -42,9 +42,9 @@ def gpu_id(index: int) -> str:
     from hpctrain.torch_compat import gpu_uuid_from_nvml
 
     visible = [
-        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _env_list(name)) > index
+        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _split_env_var(name)) > index
     ]
-    in_container = _env_list(_CONTAINER_ENV)[index : index + 1]
+    in_container = _split_env_var(_CONTAINER_ENV)[index : index + 1]
     for text in visible[:1] + in_container:
         if text.startswith(_MIG_PREFIX):
             return text  # MIG instances of one GPU may share its UUID
@@ -63,7 +63,7 @@ def visible_gpu_ids() -> list[str]:
     import torch
 
     try:
-        return [gpu_id(index) for index in range(torch.cuda.device_count())]
+        return [unique_gpu_id(index) for index in range(torch.cuda.device_count())]
     except RuntimeError as error:
         raise BackendError(
             f"this node has GPUs that torch {torch.__version__} cannot use: {error}. Where the "
@@ -99,7 +99,7 @@ def are_intel_devices(files: Sequence[str]) -> bool:
     return any(name.startswith("dri/") for name in files)
 
 
-def find_nearby_gpus() -> list[int]:
+def gpus_near_own_cpu_cores() -> list[int]:
     """Return the indices of the visible GPUs that are attached to this rank's CPU cores. Local."""
     import torch
 
@@ -122,12 +122,12 @@ def cores_near_gpu(index: int) -> list[int]:
     return sorted(parse_cpu_list(text))
 
 
-def is_full_gpu(gpu: str) -> bool:
+def is_non_mig_gpu(gpu: str) -> bool:
     """Return whether a GPU ID names a full GPU rather than a MIG instance. Local."""
     return not gpu.startswith(_MIG_PREFIX)
 
 
-def assign_gpus(
+def assign_gpus_to_ranks(
     visible: Sequence[Sequence[str]], near: Sequence[Collection[int]] = ()
 ) -> list[int | None]:
     """Assign a distinct GPU to every rank of a node, near its CPU cores where possible. Local.
@@ -166,7 +166,9 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
     """
     if comm.size == 1:
         return
-    local = (gpu_id(device.index or 0), visible_gpu_ids()) if device.type == "cuda" else ("", [])
+    local = (
+        (unique_gpu_id(device.index or 0), visible_gpu_ids()) if device.type == "cuda" else ("", [])
+    )
     gpus = comm.allgather_json(local)
     topology = comm.topology
     for ranks in topology.ranks_by_node:
@@ -182,5 +184,5 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
             )
 
 
-def _env_list(variable: str) -> list[str]:
+def _split_env_var(variable: str) -> list[str]:
     return [text.strip() for text in os.environ.get(variable, "").split(",") if text.strip()]

@@ -12,24 +12,24 @@ from typing import Protocol
 
 import torch
 
-from hpctrain.transport.half_allreduce import HALF_DTYPES, BucketAllreduce, WireDtype
+from hpctrain.transport.half_allreduce import HALF_DTYPES, CpuBucketAllreduce, WireDtype
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
 
-class StagedBucket(Protocol):
+class HostStagedBucket(Protocol):
     """A gradient bucket that is in host memory, or being copied there, for a CPU all-reduce."""
 
-    def all_reduce(self, allreduce: BucketAllreduce) -> None:
+    def all_reduce(self, allreduce: CpuBucketAllreduce) -> None:
         """All-reduce the CPU copy of a gradient bucket, and start copying the result back.
 
         It blocks, and may be called from a background thread. Collective.
         """
 
-    def wait_on_stream(self) -> None:
+    def wait_for_copy_to_gpu(self) -> None:
         """Make the current CUDA stream wait until the reduced bucket is back on the GPU. Local."""
 
 
-class HostStager:
+class GpuToHostBucketCopier:
     """Copies gradient buckets from the GPU to pinned host memory, for MPI to all-reduce them.
 
     The pinned buffers are reused between steps.
@@ -43,13 +43,13 @@ class HostStager:
         self._buffers: dict[int, tuple[torch.Tensor | None, torch.Tensor]] = {}
         self._stream: torch.cuda.Stream | None = None
 
-    def stage(self, index: int, bucket: torch.Tensor) -> StagedBucket:
+    def start_copy_to_host(self, index: int, bucket: torch.Tensor) -> HostStagedBucket:
         """Start an asynchronous copy of a gradient bucket from the GPU to host memory. Local.
 
         Call it in the thread that computed the bucket. A CPU bucket is not copied.
         """
         if bucket.device.type == "cpu":
-            return _CpuBucket(bucket)
+            return _CpuGradientBucket(bucket)
         if self._stream is None:
             self._stream = torch.cuda.Stream(bucket.device)
         wire = self._wire or bucket.dtype
@@ -58,23 +58,23 @@ class HostStager:
             cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
             host = empty_host_buffer(bucket.shape, wire, bucket.device)
             buffers = self._buffers[index] = cast, host
-        return _CudaBucket(bucket, *buffers, self._stream)
+        return _CudaGradientBucket(bucket, *buffers, self._stream)
 
 
-class _CpuBucket:
+class _CpuGradientBucket:
     """A gradient bucket that is already on the CPU, and so is all-reduced without any copies."""
 
     def __init__(self, bucket: torch.Tensor) -> None:
         self._bucket = bucket
 
-    def all_reduce(self, allreduce: BucketAllreduce) -> None:
-        allreduce.run(self._bucket)
+    def all_reduce(self, allreduce: CpuBucketAllreduce) -> None:
+        allreduce.sum_over_ranks(self._bucket)
 
-    def wait_on_stream(self) -> None:
+    def wait_for_copy_to_gpu(self) -> None:
         pass
 
 
-class _CudaBucket:
+class _CudaGradientBucket:
     """A gradient bucket on the GPU that is all-reduced through a copy in pinned host memory.
 
     Both copies, to the host and back, run on a separate CUDA stream.
@@ -99,11 +99,11 @@ class _CudaBucket:
         # The allocator must not hand the bucket's memory out while the side stream reads it.
         bucket.record_stream(stream)
 
-    def all_reduce(self, allreduce: BucketAllreduce) -> None:
+    def all_reduce(self, allreduce: CpuBucketAllreduce) -> None:
         # A new thread defaults to GPU 0, where leaving the stream block would create a context.
         torch.cuda.set_device(self._bucket.device)
         self._copied.synchronize()
-        allreduce.run(self._on_host)
+        allreduce.sum_over_ranks(self._on_host)
         with torch.cuda.stream(self._stream):
             if self._rounded is None:
                 self._bucket.copy_(self._on_host, non_blocking=True)
@@ -112,5 +112,5 @@ class _CudaBucket:
                 self._bucket.copy_(self._rounded)
             self._returned.record(self._stream)
 
-    def wait_on_stream(self) -> None:
+    def wait_for_copy_to_gpu(self) -> None:
         torch.cuda.current_stream(self._bucket.device).wait_event(self._returned)

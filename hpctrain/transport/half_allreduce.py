@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
 WireDtype = Literal["native", "float16", "bfloat16"]
@@ -29,19 +29,19 @@ NATIVE_DTYPES = (torch.float32, torch.float64)
 _SCATTER_TAG, _GATHER_TAG = 0, 1
 
 
-def tensor_bytes(tensor: torch.Tensor) -> np.ndarray:
+def tensor_as_uint8(tensor: torch.Tensor) -> np.ndarray:
     """Return a uint8 numpy view of a contiguous CPU tensor's memory. Local."""
     return tensor.detach().view(torch.uint8).numpy()
 
 
-def describe_algorithm(comm: Communicator, wire_dtype: WireDtype) -> str:
+def describe_allreduce_algorithm(comm: Communicator, wire_dtype: WireDtype) -> str:
     """Describe, for the log, the all-reduce algorithm for gradients sent in this dtype. Local."""
     if wire_dtype == "native":
         return comm.algorithm
     return f"{wire_dtype} bytes: all-to-all, float32 sum in rank order, ring all-gather"
 
 
-def cast_bucket(
+def cast_to_cached_buffer(
     buffers: dict[int, torch.Tensor], index: int, bucket: torch.Tensor, dtype: torch.dtype
 ) -> torch.Tensor:
     """Cast a gradient bucket to the dtype in which it is sent, and return the copy. Local.
@@ -68,7 +68,7 @@ class BucketOrderChecker:
         self.names = tuple(names)
         self._next = 0
 
-    def check(self, index: int, bucket: torch.Tensor) -> None:
+    def check_next_bucket(self, index: int, bucket: torch.Tensor) -> None:
         """Check the index, shape and dtype of a bucket whose all-reduce is about to start. Local.
 
         Raises:
@@ -86,12 +86,12 @@ class BucketOrderChecker:
             )
         self._next += 1
 
-    def reset(self) -> None:
+    def reset_for_next_step(self) -> None:
         """Start the order check anew for the next step, whose first bucket must be 0. Local."""
         self._next = 0
 
 
-class BucketAllreduce:
+class CpuBucketAllreduce:
     """In-place all-reduce of gradient buckets on the CPU, optionally sent in half precision.
 
     The results are bitwise identical on all ranks.
@@ -111,7 +111,7 @@ class BucketAllreduce:
         self._parts = torch.empty(0, dtype=self._wire, device="cpu")
         self._total = torch.empty(0, dtype=torch.float32, device="cpu")
 
-    def run(self, bucket: torch.Tensor) -> None:
+    def sum_over_ranks(self, bucket: torch.Tensor) -> None:
         """Sum a contiguous 1-D CPU tensor over all ranks, in place. Collective.
 
         Raises:
@@ -128,13 +128,13 @@ class BucketAllreduce:
         elif self._comm.size == 1:
             bucket.copy_(bucket.to(self._wire))
         elif bucket.dtype == self._wire:
-            self._reduce_half(bucket)
+            self._allreduce_half_precision(bucket)
         else:
             if self._half.numel() < bucket.numel():
                 self._half = torch.empty(bucket.numel(), dtype=self._wire, device="cpu")
             half = self._half[: bucket.numel()]
             half.copy_(bucket)
-            self._reduce_half(half)
+            self._allreduce_half_precision(half)
             bucket.copy_(half)
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
@@ -143,7 +143,7 @@ class BucketAllreduce:
         GPU tensors are staged in host memory, with one host synchronization for all of them.
         """
         detached = [vector.detach() for vector in vectors]
-        on_host = [self._stage_shard(vector) for vector in detached]
+        on_host = [self._copy_own_shard_to_host(vector) for vector in detached]
         if detached and detached[0].is_cuda:
             torch.cuda.current_stream(detached[0].device).synchronize()
         for vector, host in zip(detached, on_host, strict=True):
@@ -151,7 +151,7 @@ class BucketAllreduce:
             if vector.is_cuda:
                 vector.copy_(host, non_blocking=True)
 
-    def _stage_shard(self, vector: torch.Tensor) -> torch.Tensor:
+    def _copy_own_shard_to_host(self, vector: torch.Tensor) -> torch.Tensor:
         """Return a host buffer for a GPU vector, and start copying this rank's shard into it.
 
         A CPU vector is returned as it is.
@@ -163,19 +163,19 @@ class BucketAllreduce:
         host[shard].copy_(vector[shard], non_blocking=True)
         return host
 
-    def _reduce_half(self, half: torch.Tensor) -> None:
+    def _allreduce_half_precision(self, half: torch.Tensor) -> None:
         """All-reduce a half-precision vector: all-to-all, float32 sum, then ring all-gather."""
         comm, rank, size = self._comm, self._comm.rank, self._comm.size
         bounds = [shard_bounds(half.numel(), owner, size) for owner in range(size)]
         shard = half[slice(*bounds[rank])]
-        slices = [tensor_bytes(half[start:stop]) for start, stop in bounds]
-        self._grow_buffers(shard.numel())
+        slices = [tensor_as_uint8(half[start:stop]) for start, stop in bounds]
+        self._grow_scratch_buffers(shard.numel())
         parts = self._parts[: size * shard.numel()].view(size, shard.numel())
 
-        handles: list[Handle] = []
+        handles: list[AsyncOpHandle] = []
         for step in range(1, size):
             source, dest = (rank - step) % size, (rank + step) % size
-            handles.append(comm.irecv(tensor_bytes(parts[source]), source, _SCATTER_TAG))
+            handles.append(comm.irecv(tensor_as_uint8(parts[source]), source, _SCATTER_TAG))
             handles.append(comm.isend(slices[dest], dest, _SCATTER_TAG))
         parts[rank].copy_(shard)
         for handle in handles:
@@ -196,7 +196,7 @@ class BucketAllreduce:
             receive.wait()
             send.wait()
 
-    def _grow_buffers(self, slice_numel: int) -> None:
+    def _grow_scratch_buffers(self, slice_numel: int) -> None:
         if self._total.numel() < slice_numel:
             self._total = torch.empty(slice_numel, dtype=torch.float32, device="cpu")
             self._parts = torch.empty(slice_numel * self._comm.size, dtype=self._wire, device="cpu")

@@ -26,8 +26,8 @@ import torch
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
-from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_bucket
-from hpctrain.transport.io_progress_detection import ignore_new_threads
+from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_to_cached_buffer
+from hpctrain.transport.io_progress_detection import exclude_threads_from_monitor
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 
@@ -39,7 +39,7 @@ _POLL_S = 5e-5
 _CPU = torch.device("cpu")
 
 
-class _Runtime:
+class _HorovodState:
     """Process-wide record of the ranks and process sets on which Horovod is running.
 
     All rank numbers are those of the world communicator.
@@ -107,11 +107,11 @@ class HorovodReducer:
                 "where the CUDA toolkit is loaded (`hpctrain horovod`), or set "
                 'exchange.dense_backend = "auto", which takes NCCL or MPI'
             )
-        gathered = comm.allgather_json((_world_comm().rank, _Runtime.next_id))
+        gathered = comm.allgather_json((_world_comm().rank, _HorovodState.next_id))
         launched, numbers = zip(*gathered, strict=True)
         ranks = tuple(sorted(launched))
         self._id = max(numbers)
-        _Runtime.next_id = self._id + 1
+        _HorovodState.next_id = self._id + 1
         if not self._hvd.is_initialized():
             _init_horovod(self._hvd, ranks, [], stall_check_s)
         self._set = _find_process_set(self._hvd, ranks)
@@ -121,25 +121,31 @@ class HorovodReducer:
                 f"{comm.size} rank(s) of this exchange, which cannot add one on their own; set "
                 'exchange.dense_backend = "mpi" for this exchange'
             )
-        _Runtime.open_reducers += 1
+        _HorovodState.open_reducers += 1
         self._open = True
         self.algorithm = comm.algorithm
-        if ranks in _Runtime.sets:
+        if ranks in _HorovodState.sets:
             self.algorithm += f", in a process set of {comm.size} ranks"
         if (fusion := os.environ.get(_FUSION_ENV, "0")) != "0":
             self.algorithm += f", {_FUSION_ENV}={fusion} kept: sums may differ between runs"
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none."""
-        return self._current if self._mpi_fallback is None else self._mpi_fallback.current
+        return (
+            self._current if self._mpi_fallback is None else self._mpi_fallback.awaited_bucket_index
+        )
 
-    def start(self, index: int, bucket: torch.Tensor) -> None:
+    def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
         if self._mpi_fallback is not None:
-            self._mpi_fallback.start(index, bucket)
+            self._mpi_fallback.start_bucket_reduce(index, bucket)
             return
-        self._order.check(index, bucket)
-        wire = cast_bucket(self._wires, index, bucket, torch.float16) if self._half else bucket
+        self._order.check_next_bucket(index, bucket)
+        wire = (
+            cast_to_cached_buffer(self._wires, index, bucket, torch.float16)
+            if self._half
+            else bucket
+        )
         name = f"{self._id}.{index}:{self._order.names[index]}"
         hvd = self._hvd
         handle = hvd.allreduce_async_(wire, name=name, op=hvd.Sum, process_set=self._set)
@@ -148,9 +154,9 @@ class HorovodReducer:
         intra, inter = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
         self._comm.ledger.add(intra=intra, inter=inter, source="formula")
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         if self._mpi_fallback is not None:
-            self._mpi_fallback.finish()
+            self._mpi_fallback.wait_for_all_buckets()
             return
         with time_communication(self._comm.ledger):
             for index, (handle, bucket, wire) in enumerate(self._started):
@@ -164,18 +170,18 @@ class HorovodReducer:
         self._current = -1
         self.completed = len(self._started)
         self._started.clear()
-        self._order.reset()
+        self._order.reset_for_next_step()
 
     def close(self) -> None:
         if self._mpi_fallback is not None:
             self._mpi_fallback.close()
         elif self._open and not self._started:
             self._open = False
-            _Runtime.open_reducers -= 1
+            _HorovodState.open_reducers -= 1
             # One rank's shutdown ends all process sets, of which others may still be summing. With
             # sets, Horovod therefore runs until the process ends.
-            if not _Runtime.sets:
-                _shut_down_if_unused(self._hvd)
+            if not _HorovodState.sets:
+                _shutdown_horovod_if_unused(self._hvd)
 
 
 def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
@@ -199,18 +205,18 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
     if not sets:
         return
     hvd = _import_horovod()
-    if any(ranks not in _Runtime.sets for ranks in sets):
-        _shut_down_if_unused(hvd)
+    if any(ranks not in _HorovodState.sets for ranks in sets):
+        _shutdown_horovod_if_unused(hvd)
     if not hvd.is_initialized():
         _init_horovod(hvd, all_ranks, sets, stall_check_s)
-    missing = [ranks for ranks in sets if ranks not in _Runtime.sets]
-    if missing and not (_Runtime.ranks == all_ranks and _Runtime.dynamic_sets):
+    missing = [ranks for ranks in sets if ranks not in _HorovodState.sets]
+    if missing and not (_HorovodState.ranks == all_ranks and _HorovodState.dynamic_sets):
         raise BackendError(
             "Horovod was started earlier in this process and takes no further process sets; close "
             'what uses it first, or set exchange.dense_backend = "mpi"'
         )
     for ranks in missing:
-        _Runtime.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
+        _HorovodState.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
 
 
 def _init_horovod(
@@ -231,18 +237,20 @@ def _init_horovod(
         os.environ.setdefault(_CYCLE_ENV, _CYCLE_MS)
     # Polling for new sets adds a collective to every cycle, so only a Horovod that cannot be
     # restarted with other sets does it.
-    _Runtime.dynamic_sets = _CYCLE_ENV in os.environ
-    if _Runtime.dynamic_sets:
+    _HorovodState.dynamic_sets = _CYCLE_ENV in os.environ
+    if _HorovodState.dynamic_sets:
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
     created = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
-    with ignore_new_threads():  # without `comm`, a restart keeps the ranks of the last start
+    with (
+        exclude_threads_from_monitor()
+    ):  # without `comm`, a restart keeps the ranks of the last start
         hvd.init(comm=list(ranks), process_sets=list(created.values()))
-    _Runtime.ranks = ranks
-    _Runtime.sets.clear()
-    _Runtime.sets.update(created)
+    _HorovodState.ranks = ranks
+    _HorovodState.sets.clear()
+    _HorovodState.sets.update(created)
 
 
-def _shut_down_if_unused(hvd: ModuleType) -> None:
+def _shutdown_horovod_if_unused(hvd: ModuleType) -> None:
     """Shut Horovod down if hpctrain initialized it and no model uses it any more.
 
     Collective over Horovod's ranks.
@@ -250,18 +258,18 @@ def _shut_down_if_unused(hvd: ModuleType) -> None:
     With a cycle time and a fusion threshold given, Horovod crashes when it is started again, so it
     then runs until the process ends.
     """
-    if _Runtime.ranks and not _Runtime.open_reducers and not _Runtime.dynamic_sets:
+    if _HorovodState.ranks and not _HorovodState.open_reducers and not _HorovodState.dynamic_sets:
         hvd.shutdown()
-        _Runtime.ranks = ()
-        _Runtime.sets.clear()
+        _HorovodState.ranks = ()
+        _HorovodState.sets.clear()
 
 
 def _find_process_set(hvd: ModuleType, ranks: tuple[int, ...]) -> Any:
     """Return the running Horovod's process set of these ranks, or None. Local."""
-    by_script = not _Runtime.ranks and hvd.size() == len(ranks) == _world_comm().size
-    if by_script or ranks == _Runtime.ranks:
+    by_script = not _HorovodState.ranks and hvd.size() == len(ranks) == _world_comm().size
+    if by_script or ranks == _HorovodState.ranks:
         return hvd.global_process_set
-    return _Runtime.sets.get(ranks)
+    return _HorovodState.sets.get(ranks)
 
 
 def _world_comm() -> Communicator:
@@ -271,7 +279,9 @@ def _world_comm() -> Communicator:
     return mpi.start()
 
 
-def is_usable(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tuple[bool, str]:
+def can_use_horovod(
+    comm: Communicator, device: torch.device, wire_dtype: WireDtype
+) -> tuple[bool, str]:
     """Return whether Horovod can be selected automatically for these ranks and gradients. Local.
 
     It must be installed, and `comm` must contain all ranks. Horovod is imported if everything else
@@ -282,7 +292,7 @@ def is_usable(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -
     """
     world = _world_comm()
     is_world = (comm.rank, comm.size) == (world.rank, world.size)
-    is_world &= len(_Runtime.ranks) in (0, world.size)
+    is_world &= len(_HorovodState.ranks) in (0, world.size)
     installed = importlib.util.find_spec("horovod") is not None
     if not (installed and is_world and comm.any_thread) or wire_dtype == "bfloat16":
         return False, ""
@@ -292,7 +302,7 @@ def is_usable(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -
         return False, str(error).partition(";")[0]
 
 
-def get_build_info() -> dict[str, str | bool | list[str] | None]:
+def get_horovod_build_info() -> dict[str, str | bool | list[str] | None]:
     """Return the version and build options of the installed Horovod, without starting it. Local.
 
     `dtypes` are the tensor types of its all-reduce, `mpi_library` the libmpi that it brought into

@@ -23,7 +23,7 @@ _IGNORED_THREADS: set[str] = set()
 
 
 @contextmanager
-def ignore_new_threads() -> Iterator[None]:
+def exclude_threads_from_monitor() -> Iterator[None]:
     """Keep threads started in this `with` block from counting as progress of the process.
 
     Horovod's background thread, for example, is always busy and would hide a hang. Local.
@@ -35,7 +35,7 @@ def ignore_new_threads() -> Iterator[None]:
         _IGNORED_THREADS.update(set(os.listdir(tasks)) - before)
 
 
-class _ProcCounters(NamedTuple):
+class _ProcessUsageCounters(NamedTuple):
     """I/O, memory and CPU counters of a process and all its descendants."""
 
     read_bytes: int = 0
@@ -47,21 +47,21 @@ class _ProcCounters(NamedTuple):
     """Scheduler time slices: at least one for each reply of a file system or the network."""
 
 
-class ActivityMonitor:
+class ProcessActivityMonitor:
     """Tells a slow startup from a hung one by the I/O and CPU counters in /proc. Local.
 
     It detects whether this process or its descendants are reading or computing.
     """
 
     def __init__(self) -> None:
-        self._before, self._at_s = _read_counters(), time.monotonic()
+        self._before, self._at_s = _read_own_proc_counters(), time.monotonic()
 
-    def was_active(self) -> bool:
+    def did_io_or_cpu_work(self) -> bool:
         """Return whether the process read or computed since the last call, ignoring this thread.
 
         Returns True if the system provides no counters, so that no live process is taken for hung.
         """
-        now, now_s = _read_counters(), time.monotonic()
+        now, now_s = _read_own_proc_counters(), time.monotonic()
         before, since_s = self._before, now_s - self._at_s
         self._before, self._at_s = now, now_s
         if now is None or before is None:
@@ -74,14 +74,14 @@ class ActivityMonitor:
         )
 
 
-def _read_counters() -> _ProcCounters | None:
+def _read_own_proc_counters() -> _ProcessUsageCounters | None:
     try:
-        return _read_process_tree(os.getpid())
+        return _sum_process_tree_counters(os.getpid())
     except (OSError, ValueError, IndexError):
         return None
 
 
-def _read_process_tree(pid: int) -> _ProcCounters:
+def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
     """Sum the /proc counters over a process's threads and, recursively, its children.
 
     Linux counts per thread. Only the main thread is sure to exist as long as the process.
@@ -101,8 +101,8 @@ def _read_process_tree(pid: int) -> _ProcCounters:
                 schedstat = (thread / "schedstat").read_text().split()
                 cpu_ns += int(schedstat[0])
                 timeslices += int(schedstat[2])
-    counters = [_ProcCounters(read, pages, cpu_ns / 1e9, timeslices)]
+    counters = [_ProcessUsageCounters(read, pages, cpu_ns / 1e9, timeslices)]
     for child in children:
         with suppress(OSError):
-            counters.append(_read_process_tree(int(child)))
-    return _ProcCounters(*map(sum, zip(*counters, strict=True)))
+            counters.append(_sum_process_tree_counters(int(child)))
+    return _ProcessUsageCounters(*map(sum, zip(*counters, strict=True)))

@@ -56,7 +56,7 @@ RUN_ID_PREFIX = "hpctrain-"
 
 
 @dataclass(frozen=True)
-class LaunchInfo:
+class LauncherInfo:
     """Rank and world size of this process according to its launcher, such as mpirun or srun.
 
     Without a launcher, the process is rank 0 of 1.
@@ -74,7 +74,7 @@ class LaunchInfo:
     """Identifier that is unique among concurrent launches, or "" if the launcher has none."""
 
 
-def launch_from_environment(environ: Mapping[str, str] | None = None) -> LaunchInfo:
+def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> LauncherInfo:
     """Detect the launcher, rank and world size from the environment, without loading MPI. Local."""
     env = os.environ if environ is None else environ
     in_job = any(name in env for name in _JOB_ID_ENVS)
@@ -92,8 +92,8 @@ def launch_from_environment(environ: Mapping[str, str] | None = None) -> LaunchI
         launch_id = next((env[name] for name in _LAUNCH_ID_ENVS if name in env), "")
         if title == "srun" and not launch_id:
             launch_id = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
-        return LaunchInfo(row.family, rank, size, local_rank, in_job, title, launch_id)
-    return LaunchInfo("none", 0, 1, 0, in_job)
+        return LauncherInfo(row.family, rank, size, local_rank, in_job, title, launch_id)
+    return LauncherInfo("none", 0, 1, 0, in_job)
 
 
 def detect_torch_launcher(
@@ -109,7 +109,7 @@ def detect_torch_launcher(
     return "hpctrain run --ddp" if env[RUN_ID].startswith(RUN_ID_PREFIX) else "torchrun"
 
 
-def check_launch(launch: LaunchInfo, mpi_size: int, library: str) -> None:
+def check_launcher_matches_mpi(launch: LauncherInfo, mpi_size: int, library: str) -> None:
     """Check that MPI sees more than one rank if the launcher started several processes. Local.
 
     Without this check, N trainers would each act as rank 0 and overwrite one run directory.

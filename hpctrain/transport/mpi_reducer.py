@@ -17,12 +17,12 @@ import torch
 
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
-from hpctrain.transport.gpu_host_staging import HostStager, StagedBucket
+from hpctrain.transport.gpu_host_staging import GpuToHostBucketCopier, HostStagedBucket
 from hpctrain.transport.half_allreduce import (
-    BucketAllreduce,
     BucketOrderChecker,
+    CpuBucketAllreduce,
     WireDtype,
-    describe_algorithm,
+    describe_allreduce_algorithm,
 )
 
 _N_WORKERS = 2
@@ -52,41 +52,41 @@ class MpiReducer:
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
     ) -> None:
-        self.algorithm = describe_algorithm(comm, wire_dtype)
+        self.algorithm = describe_allreduce_algorithm(comm, wire_dtype)
         self._ledger = comm.ledger
         self._order = BucketOrderChecker(names)
-        self._staging = HostStager(wire_dtype)
-        self._pending: list[StagedBucket] = []
+        self._staging = GpuToHostBucketCopier(wire_dtype)
+        self._pending: list[HostStagedBucket] = []
         self._progress = Condition()
-        self._main = _ReducerWorker(comm, wire_dtype, scatter, self._progress)
+        self._main = _AllreduceWorker(comm, wire_dtype, scatter, self._progress)
         """The worker that runs in the calling thread."""
         count = min(_N_WORKERS, len(names) - 1) if comm.any_thread else 0
         self._workers = [
-            _ReducerWorker(comm, wire_dtype, scatter, self._progress) for _ in range(count)
+            _AllreduceWorker(comm, wire_dtype, scatter, self._progress) for _ in range(count)
         ]
-        self._main_tasks: list[tuple[int, StagedBucket]] = []
+        self._main_tasks: list[tuple[int, HostStagedBucket]] = []
         """Buckets that the calling thread reduces in `finish`."""
         for worker in self._workers:
-            worker.start()
+            worker.start_thread()
         if not comm.any_thread:
             self.algorithm += ", no overlap (needs MPI_THREAD_MULTIPLE)"
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the first gradient bucket whose all-reduce is running, or -1 if none."""
         workers = [self._main, *self._workers]
         return min((worker.current for worker in workers if worker.current >= 0), default=-1)
 
-    def start(self, index: int, bucket: torch.Tensor) -> None:
-        self._order.check(index, bucket)
-        staged = self._staging.stage(index, bucket)
+    def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
+        self._order.check_next_bucket(index, bucket)
+        staged = self._staging.start_copy_to_host(index, bucket)
         self._pending.append(staged)
         if self._workers and index < len(self._order.names) - 1:
             self._workers[index % len(self._workers)].tasks.put((index, staged))
         else:
             self._main_tasks.append((index, staged))
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         with time_communication(self._ledger):
             for task in self._main_tasks:
                 self._main.reduce_bucket(*task)
@@ -96,23 +96,23 @@ class MpiReducer:
             if worker.error is not None:
                 raise worker.error
         for staged in self._pending:
-            staged.wait_on_stream()
+            staged.wait_for_copy_to_gpu()
         self._pending.clear()
         self._main_tasks.clear()
-        self._order.reset()
+        self._order.reset_for_next_step()
         for worker in (self._main, *self._workers):
             worker.n_done = 0
-            self._merge_byte_counts(worker)
+            self._collect_worker_bytes_sent(worker)
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         with time_communication(self._ledger):
             self._main.allreduce.all_gather(vectors)
-        self._merge_byte_counts(self._main)
+        self._collect_worker_bytes_sent(self._main)
 
     def close(self) -> None:
         for worker in self._workers:
             # While an exception unwinds, buckets may be in flight that will never complete.
-            worker.stop(wait=not self._pending)
+            worker.stop_thread(wait=not self._pending)
 
     def _workers_done(self) -> bool:
         """Return whether the worker threads have reduced all queued buckets, or one has failed."""
@@ -120,7 +120,7 @@ class MpiReducer:
         queued = len(self._pending) - len(self._main_tasks)
         return done == queued or any(worker.error for worker in self._workers)
 
-    def _merge_byte_counts(self, worker: _ReducerWorker) -> None:
+    def _collect_worker_bytes_sent(self, worker: _AllreduceWorker) -> None:
         """Move the count of bytes that a worker thread sent into the rank's traffic totals."""
         counter = worker.ledger
         self._ledger.add(
@@ -129,7 +129,7 @@ class MpiReducer:
         counter.bytes_sent_intra = counter.bytes_sent_inter = 0
 
 
-class _ReducerWorker:
+class _AllreduceWorker:
     """Worker that all-reduces gradient buckets from a queue, on its own MPI communicator.
 
     It notifies the condition variable `progress` whenever a bucket has completed or failed.
@@ -142,20 +142,20 @@ class _ReducerWorker:
         duplicate = comm.duplicate()
         # Each worker has its own traffic counter, since a counter is not thread-safe.
         duplicate.ledger = self.ledger = type(comm.ledger)()
-        self.tasks: queue.SimpleQueue[tuple[int, StagedBucket] | None] = queue.SimpleQueue()
+        self.tasks: queue.SimpleQueue[tuple[int, HostStagedBucket] | None] = queue.SimpleQueue()
         self.current = -1
         self.n_done = 0
         self.error: BaseException | None = None
-        self.allreduce = BucketAllreduce(duplicate, wire_dtype, scatter=scatter)
+        self.allreduce = CpuBucketAllreduce(duplicate, wire_dtype, scatter=scatter)
         self._progress = progress
         self._thread: Thread | None = None
 
-    def start(self) -> None:
+    def start_thread(self) -> None:
         """Start the background thread that all-reduces the queued buckets. Local."""
-        self._thread = Thread(target=self._run_loop, name="mpi-reducer", daemon=True)
+        self._thread = Thread(target=self._reduce_queued_buckets, name="mpi-reducer", daemon=True)
         self._thread.start()
 
-    def stop(self, *, wait: bool) -> None:
+    def stop_thread(self, *, wait: bool) -> None:
         """Stop the background thread after its queued buckets, and join it if `wait`. Local."""
         if self._thread is not None:
             self.tasks.put(None)
@@ -163,13 +163,13 @@ class _ReducerWorker:
                 self._thread.join()
             self._thread = None
 
-    def reduce_bucket(self, index: int, staged: StagedBucket) -> None:
+    def reduce_bucket(self, index: int, staged: HostStagedBucket) -> None:
         """All-reduce one gradient bucket, through host memory, in this thread. Collective."""
         self.current = index
         staged.all_reduce(self.allreduce)
         self.current = -1
 
-    def _run_loop(self) -> None:
+    def _reduce_queued_buckets(self) -> None:
         while (task := self.tasks.get()) is not None:
             try:
                 self.reduce_bucket(*task)

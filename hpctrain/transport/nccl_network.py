@@ -23,12 +23,12 @@ TCP_HINT = (
 _network = ""
 
 
-def detected_network() -> str:
+def get_nccl_network_name() -> str:
     """Return the network that NCCL uses, such as "TCP" or "IB", or "" if it is unknown. Local."""
     return _network
 
 
-def format_network_suffix(n_nodes: int) -> str:
+def describe_internode_network(n_nodes: int) -> str:
     """Return a phrase for log messages that names the network NCCL uses between nodes. Local.
 
     It is ", between nodes over NETWORK", or "" for a single node or an unknown network.
@@ -37,7 +37,7 @@ def format_network_suffix(n_nodes: int) -> str:
 
 
 @contextmanager
-def detect_network() -> Iterator[None]:
+def detect_network_from_nccl_log() -> Iterator[None]:
     """Detect NCCL's network from the log of its first collective, made inside this block. Local.
 
     If the user has enabled NCCL's log (NCCL_DEBUG), it is left alone and nothing is detected.

@@ -24,7 +24,7 @@ from hpctrain.transport.half_allreduce import (
     HALF_DTYPES,
     BucketOrderChecker,
     WireDtype,
-    cast_bucket,
+    cast_to_cached_buffer,
 )
 from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address
 
@@ -73,7 +73,7 @@ class NcclReducer:
                 f'this torch has no "{backend}" backend; install a build for your GPUs, or set '
                 'exchange.dense_backend = "mpi"'
             )
-        if process_group_status(comm) == FOREIGN_GROUP:
+        if default_group_creator(comm) == FOREIGN_GROUP:
             raise BackendError(
                 "torch.distributed runs already, begun by the script or among other ranks, and "
                 "hpctrain makes a process group of its own: leave init_process_group out, or set "
@@ -91,11 +91,11 @@ class NcclReducer:
         self._device = torch.cuda.current_device() if backend == "nccl" else None
         self._timeout_s = timeout_s
         self._group = _acquire_process_group(backend, comm, timeout_s)
-        network = nccl_network.format_network_suffix(comm.topology.n_nodes)
+        network = nccl_network.describe_internode_network(comm.topology.n_nodes)
         self.algorithm = f"chosen by {backend} (torch.distributed){network}"
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the first gradient bucket whose all-reduce is unfinished, or -1 if none."""
         if self._device is not None:
             # A new thread defaults to GPU 0, where querying the work would create a context.
@@ -103,19 +103,19 @@ class NcclReducer:
         pending = (i for i, work in enumerate(self._works) if not work.is_completed())
         return next(pending, -1)
 
-    def start(self, index: int, bucket: torch.Tensor) -> None:
-        self._order.check(index, bucket)
+    def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
+        self._order.check_next_bucket(index, bucket)
         if not self._started:
             self._works = []
         wire = bucket
         if self._wire is not None and bucket.dtype != self._wire:
-            wire = cast_bucket(self._wires, index, bucket, self._wire)
+            wire = cast_to_cached_buffer(self._wires, index, bucket, self._wire)
         work = self._enqueue_reduction(wire)
         self._works.append(work)
         self._started.append((work, bucket, wire))
-        self._count_bytes(wire, phases=1 if self._uses_reduce_scatter(wire) else 2)
+        self._count_ring_bytes_sent(wire, phases=1 if self._uses_reduce_scatter(wire) else 2)
 
-    def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
+    def warm_up_connections(self, buckets: Sequence[torch.Tensor]) -> None:
         """Open NCCL's connections before training, by all-reducing zeros of each bucket's size.
 
         Starting an all-reduce during the backward pass then never blocks. Collective.
@@ -127,7 +127,7 @@ class NcclReducer:
             zeros = bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)
             self._enqueue_reduction(zeros).wait()
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         with time_communication(self._comm.ledger):
             for work, bucket, wire in self._started:
                 # NCCL: makes the current stream wait, not this thread.
@@ -135,7 +135,7 @@ class NcclReducer:
                 if wire is not bucket:
                     bucket.copy_(wire)
         self._started.clear()
-        self._order.reset()
+        self._order.reset_for_next_step()
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         size = self._comm.size
@@ -146,15 +146,17 @@ class NcclReducer:
                     _all_gather(vector, shard, group=self._group)
                 else:
                     self._all_gather_padded(vector)
-                self._count_bytes(vector, phases=1)
+                self._count_ring_bytes_sent(vector, phases=1)
 
-    def make_collectives(self, groups: Sequence[Sequence[int]]) -> NcclCollectives:
+    def make_two_level_collectives(
+        self, groups: Sequence[Sequence[int]]
+    ) -> NcclTwoLevelCollectives:
         """Create the process groups for a hierarchical reduction over groups of ranks.
 
         There is one within each of the equally large `groups`, and one across them for each local
         rank. Collective.
         """
-        return NcclCollectives(self._comm.rank, groups, self._timeout_s)
+        return NcclTwoLevelCollectives(self._comm.rank, groups, self._timeout_s)
 
     def close(self) -> None:
         # While an exception unwinds, buckets may be in flight that will never complete.
@@ -192,7 +194,7 @@ class NcclReducer:
         parts = zip(gathered.view(size, -1), bounds, strict=True)
         torch.cat([part[: stop - start] for part, (start, stop) in parts], out=vector)
 
-    def _count_bytes(self, buffer: torch.Tensor, phases: int) -> None:
+    def _count_ring_bytes_sent(self, buffer: torch.Tensor, phases: int) -> None:
         """Add the bytes that this rank sends in a ring collective to the traffic statistics.
 
         `phases` is 1 for a reduce-scatter or an all-gather, and 2 for an all-reduce.
@@ -203,10 +205,10 @@ class NcclReducer:
         self._comm.ledger.add(intra=intra, inter=inter, source="formula")
 
 
-class NcclCollectives:
+class NcclTwoLevelCollectives:
     """NCCL collectives for a hierarchical reduction: within groups of ranks, and across them.
 
-    Implements `GpuCollectives`. torch.distributed must be initialized. Creating one is collective
+    Implements `TwoLevelGpuCollectives`. torch.distributed must be initialized. Creating one is collective
     over all ranks.
 
     Args:
@@ -222,13 +224,13 @@ class NcclCollectives:
         self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
         self._stream = torch.cuda.Stream() if dist.get_backend() == "nccl" else None
 
-    def side_stream(self) -> AbstractContextManager[object]:
+    def use_comm_stream(self) -> AbstractContextManager[object]:
         if self._stream is None:
             return nullcontext()
         self._stream.wait_stream(torch.cuda.current_stream())
         return torch.cuda.stream(self._stream)
 
-    def wait_stream(self) -> None:
+    def wait_for_comm_stream(self) -> None:
         if self._stream:
             torch.cuda.current_stream().wait_stream(self._stream)
 
@@ -265,11 +267,11 @@ def _create_subgroups(
     created = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups]
     subgroup = next(group for group, ranks in zip(created, groups, strict=True) if rank in ranks)
     assert isinstance(subgroup, dist.ProcessGroup)
-    _warm_up_group(subgroup)
+    _warm_up_process_group(subgroup)
     return subgroup
 
 
-def init_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:
+def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:
     """Initialize torch.distributed on the ranks of `comm`, without torchrun. Collective.
 
     Args:
@@ -280,18 +282,18 @@ def init_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPS
     Returns:
         The TCP store, which rank 0 serves for as long as it holds a reference to it.
     """
-    store = _create_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
+    store = _create_tcp_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
-    with nccl_network.detect_network() if detect else nullcontext():
+    with nccl_network.detect_network_from_nccl_log() if detect else nullcontext():
         timeout = timedelta(seconds=timeout_s)
         dist.init_process_group(
             backend, store=store, rank=comm.rank, world_size=comm.size, timeout=timeout
         )
-        _warm_up_group(dist.group.WORLD)
+        _warm_up_process_group(dist.group.WORLD)
     return store
 
 
-def _warm_up_group(group: dist.ProcessGroup | None) -> None:
+def _warm_up_process_group(group: dist.ProcessGroup | None) -> None:
     """Run a group's first all-reduce, which blocks until all its ranks call it. Collective.
 
     Left to the backward pass, it could deadlock: one rank would block in it, while another, whose
@@ -317,7 +319,7 @@ _DEFAULT_GROUPS: dict[dist.ProcessGroup | None, _DefaultGroupState] = {}
 """State of the current default process group, keyed by that group, if hpctrain created it."""
 
 
-def process_group_status(comm: Communicator) -> str:
+def default_group_creator(comm: Communicator) -> str:
     """Return who initialized torch.distributed's default process group. Local.
 
     Returns:
@@ -341,10 +343,10 @@ def _acquire_process_group(
     group: dist.ProcessGroup | None
     if dist.is_initialized():
         group = dist.new_group(timeout=timedelta(seconds=timeout_s))
-        _warm_up_group(group)
+        _warm_up_process_group(group)
     else:
         name = comm.broadcast_json(secrets.token_hex(8))
-        store = init_distributed(backend, comm, timeout_s)
+        store = init_torch_distributed(backend, comm, timeout_s)
         group = dist.group.WORLD
         _DEFAULT_GROUPS[group] = _DefaultGroupState(name, store)
     _DEFAULT_GROUPS[dist.group.WORLD].users += 1
@@ -366,7 +368,7 @@ def _release_process_group(group: dist.ProcessGroup | None) -> None:
         dist.destroy_process_group(group)
 
 
-def _create_store(comm: Communicator, timeout_s: float) -> TCPStore:
+def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
     timeout = timedelta(seconds=timeout_s)
     host, problem = find_rank0_address(comm)

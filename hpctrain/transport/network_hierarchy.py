@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError
 from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
-from hpctrain.transport.topology import Topology, number_labels
+from hpctrain.transport.topology import Topology, labels_to_dense_ids
 
 if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator  # which loads NumPy
@@ -46,7 +46,7 @@ class SlurmTopologyAddress:
             host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, "")
         )
 
-    def parse(self) -> tuple[tuple[str, ...], str]:
+    def parse_switches_and_node(self) -> tuple[tuple[str, ...], str]:
         """Split SLURM's topology address into network switch names and the node name. Local.
 
         The switches are listed from the top of the tree down. The node name may contain dots.
@@ -70,7 +70,7 @@ class SlurmTopologyAddress:
 
 
 @dataclass(frozen=True)
-class SwitchPaths:
+class NetworkSwitchPaths:
     """For each rank, the chain of network switches from the top of the tree to its node.
 
     If SLURM does not provide them, it holds the reason instead.
@@ -82,7 +82,9 @@ class SwitchPaths:
     """Explanation of why switches are unknown or absent; "" if there are some."""
 
 
-def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology) -> SwitchPaths:
+def resolve_switch_paths(
+    addresses: Sequence[SlurmTopologyAddress], topology: Topology
+) -> NetworkSwitchPaths:
     """Return the chain of network switches above each rank's node, according to SLURM. Local.
 
     The ranks' topology addresses are validated first; if they are inconsistent, the result holds
@@ -93,27 +95,27 @@ def find_switches(addresses: Sequence[SlurmTopologyAddress], topology: Topology)
         topology: The node placement of the same ranks.
     """
     if not any(address.address for address in addresses):
-        return SwitchPaths(None, f"{_ADDRESS} is not set (no SLURM step, or an old SLURM)")
+        return NetworkSwitchPaths(None, f"{_ADDRESS} is not set (no SLURM step, or an old SLURM)")
     paths: list[tuple[str, ...]] = []
     nodes: dict[str, int] = {}
     for rank, address in enumerate(addresses):
         try:
-            switches, name = address.parse()
+            switches, name = address.parse_switches_and_node()
         except ValueError as error:
-            return SwitchPaths(None, f"rank {rank} on {address.host}: {error}")
-        first = topology.ranks_on(topology.node_of[rank])[0]
+            return NetworkSwitchPaths(None, f"rank {rank} on {address.host}: {error}")
+        first = topology.ranks_on_node(topology.node_of[rank])[0]
         if first < rank and paths[first] != switches:
             reason = f"ranks {first} and {rank} share a node and name other switches"
-            return SwitchPaths(None, reason)
+            return NetworkSwitchPaths(None, reason)
         if nodes.setdefault(name, topology.node_of[rank]) != topology.node_of[rank]:
-            return SwitchPaths(
+            return NetworkSwitchPaths(
                 None,
                 f'ranks on several nodes have the address of node "{name}": inherited from the '
                 "node where the launcher was started",
             )
         paths.append(switches)
     reason = "" if any(paths) else "SLURM names no switch (no topology plugin is configured)"
-    return SwitchPaths(tuple(paths), reason)
+    return NetworkSwitchPaths(tuple(paths), reason)
 
 
 def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
@@ -145,7 +147,7 @@ def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, 
     return tuple(group_of[rank] for rank in range(size))
 
 
-def check_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
+def check_rank_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
     """Validate the `topology.groups` setting, which divides the ranks into groups. Local.
 
     The hardware is not known yet, so this checks only that the value could be valid on some
@@ -157,20 +159,22 @@ def check_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
     if not isinstance(groups, str):
         parse_rank_groups(groups, max(1, sum(map(len, groups))))
     elif groups not in ("numa", "switch"):
-        Hierarchy.from_job_shape(1, 1).group_ranks(groups)
+        HardwareHierarchy.from_node_and_rank_counts(1, 1).group_ranks(groups)
 
 
 @dataclass(frozen=True)
-class Hierarchy:
+class HardwareHierarchy:
     """The switches, nodes and NUMA domains on which the ranks of a job run."""
 
     topology: Topology
-    switches: SwitchPaths
+    switches: NetworkSwitchPaths
     domains: tuple[int | None, ...]
     """The NUMA domain that each rank is bound to, or None if it is not bound to one."""
 
     @staticmethod
-    def discover(comm: Communicator, environment: Mapping[str, str]) -> Hierarchy:
+    def gather_from_all_ranks(
+        comm: Communicator, environment: Mapping[str, str]
+    ) -> HardwareHierarchy:
         """Find the network switches, node and NUMA domain of every rank. Collective.
 
         Each rank reads its SLURM variables and CPU affinity, and these are all-gathered.
@@ -180,22 +184,24 @@ class Hierarchy:
         topology = comm.topology
         address = SlurmTopologyAddress.from_env(topology.hosts[comm.rank], environment)
         gathered = comm.allgather_json((asdict(address), current_numa_domain()))
-        switches = find_switches(
+        switches = resolve_switch_paths(
             [SlurmTopologyAddress(**fields) for fields, _ in gathered], topology
         )
-        return Hierarchy(topology, switches, tuple(domain for _, domain in gathered))
+        return HardwareHierarchy(topology, switches, tuple(domain for _, domain in gathered))
 
     @staticmethod
-    def from_job_shape(nodes: int, ranks_per_node: int) -> Hierarchy:
+    def from_node_and_rank_counts(nodes: int, ranks_per_node: int) -> HardwareHierarchy:
         """Build the rank layout of a planned job from its node count and ranks per node. Local.
 
         Its network switches and NUMA domains are unknown, since the job has not started.
         """
         size = nodes * ranks_per_node
-        topology = Topology.from_labels([rank // ranks_per_node for rank in range(size)])
-        return Hierarchy(topology, SwitchPaths(None, "the job has not started"), (None,) * size)
+        topology = Topology.from_node_labels([rank // ranks_per_node for rank in range(size)])
+        return HardwareHierarchy(
+            topology, NetworkSwitchPaths(None, "the job has not started"), (None,) * size
+        )
 
-    def groups_for_scope(
+    def group_id_per_rank(
         self, scope: str, groups: str | Sequence[Sequence[int]]
     ) -> tuple[int, ...]:
         """Divide the ranks into groups as `scope` says, and return each rank's group number. Local.
@@ -240,7 +246,7 @@ class Hierarchy:
                 raise UsageError(
                     f'groups by "switch": {reason}; use node, nodes:N, world or size:N'
                 )
-            return number_labels(paths)
+            return labels_to_dense_ids(paths)
         unit, _, number = rule.partition(":")
         indices = {"size": range(topology.size), "nodes": topology.node_of}.get(unit)
         if indices is not None and re.fullmatch(r"0*[1-9]\d{0,8}", number):

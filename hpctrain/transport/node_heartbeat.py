@@ -32,7 +32,7 @@ _HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _ACK = b"+"
 
 
-class NodeHeartbeat:
+class NodeFailureDetector:
     """Detects crashed or unreachable nodes by TCP keepalive connections to rank 0.
 
     Creating one is collective.
@@ -55,7 +55,7 @@ class NodeHeartbeat:
         hosts, nodes = comm.topology.hosts, comm.topology.n_nodes
         if nodes == 1:
             return
-        leaders = [comm.topology.ranks_on(node)[0] for node in range(1, nodes)]
+        leaders = [comm.topology.ranks_on_node(node)[0] for node in range(1, nodes)]
         address, unreachable = (host, "") if host else find_rank0_address(comm)
         server = socket.create_server(("", 0), backlog=nodes) if comm.rank == 0 else None
         endpoint = (server.getsockname()[1], secrets.token_hex(16)) if server else None
@@ -65,7 +65,7 @@ class NodeHeartbeat:
             try:
                 peer = socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S)
                 peer.sendall(f"{token} {comm.rank:8}".encode())
-                self._add_peer(peer, hosts[0])
+                self._enable_keepalive_and_track(peer, hosts[0])
             except OSError as error:
                 problem = f"{hosts[comm.rank]} cannot reach {address}:{port} ({error})"
         # After this all-gather, every connection is either waiting to be accepted or has failed.
@@ -73,10 +73,12 @@ class NodeHeartbeat:
         if server:
             with server:
                 count = sum(not problems[rank] for rank in leaders)
-                self._accept_peers(server, token, count, hosts)
+                self._accept_node_connections(server, token, count, hosts)
         self.note = next(filter(None, problems), self.note)
         if self._peers:
-            threading.Thread(target=self._monitor_peers, name="node watch", daemon=True).start()
+            threading.Thread(
+                target=self._monitor_node_connections, name="node watch", daemon=True
+            ).start()
 
     def close(self) -> None:
         """Close the TCP keepalive connections and stop reporting failed nodes, at exit. Local."""
@@ -85,7 +87,7 @@ class NodeHeartbeat:
             with contextlib.suppress(OSError):  # the peer has already disconnected
                 peer.shutdown(socket.SHUT_RDWR)
 
-    def _accept_peers(
+    def _accept_node_connections(
         self, server: socket.socket, token: str, count: int, hosts: Sequence[str]
     ) -> None:
         """On rank 0, accept the TCP keepalive connections of `count` other nodes.
@@ -109,9 +111,9 @@ class NodeHeartbeat:
             except (OSError, ValueError):
                 peer.close()
             else:
-                self._add_peer(peer, hosts[int(greeting[len(token) :])])
+                self._enable_keepalive_and_track(peer, hosts[int(greeting[len(token) :])])
 
-    def _add_peer(self, peer: socket.socket, host: str) -> None:
+    def _enable_keepalive_and_track(self, peer: socket.socket, host: str) -> None:
         """Enable TCP keepalive on a connection, and add it to the monitored ones."""
         peer.settimeout(None)
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -120,7 +122,7 @@ class NodeHeartbeat:
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, NODE_TIMEOUT_S // _KEEPALIVE_S - 1)
         self._peers[peer] = host
 
-    def _monitor_peers(self) -> None:
+    def _monitor_node_connections(self) -> None:
         """Watch the TCP connections to other nodes for failures, until all are closed or lost.
 
         Runs in a background thread.

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.topology import Topology, number_labels
+from hpctrain.transport.topology import Topology, labels_to_dense_ids
 
 _DOMAINS = Path("/sys/devices/system/node")
 
@@ -48,7 +48,7 @@ def group_ranks_by_numa(domains: Sequence[int | None], topology: Topology) -> tu
             f"{topology.hosts[unbound[0]]} is not. Start with mpirun --map-by numa --bind-to core, "
             'or use "node"'
         )
-    return number_labels(list(zip(topology.node_of, domains, strict=True)))
+    return labels_to_dense_ids(list(zip(topology.node_of, domains, strict=True)))
 
 
 def parse_cpu_list(text: str) -> set[int]:

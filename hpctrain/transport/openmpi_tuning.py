@@ -20,7 +20,7 @@ behind that node's other traffic: milliseconds per ring step on a loaded link. R
 Open MPI keeps intra-node messages and shared windows in /dev/shm files with predictable names, and
 reuses a file that already exists. They are moved to a directory that only this user can open. Its
 mpirun has the same weakness with a directory in /tmp. Where hpctrain writes the command, it names
-another one (`launch/mpirun_session_dir.py`); where the user does, `check_session_dir` can only
+another one (`launch/mpirun_session_dir.py`); where the user does, `check_session_dir_owner` can only
 refuse to run.
 """
 
@@ -65,7 +65,7 @@ class OpenMpiTuning:
 _HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
 
 
-def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
+def coll_tuned_rules_file(ring_from_bytes: int = RING_FROM_BYTES) -> str:
     """Return the text of an Open MPI rules file that selects the ring for large all-reduces.
 
     It is for the `coll/tuned` component of Open MPI 4.x and 5.0, where algorithm 4 is the ring and
@@ -82,7 +82,7 @@ def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
     )
 
 
-def han_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
+def coll_han_rules_file(ring_from_bytes: int = RING_FROM_BYTES) -> str:
     """Return the text of a rules file that lets Open MPI 5 use the ring for large all-reduces.
 
     It makes the hierarchical `coll/han` component pass them on to `coll/tuned`. Local.
@@ -100,7 +100,7 @@ def han_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
     )
 
 
-def choose_tuning(
+def choose_mca_params(
     library: str,
     environ: Mapping[str, str],
     conf_files: Sequence[Path],
@@ -120,11 +120,11 @@ def choose_tuning(
     """
     version = re.search(r"Open MPI v?(\d+)\.(\d+)", library)
     if version is None:
-        return OpenMpiTuning({}, {}, _describe_other_mpi(library, environ))
+        return OpenMpiTuning({}, {}, _describe_non_ompi_allreduce(library, environ))
     title = f"Open MPI {version[1]}.{version[2]}"
     if int(version[1]) not in (4, 5):
         return OpenMpiTuning({}, {}, f"library default ({title})")
-    others = _eager_limit_params(environ, conf_files)
+    others = _tcp_eager_limit_params(environ, conf_files)
     others |= _exclude_bridges_params(bridges, environ, conf_files)
     if memory:
         others |= _shm_dir_params(memory, version[1], environ, conf_files)
@@ -135,21 +135,21 @@ def choose_tuning(
         shown = ", ".join(f"{name}={environ[name]}" for name in set_by_site)
         return OpenMpiTuning({}, others, f"as the site set it ({title}: {shown})")
     for path in conf_files:
-        if line := _find_param_line(r"coll(_\w+)?", path):
+        if line := _find_mca_param_line(r"coll(_\w+)?", path):
             return OpenMpiTuning({}, others, f"as the site set it ({title}: {line} in {path})")
-    files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": tuned_rules()}
+    files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": coll_tuned_rules_file()}
     variables = {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | others
     if version[1] == "5" and _OPEN_MPI_4_LAUNCH_ENV in environ:
         variables["OMPI_MCA_coll_han_priority"] = "0"
     elif version[1] == "5":
-        files["OMPI_MCA_coll_han_dynamic_rules_filename"] = han_rules()
+        files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file()
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
     description = f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below ({title} tuned)"
     return OpenMpiTuning(files, variables, description)
 
 
 @contextmanager
-def apply_tuning(tuning: OpenMpiTuning) -> Iterator[None]:
+def set_mca_params_in_env(tuning: OpenMpiTuning) -> Iterator[None]:
     """Set Open MPI's parameters in the environment for the duration of a `with` block. Local.
 
     Open MPI reads its parameters and the rules files once, in MPI_Init. Nothing remains after the
@@ -210,7 +210,7 @@ def find_loaded_library(name: str = "libmpi") -> Path | None:
     return next((file for file in files if file.name.startswith(f"{name}.so")), None)
 
 
-def describe_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) -> str:
+def describe_mpi_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) -> str:
     """Describe the all-reduce algorithm that is in effect after MPI_Init. Local.
 
     NVIDIA's builds of Open MPI have a component for all-reduces of its own, which goes before those
@@ -229,7 +229,7 @@ def private_shm_dir(parent: Path = Path("/dev/shm")) -> Path | None:
         return None
 
 
-def check_session_dir(environ: Mapping[str, str]) -> None:
+def check_session_dir_owner(environ: Mapping[str, str]) -> None:
     """Check that the launcher's temporary directory does not belong to another user. Local.
 
     Raises:
@@ -261,7 +261,7 @@ def _shm_dir_params(
     return {
         f"OMPI_MCA_{name}_backing_directory": str(memory)
         for name in names
-        if not _is_set_by_site(f"{name}_backing_directory", environ, conf_files)
+        if not _is_mca_param_already_set(f"{name}_backing_directory", environ, conf_files)
     }
 
 
@@ -278,16 +278,18 @@ def _disable_one_sided_params(
     return {
         f"OMPI_MCA_{name}": exclusion
         for name, exclusion in unused.items()
-        if not _is_set_by_site(name, environ, conf_files)
+        if not _is_mca_param_already_set(name, environ, conf_files)
     }
 
 
-def _eager_limit_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
+def _tcp_eager_limit_params(
+    environ: Mapping[str, str], conf_files: Sequence[Path]
+) -> dict[str, str]:
     """Return environment variables that raise Open MPI's size limit for eager TCP sends.
 
     The result is empty if the site has already set these TCP sizes.
     """
-    if _is_set_by_site("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
+    if _is_mca_param_already_set("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
         return {}
     names = [f"OMPI_MCA_btl_tcp_{name}" for name in ("eager_limit", "max_send_size")]
     return dict.fromkeys(names, str(EAGER_BYTES + _HEADER_BYTES))
@@ -300,19 +302,21 @@ def _exclude_bridges_params(
 
     The result is empty if the site has already chosen the TCP interfaces.
     """
-    if not bridges or _is_set_by_site("btl_tcp_if_(in|ex)clude", environ, conf_files):
+    if not bridges or _is_mca_param_already_set("btl_tcp_if_(in|ex)clude", environ, conf_files):
         return {}
     return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_DEFAULT_EXCLUDES, *bridges])}
 
 
-def _is_set_by_site(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
+def _is_mca_param_already_set(
+    parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]
+) -> bool:
     """Return whether the environment or a file sets an MCA parameter that matches a regex."""
     return any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ) or any(
-        _find_param_line(parameter, path) for path in conf_files
+        _find_mca_param_line(parameter, path) for path in conf_files
     )
 
 
-def _find_param_line(parameter: str, path: Path) -> str:
+def _find_mca_param_line(parameter: str, path: Path) -> str:
     """Return the first line of an Open MPI config file that sets a parameter, or "" if none.
 
     `parameter` is a regular expression for the parameter's name.
@@ -325,7 +329,7 @@ def _find_param_line(parameter: str, path: Path) -> str:
     return next((line.strip() for line in lines if re.match(pattern, line)), "")
 
 
-def _describe_other_mpi(library: str, environ: Mapping[str, str]) -> str:
+def _describe_non_ompi_allreduce(library: str, environ: Mapping[str, str]) -> str:
     """Describe the all-reduce algorithm of an MPI library other than Open MPI."""
     title = library.strip().splitlines()[0].strip() if library.strip() else "unknown MPI"
     for name in ("MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "I_MPI_ADJUST_ALLREDUCE"):

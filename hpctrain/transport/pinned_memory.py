@@ -46,7 +46,7 @@ class AsyncHostCopy:
         if self._copied is not None and not self._copied.query():
             self._copied.synchronize()
 
-    def read(self) -> Tensor:
+    def wait_and_get_tensor(self) -> Tensor:
         """Wait until the GPU-to-CPU copy has completed, and return the CPU tensor."""
         self.wait()
         return self._host

@@ -36,9 +36,9 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
         return LOCALHOST, ""
     server = socket.create_server(("", 0), backlog=topology.n_nodes) if comm.rank == 0 else None
     with closing(server) if server else nullcontext():
-        endpoint = (local_addresses(), server.getsockname()[1]) if server else None
+        endpoint = (own_hostname_and_ips(), server.getsockname()[1]) if server else None
         addresses, port = comm.broadcast_json(endpoint)
-        leader = topology.ranks_on(topology.node_of[comm.rank])[0]
+        leader = topology.ranks_on_node(topology.node_of[comm.rank])[0]
         working = LOCALHOST if leader == 0 else ""
         if comm.rank == leader != 0:
             working = next((address for address in addresses if _can_connect(address, port)), "")
@@ -48,7 +48,7 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
     return by_rank[leader], problem
 
 
-def local_addresses(name: str | None = None) -> list[str]:
+def own_hostname_and_ips(name: str | None = None) -> list[str]:
     """Return this node's host name and IPv4 addresses, or only the one in HPCTRAIN_HOST. Local.
 
     Args:

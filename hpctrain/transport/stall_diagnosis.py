@@ -17,7 +17,7 @@ MAX_MISSED_BEATS = 4
 
 
 @dataclass(frozen=True)
-class RankStatus:
+class RankProgressStatus:
     """A rank's current training step, phase and line of code, used to diagnose a hung job.
 
     Every rank sends it to rank 0 in a periodic heartbeat message.
@@ -37,33 +37,33 @@ class RankStatus:
     """File, line and function that the main thread is executing."""
 
     @property
-    def phase_text(self) -> str:
+    def phase_and_step_text(self) -> str:
         """Where the rank is in training, as text for messages: "in compute of step 7"."""
         if self.step < 0:
             return f"in the start ({self.phase})" if self.phase else "in the start"
         return f"in {self.phase} of step {self.step}"
 
-    def encode(self) -> bytes:
+    def to_json_bytes(self) -> bytes:
         """Serialize the status as JSON bytes for a heartbeat message. Local."""
         return json.dumps(asdict(self)).encode()
 
     @staticmethod
-    def decode(payload: bytes) -> RankStatus:
+    def from_json_bytes(payload: bytes) -> RankProgressStatus:
         """Parse a status from the JSON bytes of a heartbeat message. Local."""
-        return RankStatus(**json.loads(payload))
+        return RankProgressStatus(**json.loads(payload))
 
 
 @dataclass(frozen=True)
 class LastHeartbeat:
     """The latest progress message that rank 0 received from a rank, and how long ago it came."""
 
-    status: RankStatus | None
+    status: RankProgressStatus | None
     """The status, or None if the rank has not sent one yet."""
     age_s: float
     """Seconds since the heartbeat was received."""
 
     @property
-    def idle_s(self) -> float:
+    def seconds_since_progress(self) -> float:
         """Seconds since the rank last made known progress in training.
 
         This is the idle time that it reported, plus the age of that report.
@@ -72,7 +72,7 @@ class LastHeartbeat:
 
 
 @dataclass(frozen=True)
-class Stall:
+class StallReport:
     """Report of a hung training job: a message that names the stuck ranks, and the duration."""
 
     message: str
@@ -90,7 +90,7 @@ def diagnose_stall(
     warn_s: float,
     heartbeat_s: float,
     asynchronous: bool = False,
-) -> Stall | None:
+) -> StallReport | None:
     """Detect from the ranks' progress messages whether the job hangs, and who holds it up.
 
     The report names the ranks that wait, and the missing ranks that they wait for. Local.
@@ -109,20 +109,24 @@ def diagnose_stall(
         for rank, beat in enumerate(heartbeats)
         if beat.status is not None and beat.status.waits and not silent[rank]
     }
-    stalled_s = min(beat.idle_s for beat in heartbeats)
+    stalled_s = min(beat.seconds_since_progress for beat in heartbeats)
     if asynchronous and any(beat.status and beat.status.step >= 0 for beat in heartbeats):
-        busy = [beat.idle_s for rank, beat in enumerate(heartbeats) if rank not in waits]
+        busy = [
+            beat.seconds_since_progress for rank, beat in enumerate(heartbeats) if rank not in waits
+        ]
         stalled_s = max([stalled_s, *busy])
     if stalled_s < warn_s:
         return None
-    stalled = [rank for rank, beat in enumerate(heartbeats) if beat.idle_s >= warn_s]
+    stalled = [
+        rank for rank, beat in enumerate(heartbeats) if beat.seconds_since_progress >= warn_s
+    ]
     furthest = max(((waits[r].step, waits[r].bucket) for r in stalled if r in waits), default=None)
     waiting: dict[tuple[str, int], list[int]] = defaultdict(list)
     missing: list[int] = []
     for rank in stalled:
         status = waits.get(rank)
         if status is not None and (status.step, status.bucket) == furthest:
-            waiting[status.phase_text, status.bucket].append(rank)
+            waiting[status.phase_and_step_text, status.bucket].append(rank)
         else:
             missing.append(rank)
 
@@ -130,8 +134,8 @@ def diagnose_stall(
     if len(stalled) < len(heartbeats):
         lines[0] += f" on {len(stalled)} of {len(heartbeats)} ranks"
     for (where, bucket), ranks in waiting.items():
-        since_s = max(heartbeats[rank].idle_s for rank in ranks)
-        position = where + _format_bucket(bucket, bucket_names)
+        since_s = max(heartbeats[rank].seconds_since_progress for rank in ranks)
+        position = where + _format_bucket_label(bucket, bucket_names)
         lines.append(f"  waiting: {format_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
         lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
@@ -142,7 +146,7 @@ def diagnose_stall(
     elif not waiting and len(heartbeats) > 1:
         lines.append("  no rank is seen waiting for another")
     key = (tuple(missing), tuple((status, tuple(ranks)) for status, ranks in waiting.items()))
-    return Stall("\n".join(lines), stalled_s, key)
+    return StallReport("\n".join(lines), stalled_s, key)
 
 
 def _describe_missing_rank(
@@ -153,9 +157,9 @@ def _describe_missing_rank(
     if status is None:
         return f"{label} has not answered since the start, {beat.age_s:.0f} s ago"
     if silent:
-        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {status.phase_text}"
-    return f"{label} {status.phase_text} for {beat.idle_s:.0f} s, at {status.at}"
+        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {status.phase_and_step_text}"
+    return f"{label} {status.phase_and_step_text} for {beat.seconds_since_progress:.0f} s, at {status.at}"
 
 
-def _format_bucket(bucket: int, names: Sequence[str]) -> str:
+def _format_bucket_label(bucket: int, names: Sequence[str]) -> str:
     return f", bucket {bucket} ({names[bucket]})" if 0 <= bucket < len(names) else ""

@@ -2,7 +2,7 @@
 
 In Python 3.11, creating the frame object of another thread can start a garbage collection. A
 finalizer may then release the GIL, the other thread returns from that frame, and the new object
-points into freed memory (CPython issue 106883). Read foreign stacks through `thread_stacks` only.
+points into freed memory (CPython issue 106883). Read foreign stacks through `get_all_thread_stacks` only.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ os.register_at_fork(
 )
 
 
-def thread_stacks() -> dict[int, list[FrameType]]:
+def get_all_thread_stacks() -> dict[int, list[FrameType]]:
     """Return the frames of every thread by its identifier, innermost frame first. Local.
 
     The caller's stack starts above the caller's own frame. That frame would form a reference cycle
@@ -54,7 +54,7 @@ def thread_stacks() -> dict[int, list[FrameType]]:
                 gc.enable()
 
 
-def locate_thread(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
+def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
     """Find out whether a thread waits for other ranks, and at which line of code it is. Local.
 
     On a GPU, the hooks of a backward pass run in threads of torch, which count as this thread.
@@ -67,9 +67,9 @@ def locate_thread(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
         Whether it waits, and "file:line function". That is the caller of the communication, or else
         the innermost frame outside the standard library and torch.
     """
-    stacks = thread_stacks()
+    stacks = get_all_thread_stacks()
     stack = stacks.get(thread, [])
-    waits, line = _describe_stack(stack)
+    waits, line = _find_comm_call_in_stack(stack)
     if waits:
         return waits, line
     if uses_ddp and stack and _module_name(stack[0]) in _DDP_MODULES:
@@ -79,7 +79,7 @@ def locate_thread(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
             t.ident for t in threading.enumerate() if not isinstance(t, threading._DummyThread)
         }
         for ident in stacks.keys() - python_threads:
-            if (hook := _describe_stack(stacks[ident]))[0]:
+            if (hook := _find_comm_call_in_stack(stacks[ident]))[0]:
                 return hook
     return waits, line
 
@@ -92,7 +92,7 @@ def _walk_stack(frame: FrameType | None) -> list[FrameType]:
     return frames
 
 
-def _describe_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
+def _find_comm_call_in_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
     """Return whether a Python stack is inside a communication call, and where it is.
 
     The location is "file:line function" of the innermost frame outside communication code, torch,

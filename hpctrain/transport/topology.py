@@ -30,20 +30,22 @@ class Topology:
                 f"a topology needs at least one rank and one host name for each; got "
                 f"{len(self.node_of)} node numbers and {len(self.hosts)} host names"
             )
-        if self.node_of != number_labels(self.node_of):
+        if self.node_of != labels_to_dense_ids(self.node_of):
             raise ValueError(
                 f"nodes are numbered 0, 1, ... by first appearance; got {self.node_of}; "
                 "Topology.from_labels numbers any labels"
             )
 
     @staticmethod
-    def from_labels(labels: Sequence[Hashable], hosts: Sequence[str] | None = None) -> Topology:
+    def from_node_labels(
+        labels: Sequence[Hashable], hosts: Sequence[str] | None = None
+    ) -> Topology:
         """Build the mapping of ranks to nodes from one label per rank, such as its host name.
 
         Ranks with equal labels share a node. If `hosts` is not given, the host names are node0,
         node1, ...
         """
-        node_of = number_labels(labels)
+        node_of = labels_to_dense_ids(labels)
         return Topology(node_of, tuple(hosts or (f"node{node}" for node in node_of)))
 
     @property
@@ -64,7 +66,7 @@ class Topology:
             ranks[node].append(rank)
         return tuple(map(tuple, ranks))
 
-    def ranks_on(self, node: int) -> tuple[int, ...]:
+    def ranks_on_node(self, node: int) -> tuple[int, ...]:
         """Return the ranks on a node, in ascending order."""
         return self.ranks_by_node[node]
 
@@ -81,22 +83,22 @@ class Topology:
         """Return whether two ranks are on the same node."""
         return self.node_of[a] == self.node_of[b]
 
-    def subset(self, ranks: Sequence[int]) -> Topology:
+    def for_rank_subset(self, ranks: Sequence[int]) -> Topology:
         """Return the rank-to-node mapping of only these ranks, as for a sub-communicator.
 
         They are renumbered 0, 1, ... in the given order.
         """
         hosts = [self.hosts[rank] for rank in ranks]
-        return Topology.from_labels([self.node_of[rank] for rank in ranks], hosts)
+        return Topology.from_node_labels([self.node_of[rank] for rank in ranks], hosts)
 
     def describe(self) -> str:
         """Return a human-readable summary, such as "4 ranks on 2 nodes (2+2)"."""
         counts = [str(len(ranks)) for ranks in self.ranks_by_node]
         shown = counts if len(counts) <= 8 else [*counts[:7], "..."]
         detail = f" ({'+'.join(shown)})" if self.n_nodes > 1 else ""
-        return f"{format_count(self.size, 'rank')} on {format_count(self.n_nodes, 'node')}{detail}"
+        return f"{format_count_with_noun(self.size, 'rank')} on {format_count_with_noun(self.n_nodes, 'node')}{detail}"
 
-    def broadcast_route(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
+    def broadcast_chain_neighbors(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
         """Return the rank that `rank` receives a broadcast from, and the ranks it forwards it to.
 
         One leader per node (the root on its node, the first rank elsewhere) forms a chain across
@@ -110,11 +112,14 @@ class Topology:
 
         def leader_at(hop: int) -> int:
             """Return the leader of the node that is `hop` nodes after the root's."""
-            return self.ranks_on((root_node + hop) % self.n_nodes)[0] if hop else root
+            return self.ranks_on_node((root_node + hop) % self.n_nodes)[0] if hop else root
 
         hop = (self.node_of[rank] - root_node) % self.n_nodes
         leader = leader_at(hop)
-        chain = [leader, *(other for other in self.ranks_on(self.node_of[rank]) if other != leader)]
+        chain = [
+            leader,
+            *(other for other in self.ranks_on_node(self.node_of[rank]) if other != leader),
+        ]
         index = chain.index(rank)
         destinations = []
         if rank == leader and hop + 1 < self.n_nodes:
@@ -125,7 +130,7 @@ class Topology:
             return None, tuple(destinations)
         return (leader_at(hop - 1) if rank == leader else chain[index - 1]), tuple(destinations)
 
-    def p2p_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
+    def intra_inter_node_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
         """Classify a message from `rank` to `peer` as traffic within a node or between nodes.
 
         Returns (intra-node bytes, inter-node bytes). Both are 0 if a rank sends to itself.
@@ -140,7 +145,7 @@ class Topology:
         They all go to the next rank.
         """
         size = self.size
-        return self.p2p_bytes(rank, (rank + 1) % size, 2 * (size - 1) * nbytes // size)
+        return self.intra_inter_node_bytes(rank, (rank + 1) % size, 2 * (size - 1) * nbytes // size)
 
     def allgather_sent_bytes(self, rank: int, parts: Sequence[int]) -> tuple[int, int]:
         """Return the bytes that `rank` sends in a ring all-gather of parts of the given sizes.
@@ -148,15 +153,15 @@ class Topology:
         It forwards every part to the next rank, except that rank's own.
         """
         successor = (rank + 1) % self.size
-        return self.p2p_bytes(rank, successor, sum(parts) - parts[successor])
+        return self.intra_inter_node_bytes(rank, successor, sum(parts) - parts[successor])
 
     def alltoall_bytes(self, rank: int, slice_bytes: int) -> tuple[int, int]:
         """Return the bytes that `rank` sends in an all-to-all: one slice to each other rank."""
-        peers = len(self.ranks_on(self.node_of[rank])) - 1
+        peers = len(self.ranks_on_node(self.node_of[rank])) - 1
         return peers * slice_bytes, (self.size - 1 - peers) * slice_bytes
 
 
-def number_labels(labels: Sequence[Hashable]) -> tuple[int, ...]:
+def labels_to_dense_ids(labels: Sequence[Hashable]) -> tuple[int, ...]:
     """Replace each label by a number 0, 1, ..., assigned in order of first appearance. Local."""
     numbers: dict[Hashable, int] = {}
     return tuple(numbers.setdefault(label, len(numbers)) for label in labels)
@@ -174,10 +179,10 @@ def ranks_within_groups(groups: Sequence[int]) -> tuple[int, ...]:
 
 def format_ranks(ranks: Sequence[int]) -> str:
     """Format ascending rank numbers as "rank 3" or "ranks 0-2, 5". Local."""
-    return f"rank{'' if len(ranks) == 1 else 's'} {format_ranges(ranks)}"
+    return f"rank{'' if len(ranks) == 1 else 's'} {format_int_ranges(ranks)}"
 
 
-def format_ranges(numbers: Sequence[int]) -> str:
+def format_int_ranges(numbers: Sequence[int]) -> str:
     """Format ascending integers with consecutive ones as ranges, such as "0-2, 5". Local."""
     spans: list[list[int]] = []
     for number in numbers:
@@ -188,6 +193,6 @@ def format_ranges(numbers: Sequence[int]) -> str:
     return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in spans)
 
 
-def format_count(number: int, noun: str) -> str:
+def format_count_with_noun(number: int, noun: str) -> str:
     """Format a number with a singular or plural noun, such as "2 nodes". Local."""
     return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -26,17 +26,17 @@ from weakref import WeakSet
 import numpy as np
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
-from hpctrain.transport.communicator import Communicator, Mailbox, TrafficCounter
-from hpctrain.transport.io_progress_detection import ActivityMonitor
+from hpctrain.transport.communicator import AsyncMailbox, Communicator, TrafficCounter
+from hpctrain.transport.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.stall_diagnosis import (
     MAX_MISSED_BEATS,
     LastHeartbeat,
-    RankStatus,
-    Stall,
+    RankProgressStatus,
+    StallReport,
     diagnose_stall,
 )
-from hpctrain.transport.thread_stacks import locate_thread
-from hpctrain.units import parse_seconds
+from hpctrain.transport.thread_stacks import get_thread_wait_and_line
+from hpctrain.units import parse_duration_s
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ _ACTIVE: WeakSet[Watchdog] = WeakSet()
 def stop_all_watchdogs() -> None:
     """Stop all hang-detection threads at exit, so that none calls MPI after MPI_Finalize. Local."""
     for watchdog in list(_ACTIVE):
-        watchdog.stop_locally()
+        watchdog.stop_without_waiting()
 
 
 class Watchdog:
@@ -71,7 +71,7 @@ class Watchdog:
         warn_s: Report a stall after this long without progress.
         abort_s: Abort all ranks with exit code 70 after this long; None means never.
         report: Receives the message, on rank 0, or on every rank if rank 0 is unresponsive.
-        abort: Aborts all ranks with an exit code, as `AbortGuard.abort` does.
+        abort: Aborts all ranks with an exit code, as `AbortAllRanksGuard.abort_all_ranks` does.
         heartbeat_s: Interval between heartbeats.
         bucket: Returns the index of the bucket being waited for; called by the watchdog thread.
         asynchronous: True if some ranks keep training while another one is stalled.
@@ -104,12 +104,12 @@ class Watchdog:
         self._main_thread = threading.get_ident()
         self._progress_at_s = time.monotonic()
         self._step, self._phase, self._bucket_index = -1 if startup_phase else 0, "start", -1
-        self._startup_phase, self._activity = startup_phase or str, ActivityMonitor()
+        self._startup_phase, self._activity = startup_phase or str, ProcessActivityMonitor()
         self._ends_at_first_step = comm.size == 1 and startup_phase is not None
         self._heartbeat_timeout_s = _read_heartbeat_timeout()
         self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
-        no_heartbeat: tuple[RankStatus | None, float] = (None, self._progress_at_s)
+        no_heartbeat: tuple[RankProgressStatus | None, float] = (None, self._progress_at_s)
         self._statuses = [no_heartbeat] * comm.size
         self._root_beat_at_s = self._progress_at_s
         self._departed: set[int] = set()
@@ -125,7 +125,7 @@ class Watchdog:
         else:
             duplicate = comm.duplicate()
             duplicate.ledger = TrafficCounter()
-            self._mailbox: Mailbox = duplicate.mailbox()
+            self._mailbox: AsyncMailbox = duplicate.mailbox()
         self._start_thread()
 
     def _start_thread(self) -> None:
@@ -142,7 +142,7 @@ class Watchdog:
         if abort_s is None:
             self._heartbeat_timeout_s = None
 
-    def configure_training(
+    def set_buckets_and_async_mode(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:
         """Tell the watchdog, before the first step, what it needs to report a hang. Local.
@@ -168,7 +168,7 @@ class Watchdog:
         self._step, self._phase, self._bucket_index = step, phase, bucket_index
         self._progress_at_s = time.monotonic()
 
-    def enter_phase(self, phase: str) -> None:
+    def mark_step_phase(self, phase: str) -> None:
         """Reset the hang timer, and record a new phase of the current training step. Local."""
         self.mark_progress(max(self._step, 0), phase)
 
@@ -180,12 +180,12 @@ class Watchdog:
         """
         if self._thread is not None:
             stopped = self._stop.is_set()
-            self.stop_locally()
+            self.stop_without_waiting()
             self._thread = None
             if not stopped:
-                self._drain_mailbox()
+                self._drain_heartbeat_messages()
 
-    def stop_locally(self) -> None:
+    def stop_without_waiting(self) -> None:
         """Stop the watchdog thread without waiting for other ranks, as after an exception.
 
         Local.
@@ -200,25 +200,25 @@ class Watchdog:
         while not self._stop.wait(self._heartbeat_s):
             asleep_s = time.monotonic() - polled_s - self._heartbeat_s
             if asleep_s > MAX_MISSED_BEATS * self._heartbeat_s:
-                self._discount_suspension(asleep_s)
+                self._extend_timeouts_after_suspend(asleep_s)
             polled_s = time.monotonic()
-            status = self._current_status()
+            status = self._main_thread_status()
             if self._ends_at_first_step and status.step >= 0:
                 return  # a single rank is monitored only during startup
             if self._comm.rank == 0:
                 self._statuses[0] = (status, time.monotonic())
                 for rank in range(1, self._comm.size):
-                    self._send_message(rank, b"")
+                    self._send_heartbeat_message(rank, b"")
             else:
-                self._send_message(0, status.encode())
+                self._send_heartbeat_message(0, status.to_json_bytes())
             if self._comm.size > 1:
                 self._receive_heartbeats()
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
                 self._report_and_abort(EXIT_PROCESS_LOST, lost)
             elif self._comm.rank == 0:
-                self._handle_stall(self._diagnose_all_ranks())
+                self._report_stall_or_abort(self._detect_stall_on_any_rank())
             else:
-                self._handle_stall(self._diagnose_local_stall(status))
+                self._report_stall_or_abort(self._detect_stall_without_rank0(status))
 
     def _find_unresponsive_ranks(self) -> str | None:
         """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
@@ -245,7 +245,7 @@ class Watchdog:
             f"one long native call, allow more time: {HEARTBEAT_TIMEOUT_ENV}=30m"
         )
 
-    def _discount_suspension(self, asleep_s: float) -> None:
+    def _extend_timeouts_after_suspend(self, asleep_s: float) -> None:
         """Extend all hang timeouts by the time for which the job was suspended.
 
         A job that the batch scheduler paused and resumed is then not mistaken for a hung one.
@@ -254,7 +254,7 @@ class Watchdog:
         self._root_beat_at_s += asleep_s
         self._statuses = [(status, at_s + asleep_s) for status, at_s in self._statuses]
 
-    def _diagnose_all_ranks(self) -> Stall | None:
+    def _detect_stall_on_any_rank(self) -> StallReport | None:
         """Check the latest heartbeats of all ranks for a hang, and return a report or None.
 
         Runs on rank 0.
@@ -269,7 +269,7 @@ class Watchdog:
             asynchronous=self._asynchronous,
         )
 
-    def _diagnose_local_stall(self, status: RankStatus) -> Stall | None:
+    def _detect_stall_without_rank0(self, status: RankProgressStatus) -> StallReport | None:
         """Return a report if this rank hangs and rank 0 does not respond, or else None.
 
         Rank 0 normally reports hangs for all ranks, so the others do so only when it cannot.
@@ -279,12 +279,12 @@ class Watchdog:
             return None
         message = (
             f"no progress for {status.idle_s:.0f} s\n"
-            f"  this rank {self._comm.rank} is {status.phase_text}, at {status.at}\n"
+            f"  this rank {self._comm.rank} is {status.phase_and_step_text}, at {status.at}\n"
             f"  rank 0 ({self._comm.topology.hosts[0]}) does not answer since {silent_s:.0f} s"
         )
-        return Stall(message, status.idle_s, (status.step, status.phase))
+        return StallReport(message, status.idle_s, (status.step, status.phase))
 
-    def _handle_stall(self, stall: Stall | None) -> None:
+    def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn once about a detected hang, or abort all ranks if it has lasted too long.
 
         The limit is `abort_s` seconds. `stall` is None if training is making progress.
@@ -295,9 +295,9 @@ class Watchdog:
             ending = f"ending all ranks after {self._abort_s:.0f} s"
             self._report_and_abort(EXIT_INTERNAL, f"{stall.message}\n  {ending}")
         else:
-            self._report_once(stall)
+            self._report_stall_if_new(stall)
 
-    def _report_once(self, stall: Stall) -> None:
+    def _report_stall_if_new(self, stall: StallReport) -> None:
         if stall.key != self._last_key:
             self._last_key = stall.key
             self._report(stall.message)
@@ -313,34 +313,38 @@ class Watchdog:
         last_resort.cancel()
         self._stop.set()
 
-    def _current_status(self) -> RankStatus:
+    def _main_thread_status(self) -> RankProgressStatus:
         """Return the main thread's step, phase, idle time and line of code for a heartbeat."""
         step, phase = self._step, self._phase
-        waits, at = locate_thread(self._main_thread, uses_ddp=self._uses_ddp)
+        waits, at = get_thread_wait_and_line(self._main_thread, uses_ddp=self._uses_ddp)
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._startup_phase()
-            if self._activity.was_active() and not waits:  # waiting in MPI may spin on a CPU
+            if (
+                self._activity.did_io_or_cpu_work() and not waits
+            ):  # waiting in MPI may spin on a CPU
                 self._progress_at_s = time.monotonic()
         bucket = self._bucket()
         bucket = self._bucket_index if bucket < 0 else bucket
-        return RankStatus(step, phase, bucket, time.monotonic() - self._progress_at_s, waits, at)
+        return RankProgressStatus(
+            step, phase, bucket, time.monotonic() - self._progress_at_s, waits, at
+        )
 
-    def _send_message(self, rank: int, payload: bytes) -> None:
-        self._mailbox.post(rank, np.frombuffer(payload, np.uint8))
+    def _send_heartbeat_message(self, rank: int, payload: bytes) -> None:
+        self._mailbox.start_send(rank, np.frombuffer(payload, np.uint8))
 
     def _receive_heartbeats(self) -> None:
         now_s = time.monotonic()
-        for source, payload in self._mailbox.poll():
+        for source, payload in self._mailbox.poll_received():
             message = payload.tobytes()
             if message == _GOODBYE:
                 self._departed.add(source)
             elif self._comm.rank == 0:
-                self._statuses[source] = (RankStatus.decode(message), now_s)
+                self._statuses[source] = (RankProgressStatus.from_json_bytes(message), now_s)
             if source == 0:
                 self._root_beat_at_s = now_s
 
-    def _drain_mailbox(self) -> None:
+    def _drain_heartbeat_messages(self) -> None:
         """At shutdown, receive the heartbeat messages that are still on their way.
 
         MPI libraries complain about unreceived messages. The ranks send each other a final message,
@@ -348,7 +352,7 @@ class Watchdog:
         """
         partners = range(1, self._comm.size) if self._comm.rank == 0 else range(1)
         for rank in partners:
-            self._send_message(rank, _GOODBYE)
+            self._send_heartbeat_message(rank, _GOODBYE)
         deadline_s = time.monotonic() + _GOODBYE_TIMEOUT_S
         while not self._departed.issuperset(partners) and time.monotonic() < deadline_s:
             self._receive_heartbeats()
@@ -359,7 +363,7 @@ def _read_heartbeat_timeout() -> float | None:
     """Return the heartbeat timeout in seconds from the environment, or None for no limit. Local."""
     value = os.environ.get(HEARTBEAT_TIMEOUT_ENV) or _HEARTBEAT_TIMEOUT_S
     try:
-        limit_s = parse_seconds(value)
+        limit_s = parse_duration_s(value)
     except ValueError:
         limit_s = -1.0
     if not limit_s >= 0:

@@ -15,7 +15,7 @@ MAX_TMPDIR_LENGTH = 107 - len("/pymp-12345678/listener-12345678")
 """The longest TMPDIR that leaves enough characters for a worker's socket name."""
 
 
-def tmpdir_length() -> int:
+def tmpdir_path_length() -> int:
     """Return the length of the TMPDIR path, in which DataLoader workers create Unix sockets.
 
     Returns 0 on newer Python versions, which avoid an overlong socket path themselves. Local.
@@ -25,13 +25,13 @@ def tmpdir_length() -> int:
     return len(os.fsencode(tempfile.gettempdir()))
 
 
-def check_tmpdir_length() -> None:
+def check_tmpdir_path_length() -> None:
     """Check that TMPDIR is short enough for DataLoader workers, before they start. Local.
 
     Raises:
         BackendError: The workers could not open their sockets.
     """
-    if (length := tmpdir_length()) > MAX_TMPDIR_LENGTH:
+    if (length := tmpdir_path_length()) > MAX_TMPDIR_LENGTH:
         raise BackendError(
             f"TMPDIR has {length} characters, but the sockets of DataLoader workers allow at "
             f"most {MAX_TMPDIR_LENGTH}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without "

@@ -10,9 +10,9 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.doctor.check_result import Finding
-from hpctrain.verify.mismatch_diagnoses import report_fault
-from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_indices
-from hpctrain.verify.training_trace import StepRecord, Trace
+from hpctrain.verify.mismatch_diagnoses import report_mismatch
+from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
+from hpctrain.verify.training_trace import StepRecord, TrainingTrace
 
 _TOLERANCE_FACTOR = 10.0
 """A difference counts as a fault if it exceeds the rounding error by this factor."""
@@ -25,24 +25,24 @@ Gradient = Sequence[Tensor]
 
 
 @dataclass(frozen=True)
-class TraceSet:
+class VerificationTraces:
     """Recordings of one training script on N ranks and in single-process reruns, for comparison.
 
     Each rerun ("replay") uses the ranks' recorded weights and samples, so its gradients show what
     the ranks should have computed.
     """
 
-    ranks: list[Trace]
-    rank_replays: list[Trace]
+    ranks: list[TrainingTrace]
+    rank_replays: list[TrainingTrace]
     """One replay per rank, on that rank's samples; empty if one process accumulates N times more.
     """
-    perturbed_replay: Trace
+    perturbed_replay: TrainingTrace
     """Rank 0's replay with the last bit of the parameters changed, to measure rounding errors."""
-    full_replay: Trace
+    full_replay: TrainingTrace
     """The replay on the samples of all ranks: as one batch, or as successive micro-batches."""
 
     @property
-    def replay_error(self) -> str:
+    def first_replay_error_message(self) -> str:
         """The error message of the first single-process rerun that failed; "" if none did.
 
         The reruns on each rank's samples are looked at first, then the one on the samples of all
@@ -51,7 +51,7 @@ class TraceSet:
         return next((t.error for t in (*self.rank_replays, self.full_replay) if t.error), "")
 
     @cached_property
-    def completed_replay(self) -> Trace | None:
+    def first_successful_replay(self) -> TrainingTrace | None:
         """The first single-process rerun of the script that can serve as the reference, if any.
 
         It must have made as many optimizer steps as the distributed run, without an error.
@@ -60,7 +60,7 @@ class TraceSet:
         return next((t for t in usable if len(t.steps) >= len(self.ranks[0].steps)), None)
 
     @cached_property
-    def rounding_errors(self) -> list[list[float]]:
+    def gradient_rounding_errors(self) -> list[list[float]]:
         """The floating-point noise in each parameter's gradient, as a norm, per optimizer step.
 
         It is measured by rerunning the script with the last bit of the weights changed, and sets
@@ -72,12 +72,14 @@ class TraceSet:
             for step, other in zip(steps, self.perturbed_replay.steps, strict=False)
         ]
 
-    def mismatches(self, actual: Gradient, other: Gradient, factor: float = 1.0) -> list[int]:
+    def gradient_mismatches(
+        self, actual: Gradient, other: Gradient, factor: float = 1.0
+    ) -> list[int]:
         """Return the indices of the parameters whose gradients differ by more than rounding.
 
         `other` is multiplied by `factor` before it is compared with `actual`.
         """
-        errors = [row for row in self.rounding_errors if len(row) == len(actual)]
+        errors = [row for row in self.gradient_rounding_errors if len(row) == len(actual)]
         eps, overall = self.ranks[0].eps, max(l2_norm(actual), factor * l2_norm(other))
         margin, indices = _TOLERANCE_FACTOR, []
         for index, (a, b) in enumerate(zip(actual, other, strict=True)):
@@ -88,7 +90,7 @@ class TraceSet:
         return indices
 
 
-def check_gradient(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
+def check_averaged_gradient(runs: VerificationTraces, steps: Sequence[StepRecord]) -> Finding:
     """Check that the ranks' gradient at one optimizer step equals that of a single process. Local.
 
     The references are single-process reruns of the script. Those on each rank's samples reproduce
@@ -96,11 +98,11 @@ def check_gradient(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
     right gradient for a loss that is not a mean over samples.
     """
     step, ranks, first = steps[0], len(steps), runs.ranks[0]
-    if mismatched := unequal_indices([s.gradient for s in steps], first.eps):
-        return _report_unequal_ranks(runs, steps, mismatched)
+    if mismatched := unequal_tensor_indices([s.gradient for s in steps], first.eps):
+        return _report_unsynced_gradients(runs, steps, mismatched)
     in_turn = not runs.rank_replays
     full = _replayed_gradient(runs.full_replay, runs.ranks, step.number, in_turn=in_turn)
-    if full and not runs.mismatches(step.gradient, full):
+    if full and not runs.gradient_mismatches(step.gradient, full):
         return Finding("gradient", "ok", "that of one process with the samples of all ranks")
     pairs = zip(runs.rank_replays, runs.ranks, strict=False)
     parts = [_replayed_gradient(replay, [rank], step.number) for replay, rank in pairs]
@@ -109,25 +111,25 @@ def check_gradient(runs: TraceSet, steps: Sequence[StepRecord]) -> Finding:
     exact = full if not runs.rank_replays or not (uses_rng or first.has_batch_norm) else None
     has_all = len(per_rank) == ranks
     comparable = has_all and not (first.has_sync_batch_norm and uses_rng)
-    if comparable and (finding := _compare_with_rank_mean(runs, steps, per_rank, full, exact)):
+    if comparable and (finding := _compare_with_mean_gradient(runs, steps, per_rank, full, exact)):
         return finding
     if exact:
         factor = _least_squares_scale(step.gradient, exact)
-        if not runs.mismatches(step.gradient, exact, factor):
-            return _report_scaled_gradient(step, factor, exact)
+        if not runs.gradient_mismatches(step.gradient, exact, factor):
+            return _report_misscaled_gradient(step, factor, exact)
         return _report_unexplained_mismatch(runs, step, exact)
     if first.has_sync_batch_norm:
         reason = "batch normalisation over all ranks and random masks at once"
     elif has_all:
-        mean = _weighted_mean(per_rank, _rank_loss_weights(runs, steps))
+        mean = _weighted_mean_gradient(per_rank, _rank_loss_weights(runs, steps))
         return _report_unexplained_mismatch(runs, step, mean)
     else:
-        reason = runs.replay_error or _UNKNOWN_DATA_SOURCE
+        reason = runs.first_replay_error_message or _UNKNOWN_DATA_SOURCE
     return Finding("followed", "warning", f"the gradient cannot be repeated: {reason}")
 
 
-def _compare_with_rank_mean(
-    runs: TraceSet,
+def _compare_with_mean_gradient(
+    runs: VerificationTraces,
     steps: Sequence[StepRecord],
     per_rank: Sequence[Gradient],
     full: Gradient | None,
@@ -139,18 +141,20 @@ def _compare_with_rank_mean(
     otherwise None.
     """
     step, ranks, weights = steps[0], len(per_rank), _rank_loss_weights(runs, steps)
-    actual, mean = step.gradient, _weighted_mean(per_rank, weights)
+    actual, mean = step.gradient, _weighted_mean_gradient(per_rank, weights)
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
-    factor = _least_squares_scale(actual, mean) if runs.mismatches(actual, mean) else 1.0
-    if not runs.mismatches(actual, mean, factor):
+    factor = _least_squares_scale(actual, mean) if runs.gradient_mismatches(actual, mean) else 1.0
+    if not runs.gradient_mismatches(actual, mean, factor):
         if abs(factor - ranks) < 0.01 and (grows or step.loss_is_sum):
             return Finding("gradient", "note", f"the sum of the ranks' own gradients{_CAVEAT}")
         if abs(factor - 1) > 0.01:
-            return _report_scaled_gradient(step, factor, mean)
+            return _report_misscaled_gradient(step, factor, mean)
         if step.loss_is_sum and (grows or full is None):
-            return report_fault("sum", step, ranks=l2_norm(actual), alone=ranks * l2_norm(actual))
-        if exact and runs.mismatches(exact, actual, ranks):
-            return report_fault("pairs", step, ranks=l2_norm(actual), alone=l2_norm(exact))
+            return report_mismatch(
+                "sum", step, ranks=l2_norm(actual), alone=ranks * l2_norm(actual)
+            )
+        if exact and runs.gradient_mismatches(exact, actual, ranks):
+            return report_mismatch("pairs", step, ranks=l2_norm(actual), alone=l2_norm(exact))
         if grows:
             text = "the mean over all samples, if the loss is divided by the batch size of a rank"
             return Finding("gradient", "note", text)
@@ -163,15 +167,17 @@ def _compare_with_rank_mean(
                 "nn.SyncBatchNorm.convert_sync_batchnorm(model), where ranks have few samples",
             )
         return Finding("gradient", "note", f"the mean of the ranks' own gradients{_CAVEAT}")
-    if len({*weights}) > 1 and not runs.mismatches(actual, _weighted_mean(per_rank, [1.0] * ranks)):
-        index = runs.mismatches(actual, mean)[0]
+    if len({*weights}) > 1 and not runs.gradient_mismatches(
+        actual, _weighted_mean_gradient(per_rank, [1.0] * ranks)
+    ):
+        index = runs.gradient_mismatches(actual, mean)[0]
         name, norm, ref = step.names[index], l2_norm([actual[index]]), l2_norm([mean[index]])
-        return report_fault("targets", step, targets=weights, name=name, ranks=norm, alone=ref)
+        return report_mismatch("targets", step, targets=weights, name=name, ranks=norm, alone=ref)
     return None
 
 
 def _replayed_gradient(
-    trace: Trace, ranks: Sequence[Trace], number: int, *, in_turn: bool = False
+    trace: TrainingTrace, ranks: Sequence[TrainingTrace], number: int, *, in_turn: bool = False
 ) -> Gradient | None:
     """Return the gradient that a single-process rerun computed at optimizer step `number`.
 
@@ -205,7 +211,7 @@ def _combine_rank_losses(steps: Sequence[StepRecord], in_turn: bool) -> list[flo
     return [sum(row) / len(row) for row in zip(*(step.losses for step in steps), strict=False)]
 
 
-def _rank_loss_weights(runs: TraceSet, steps: Sequence[StepRecord]) -> list[float]:
+def _rank_loss_weights(runs: VerificationTraces, steps: Sequence[StepRecord]) -> list[float]:
     """Return the weight that each rank should have when the ranks' gradients are averaged.
 
     It is the number by which the rank divided its loss, or else its count of targets or samples.
@@ -217,7 +223,7 @@ def _rank_loss_weights(runs: TraceSet, steps: Sequence[StepRecord]) -> list[floa
     return [1.0 if step.loss_is_sum else step.n_targets or float(step.n_rows) for step in steps]
 
 
-def _weighted_mean(per_rank: Sequence[Gradient], weights: Sequence[float]) -> Gradient:
+def _weighted_mean_gradient(per_rank: Sequence[Gradient], weights: Sequence[float]) -> Gradient:
     total = sum(weights)
     return [
         sum((w / total * grad for w, grad in zip(weights, grads, strict=True)), grads[0] * 0)
@@ -231,25 +237,29 @@ def _least_squares_scale(actual: Gradient, other: Gradient) -> float:
     return sum(products) / (l2_norm(other) ** 2 or 1.0)
 
 
-def _report_unequal_ranks(runs: TraceSet, steps: Sequence[StepRecord], wrong: list[int]) -> Finding:
+def _report_unsynced_gradients(
+    runs: VerificationTraces, steps: Sequence[StepRecord], wrong: list[int]
+) -> Finding:
     """Return a failed check result for ranks whose gradients differ before the optimizer step."""
     first, other = steps[0].gradient, steps[1].gradient
     factor = _least_squares_scale(other, first)
-    if not runs.mismatches(other, first, factor) and abs(factor - 1) > 0.01:
-        return report_fault("scaled apart", steps[0], factor=factor)
+    if not runs.gradient_mismatches(other, first, factor) and abs(factor - 1) > 0.01:
+        return report_mismatch("scaled apart", steps[0], factor=factor)
     names = steps[0].names
     norms = [l2_norm([step.gradient[wrong[0]]]) for step in steps]
     missing = [names[index] for index in wrong]
     summary: dict[str, Any] = {"name": missing[0], "number": len(wrong), "all": len(names)}
-    return report_fault("apart", steps[0], **summary, ranks=norms, missing=missing)
+    return report_mismatch("apart", steps[0], **summary, ranks=norms, missing=missing)
 
 
-def _report_scaled_gradient(step: StepRecord, factor: float, other: Gradient) -> Finding:
+def _report_misscaled_gradient(step: StepRecord, factor: float, other: Gradient) -> Finding:
     norm, ref = l2_norm(step.gradient), l2_norm(other)
-    return report_fault("scaled", step, factor=factor, ranks=norm, alone=ref)
+    return report_mismatch("scaled", step, factor=factor, ranks=norm, alone=ref)
 
 
-def _report_unexplained_mismatch(runs: TraceSet, step: StepRecord, other: Gradient) -> Finding:
+def _report_unexplained_mismatch(
+    runs: VerificationTraces, step: StepRecord, other: Gradient
+) -> Finding:
     """Return the check result for a gradient that differs from one process's for no known cause.
 
     It is a failure, unless the ranks compress or delay their gradients on purpose.
@@ -257,7 +267,9 @@ def _report_unexplained_mismatch(runs: TraceSet, step: StepRecord, other: Gradie
     if runs.ranks[0].lossy:
         text = "not compared: the ranks send it compressed or delayed"
         return Finding("gradient", "note", text)
-    mismatched = runs.mismatches(step.gradient, other)
+    mismatched = runs.gradient_mismatches(step.gradient, other)
     norm, ref = l2_norm([step.gradient[mismatched[0]]]), l2_norm([other[mismatched[0]]])
     name, count, total = step.names[mismatched[0]], len(mismatched), len(step.names)
-    return report_fault("gradient", step, name=name, number=count, all=total, ranks=norm, alone=ref)
+    return report_mismatch(
+        "gradient", step, name=name, number=count, all=total, ranks=norm, alone=ref
+    )

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hpctrain.doctor.check_result import Finding
-from hpctrain.verify.mismatch_diagnoses import report_fault
-from hpctrain.verify.training_trace import EpochRecord, StepRecord, Trace
+from hpctrain.verify.mismatch_diagnoses import report_mismatch
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, TrainingTrace
 
 Epochs = Sequence[EpochRecord]
 
 
-def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
+def check_data_sharding(
+    ranks: Sequence[TrainingTrace], alone: TrainingTrace, number: int
+) -> Finding:
     """Check that the ranks train on different samples at optimizer step `number`. Local.
 
     For an epoch that starts at this step, it also checks that the ranks' shards cover the dataset
@@ -21,13 +23,13 @@ def check_samples(ranks: Sequence[Trace], alone: Trace, number: int) -> Finding:
     by_trace = [[e for e in trace.epochs if e.had_backward] for trace in (*ranks, alone)]
     for index, (*epochs, reference) in enumerate(zip(*by_trace, strict=False)):
         if epochs[0].first_step == number:
-            finding = _check_sharding(step, epochs, reference)
-            if finding := finding or _check_reshuffling(step, by_trace[0][:index], epochs[0]):
+            finding = _check_shard_coverage(step, epochs, reference)
+            if finding := finding or _check_epoch_reshuffled(step, by_trace[0][:index], epochs[0]):
                 return finding
-    return _check_inputs_differ(ranks, number)
+    return _check_rank_inputs_differ(ranks, number)
 
 
-def _check_sharding(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:
+def _check_shard_coverage(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:
     """Return a failed check result if the ranks' data shards overlap or leave samples out."""
     data, line = epochs[0].dataset_hash, epochs[0].line
     parts = [epoch.sample_indices() for epoch in epochs]
@@ -39,15 +41,15 @@ def _check_sharding(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Fin
     doubles = sum(map(len, parts)) - len(union)
     if doubles > batch:
         cause = "undivided" if all(len(part) == len(union) for part in parts) else "doubles"
-        return report_fault(cause, step, line, samples=len(union), doubles=doubles)
+        return report_mismatch(cause, step, line, samples=len(union), doubles=doubles)
     missing = {*alone.sample_indices()} - union if alone.dataset_hash == data else {*()}
     if len(missing) > batch:
         n = len({*alone.sample_indices()})
-        return report_fault("gaps", step, line, missing=len(missing), such=min(missing), alone=n)
+        return report_mismatch("gaps", step, line, missing=len(missing), such=min(missing), alone=n)
     return None
 
 
-def _check_reshuffling(step: StepRecord, before: Epochs, epoch: EpochRecord) -> Finding | None:
+def _check_epoch_reshuffled(step: StepRecord, before: Epochs, epoch: EpochRecord) -> Finding | None:
     """Return a failed check result if an epoch repeats the previous epoch's sample order.
 
     This happens when a script forgets to call `sampler.set_epoch`.
@@ -59,10 +61,10 @@ def _check_reshuffling(step: StepRecord, before: Epochs, epoch: EpochRecord) -> 
     n_compared = min(len(first), len(now))
     if n_compared < 3 or first[:n_compared] != now[:n_compared] or now == sorted(now):
         return None
-    return report_fault("same order", step, epoch.line, ranks=now[:3])
+    return report_mismatch("same order", step, epoch.line, ranks=now[:3])
 
 
-def _check_inputs_differ(ranks: Sequence[Trace], number: int) -> Finding:
+def _check_rank_inputs_differ(ranks: Sequence[TrainingTrace], number: int) -> Finding:
     """Check that no two ranks feed identical inputs to the model, wherever the data comes from."""
     steps = [trace.steps[number] for trace in ranks]
     inputs = [step.inputs for step in steps]
@@ -71,7 +73,7 @@ def _check_inputs_differ(ranks: Sequence[Trace], number: int) -> Finding:
     constant = len(others) > 1 and all(other == others[0] for other in others)
     losses = [steps[rank].losses for rank in same]
     if same and (not constant or all(loss == losses[0] for loss in losses)):
-        return report_fault("same samples", steps[0], ranks=same)
+        return report_mismatch("same samples", steps[0], ranks=same)
     rows = sum(step.n_loaded or step.n_rows for step in steps)
     if constant or not all(inputs):
         reason = "the model's inputs do not show whether the ranks have different samples"

@@ -9,19 +9,19 @@ from dataclasses import dataclass, field
 
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.verify import unsaved_state_report
-from hpctrain.verify.resume_test_job import JobTrace, UpdateRecord
+from hpctrain.verify.resume_test_job import ResumeJobTrace, ResumeStepRecord
 from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
 from hpctrain.verify.unsaved_state_report import (
-    LostValue,
-    diff_snapshots,
-    format_lost_values,
-    suggest_fixes,
+    UnrestoredValue,
+    diff_state_snapshots,
+    format_unrestored_values,
+    suggest_checkpoint_fixes,
 )
 
 Mismatch = tuple[str, str]
 """The cause of a difference, and a sentence that describes it."""
 NamedPair = tuple[str, ValueSummary, ValueSummary]
-UpdatePair = tuple[UpdateRecord, UpdateRecord]
+UpdatePair = tuple[ResumeStepRecord, ResumeStepRecord]
 _CHECK_ID = "resume"
 _EXACT_TOLERANCE = 1e-6
 """Relative tolerance while the two runs have been bitwise identical so far."""
@@ -36,17 +36,17 @@ _GENERIC_FIXES = {
 }
 
 
-def report_resume_not_tested(jobs: Sequence[JobTrace], reason: str = "") -> Finding:
+def report_resume_not_tested(jobs: Sequence[ResumeJobTrace], reason: str = "") -> Finding:
     """Return a warning that resuming the script from a checkpoint could not be tested. Local.
 
     Unless `reason` is given, the cause is that a test job failed or trained for too few steps.
     """
-    error, values = _first_error(jobs)
+    error, values = _earliest_rank_error(jobs)
     reason = reason or error or "it makes fewer than two updates in a loop that track follows"
     return Finding(_CHECK_ID, "warning", f"not rehearsed: {reason}", values=values)
 
 
-def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
+def _earliest_rank_error(jobs: Sequence[ResumeJobTrace]) -> tuple[str, dict[str, str]]:
     """Return the earliest error message among a job's ranks, and the script's traceback if any."""
     failed = sorted((job for job in jobs if job.error), key=lambda job: job.raised or [(1e300, "")])
     if not failed:
@@ -55,7 +55,7 @@ def _first_error(jobs: Sequence[JobTrace]) -> tuple[str, dict[str, str]]:
 
 
 def compare_resumed_run(
-    baseline: Sequence[JobTrace], jobs: Sequence[Sequence[JobTrace]]
+    baseline: Sequence[ResumeJobTrace], jobs: Sequence[Sequence[ResumeJobTrace]]
 ) -> list[Finding]:
     """Check that training with stops and resumes gives the same steps as without them. Local.
 
@@ -68,12 +68,14 @@ def compare_resumed_run(
         jobs: The per-rank traces of each job in the chain of stops and resumes.
     """
     ranks = [
-        _RankComparison(rank, trace, [job[rank] for job in jobs], reorders_sums=len(baseline) > 2)
+        _RankResumeComparison(
+            rank, trace, [job[rank] for job in jobs], reorders_sums=len(baseline) > 2
+        )
         for rank, trace in enumerate(baseline)
     ]
     if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
         return [min(differences, key=lambda finding: finding.values["update"])]
-    error, values = _first_error(jobs[-1])
+    error, values = _earliest_rank_error(jobs[-1])
     done, first = sum(len(job[0].history) for job in jobs[:-1]), ranks[0]
     if len(jobs) == 1:
         if error or jobs[0][0].at_stop is None:
@@ -85,19 +87,19 @@ def compare_resumed_run(
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
         problem = error or f"it ends after update {n_made}, and without the stop it goes on"
         text = f"resumed after update {done}, {problem}"
-        return [first.report_fault("", text, n_made + 1, values)]
+        return [first.report_resume_mismatch("", text, n_made + 1, values)]
     all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")
-    lost = unsaved_state_report.keep_one_per_owner(all_lost)
-    findings = [_report_agreement(ranks)]
+    lost = unsaved_state_report.keep_one_value_per_object(all_lost)
+    findings = [_report_resume_matches(ranks)]
     if lost:
         text = "lost at the stop, without an effect on the compared updates: "
-        text += format_lost_values(lost)
-        fix = f"if more than logging depends on it: {suggest_fixes(lost)}"
+        text += format_unrestored_values(lost)
+        fix = f"if more than logging depends on it: {suggest_checkpoint_fixes(lost)}"
         findings.append(Finding("variables", "note", text, fix, {"lost": [d.name for d in lost]}))
     return findings
 
 
-def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
+def _report_resume_matches(ranks: Sequence[_RankResumeComparison]) -> Finding:
     """Return the check result that resumed training matched uninterrupted training.
 
     Its text lists what was and was not compared.
@@ -125,12 +127,12 @@ def _report_agreement(ranks: Sequence[_RankComparison]) -> Finding:
 
 
 @dataclass
-class _RankComparison:
+class _RankResumeComparison:
     """Compares one rank's optimizer steps between resumed and uninterrupted training."""
 
     rank: int
-    baseline: JobTrace
-    jobs: Sequence[JobTrace]
+    baseline: ResumeJobTrace
+    jobs: Sequence[ResumeJobTrace]
     reorders_sums: bool
     """True if a resume changes the summation order, as DDP's new buckets do on more than 2 ranks.
     """
@@ -138,18 +140,18 @@ class _RankComparison:
     """The largest relative difference so far that was attributed to rounding."""
     n_compared: int = 0
     stops: list[int] = field(default_factory=list)
-    lost: list[LostValue] = field(default_factory=list)
+    lost: list[UnrestoredValue] = field(default_factory=list)
     ignored: set[str] = field(default_factory=set)
     """Paths of values that differ even without a stop, such as times, or since an earlier stop."""
 
     @property
-    def _rounding_limit(self) -> float:
+    def _max_rounding_error(self) -> float:
         """The largest relative difference that rounding can explain at the training precision."""
         return 2e-2 if self.baseline.half_precision else 1e-4
 
     @property
-    def _tolerance(self) -> float:
-        return self._rounding_limit if self.reorders_sums or self.drift else _EXACT_TOLERANCE
+    def _relative_tolerance(self) -> float:
+        return self._max_rounding_error if self.reorders_sums or self.drift else _EXACT_TOLERANCE
 
     def find_first_difference(self) -> Finding | None:
         """Report the first optimizer step at which resumed and uninterrupted training differ.
@@ -159,38 +161,42 @@ class _RankComparison:
         for job_index, job in enumerate(self.jobs):
             pairs = [*zip(self.baseline.history[self.n_compared :], job.history, strict=False)]
             if job_index:
-                self._collect_lost_state(self.jobs[job_index - 1], job)
+                self._collect_unrestored_state(self.jobs[job_index - 1], job)
             for index, (expected, actual) in enumerate(pairs):
-                mismatch = next(self._compare_update(expected, actual), None)
+                mismatch = next(self._iter_step_mismatches(expected, actual), None)
                 if mismatch and not job_index:
                     return self._report_nondeterminism(mismatch[1])
                 if not mismatch and job_index:
                     mismatch = self._compare_script_state(pairs, index)
                 if mismatch:
-                    return self.report_fault(*mismatch, self.n_compared + 1, {"line": actual.line})
-                if self.drift > self._rounding_limit:
+                    return self.report_resume_mismatch(
+                        *mismatch, self.n_compared + 1, {"line": actual.line}
+                    )
+                if self.drift > self._max_rounding_error:
                     return None
                 self.n_compared += 1
-            noise = 10 * self._rounding_limit * bool(self.drift)
+            noise = 10 * self._max_rounding_error * bool(self.drift)
             for a, b in pairs[-3:]:
-                self.ignored |= {diff.path for diff in diff_snapshots(a.state, b.state, noise)}
+                self.ignored |= {
+                    diff.path for diff in diff_state_snapshots(a.state, b.state, noise)
+                }
         return None
 
-    def _collect_lost_state(self, stopped: JobTrace, job: JobTrace) -> None:
+    def _collect_unrestored_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> None:
         """Collect the script's variables that have other values after a resume than at the stop.
 
         They are the candidate causes if training differs later.
         """
         self.stops.append(self.n_compared)
         before, created = stopped.at_stop or {}, self.jobs[0].at_start
-        changed = {d.path for d in diff_snapshots(before, created)}
+        changed = {d.path for d in diff_state_snapshots(before, created)}
         lost = [
             d._replace(is_constant=d.path not in changed and d.path in created)
-            for d in diff_snapshots(before, job.at_start)
+            for d in diff_state_snapshots(before, job.at_start)
         ]
         if job.history and self.n_compared < len(self.baseline.history):
             expected = self.baseline.history[self.n_compared]
-            after_update = diff_snapshots(expected.state, job.history[0].state)
+            after_update = diff_state_snapshots(expected.state, job.history[0].state)
             paths = {d.path for d in after_update}
             # What the loop assigns before it reads it is not lost. A loop index appears only now.
             lost = [d for d in lost if d.path in paths or d.path not in job.history[0].state]
@@ -202,38 +208,46 @@ class _RankComparison:
             ]  # fmt: skip
         self.lost += [d for d in lost if d.path not in self.ignored]
 
-    def _compare_update(self, expected: UpdateRecord, actual: UpdateRecord) -> Iterator[Mismatch]:
+    def _iter_step_mismatches(
+        self, expected: ResumeStepRecord, actual: ResumeStepRecord
+    ) -> Iterator[Mismatch]:
         """Compare one optimizer step of resumed training with that of uninterrupted training.
 
         Yields (cause, description) for each difference in inputs, learning rate, loss, weights or
         saved files.
         """
         # An input may be computed from the weights, and then it has their rounding.
-        limit = self._tolerance + _DRIFT_JUMP_FACTOR * self.drift
+        limit = self._relative_tolerance + _DRIFT_JUMP_FACTOR * self.drift
         if len(actual.inputs) != len(expected.inputs):
             counts = len(actual.inputs), len(expected.inputs)
             subject = "the number of the model's inputs for this update"
-            yield "batches", _format_pair(subject, *counts)
+            yield "batches", _format_resume_diff(subject, *counts)
         for a, b in zip(actual.inputs, expected.inputs, strict=False):
             if relative_difference(a, b) > limit:
-                yield "batches", _format_pair("the batch that the model gets", a.text, b.text)
+                yield (
+                    "batches",
+                    _format_resume_diff("the batch that the model gets", a.text, b.text),
+                )
         for a, b in zip(actual.learning_rates, expected.learning_rates, strict=False):
             if relative_difference(a, b) > (limit if self.drift else 1e-9):
-                yield "learning rate", _format_pair("the learning rate", a.text, b.text)
+                yield "learning rate", _format_resume_diff("the learning rate", a.text, b.text)
         if len(actual.weights) != len(expected.weights):
             counts = len(actual.weights), len(expected.weights)
-            yield "weights", _format_pair("the number of the optimizer's parameters", *counts)
+            yield (
+                "weights",
+                _format_resume_diff("the number of the optimizer's parameters", *counts),
+            )
         losses = [("the loss", *pair) for pair in zip(actual.losses, expected.losses, strict=False)]
         weight_pairs = zip(actual.weights, expected.weights, strict=False)
         weights = [(name, a, b) for (name, a), (_, b) in weight_pairs]
         for cause, values in (("loss", losses), ("weights", weights)):
-            if text := self._describe_mismatch(values, limit):
+            if text := self._describe_worst_mismatch(values, limit):
                 yield cause, text
         if self.stops and len(actual.files) > len(expected.files):
             saved = (join_truncated(update.files) or "nothing" for update in (actual, expected))
-            yield "files", _format_pair("what the script saves before this update", *saved)
+            yield "files", _format_resume_diff("what the script saves before this update", *saved)
 
-    def _describe_mismatch(self, values: Sequence[NamedPair], limit: float) -> str:
+    def _describe_worst_mismatch(self, values: Sequence[NamedPair], limit: float) -> str:
         """Describe the resumed value that differs most from its value in uninterrupted training.
 
         Returns "" if the relative differences are within `limit`.
@@ -245,7 +259,7 @@ class _RankComparison:
             self.drift = max(self.drift, gap)
             return ""
         name, a, b = values[gaps.index(max(gaps))]
-        return _format_pair(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
+        return _format_resume_diff(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
 
     def _compare_script_state(self, pairs: list[UpdatePair], index: int) -> Mismatch | None:
         """Compare the script's variables after a resumed step with those of uninterrupted training.
@@ -256,7 +270,7 @@ class _RankComparison:
         expected, actual = pairs[index]
         lost = {d.path for d in self.lost}
         shapes = {value.exact for _, value in expected.weights}
-        for diff in diff_snapshots(expected.state, actual.state, _EXACT_TOLERANCE):
+        for diff in diff_state_snapshots(expected.state, actual.state, _EXACT_TOLERANCE):
             leaf = diff.baseline
             may_round = (self.reorders_sums or self.drift) and leaf.value.numbers is not None
             if diff.path in self.ignored or (may_round and diff.path not in lost):
@@ -267,7 +281,7 @@ class _RankComparison:
             if index == 0 and leaf.is_array and diff.path in lost and leaf.kind != "data":
                 # An EMA of the weights is a result; an epoch's logging sums reset with the next.
                 later = pairs[min(2, len(pairs) - 1) if leaf.value.exact in shapes else -1]
-                diffs = diff_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
+                diffs = diff_state_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
                 is_constant = any(d.is_constant for d in self.lost if d.path == diff.path)
                 if any(d.path == diff.path for d in diffs) and not is_constant:
                     self.lost.append(diff)
@@ -286,12 +300,14 @@ class _RankComparison:
         )
         return Finding(_CHECK_ID, "warning", text, fix, {"update": update})
 
-    def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
+    def report_resume_mismatch(
+        self, cause: str, text: str, update: int, values: dict[str, str]
+    ) -> Finding:
         """Return a failed check result for training that differs after a resume.
 
         It names the variables that the checkpoint did not restore, and says how to save them.
         """
-        lost = unsaved_state_report.keep_one_per_owner(self.lost)
+        lost = unsaved_state_report.keep_one_value_per_object(self.lost)
         if cause:
             rank = f" on rank {self.rank}" * bool(self.rank)
             place = f"{values['line']}, update {update}{rank}"
@@ -299,8 +315,8 @@ class _RankComparison:
         named = self.lost[-1].baseline.owner if cause == "state" else ""
         lost.sort(key=lambda d: d.baseline.owner != named)
         if others := [d for d in lost if d.baseline.owner != named]:
-            text += f". Lost at the stop: {format_lost_values(others)}"
-        fixes = [suggest_fixes(lost)] * bool(lost)
+            text += f". Lost at the stop: {format_unrestored_values(others)}"
+        fixes = [suggest_checkpoint_fixes(lost)] * bool(lost)
         if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
             fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
         fields = {"cause": cause, "update": update, "rank": self.rank}
@@ -308,5 +324,5 @@ class _RankComparison:
         return Finding(_CHECK_ID, "fault", text, "; ".join(fixes), fields | names | values)
 
 
-def _format_pair(subject: str, resumed: object, baseline: object) -> str:
+def _format_resume_diff(subject: str, resumed: object, baseline: object) -> str:
     return f"{subject} is {resumed} after the resume, and {baseline} without the stop"

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from hpctrain.doctor.check_result import Finding
-from hpctrain.verify.check_gradient import TraceSet, check_gradient
-from hpctrain.verify.check_samples import check_samples
-from hpctrain.verify.mismatch_diagnoses import LR_CHECK, report_fault
-from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_indices
-from hpctrain.verify.training_trace import StepRecord, Trace
+from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
+from hpctrain.verify.check_samples import check_data_sharding
+from hpctrain.verify.mismatch_diagnoses import LR_CHECK, report_mismatch
+from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
+from hpctrain.verify.training_trace import StepRecord, TrainingTrace
 
 Steps = Sequence[StepRecord]
 
 
-def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
+def compare_with_single_process(
+    runs: VerificationTraces, resumed: Sequence[TrainingTrace]
+) -> list[Finding]:
     """Check step by step that a script trains the same on N ranks as in one process. Local.
 
     Returns the results of the checks that pass, followed by the first one that fails, if any.
@@ -23,12 +25,12 @@ def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
         runs: The traces of the distributed run and of its single-process replays.
         resumed: The per-rank traces of a second launch, after the script has saved a file.
     """
-    if (replay := runs.completed_replay) is None:
-        reason = runs.replay_error or "it makes fewer updates there"
+    if (replay := runs.first_successful_replay) is None:
+        reason = runs.first_replay_error_message or "it makes fewer updates there"
         return [Finding("followed", "warning", f"in one process, {reason}")]
     passed: dict[str, Finding] = {}
     for reference, *steps in zip(replay.steps, *(t.steps for t in runs.ranks), strict=False):
-        for finding in _run_update_checks(runs, steps, reference, replay):
+        for finding in _run_training_step_checks(runs, steps, reference, replay):
             if finding.level in ("warning", "fault"):
                 return [*(f for f in passed.values() if f.check != finding.check), finding]
             if finding.check not in passed or finding.level == "note":
@@ -42,19 +44,19 @@ def compare_traces(runs: TraceSet, resumed: Sequence[Trace]) -> list[Finding]:
     return [*findings, *_check_script_resume(runs.ranks, resumed)]
 
 
-def _run_update_checks(
-    runs: TraceSet, steps: Steps, reference: StepRecord, trace: Trace
+def _run_training_step_checks(
+    runs: VerificationTraces, steps: Steps, reference: StepRecord, trace: TrainingTrace
 ) -> Iterator[Finding]:
     """Compare one training step on N ranks with a single process, and yield each check's result.
 
     The checks follow the order of the step, from data loading to the parameter update.
     """
-    yield check_samples(runs.ranks, trace, reference.number)
+    yield check_data_sharding(runs.ranks, trace, reference.number)
     yield _check_rng_differs_across_ranks(steps)
     yield _check_buffers_equal(runs, steps)
     yield _check_weights_equal(runs, steps)
     yield from _check_clipping_order(runs, steps)
-    yield check_gradient(runs, steps)
+    yield check_averaged_gradient(runs, steps)
     yield _check_clipped_gradient(steps[0], reference)
     yield _check_learning_rate(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
     yield _check_parameter_update(runs, steps[0], reference)
@@ -69,12 +71,12 @@ def _check_rng_differs_across_ranks(steps: Steps) -> Finding:
             if steps[0].has_dropout or any(state != after for state, after in generator):
                 drawn = True
                 if same := [rank for rank, state in enumerate(before) if before.count(state) > 1]:
-                    return report_fault("same draws", steps[0], ranks=same)
+                    return report_mismatch("same draws", steps[0], ranks=same)
     text = "differ between the ranks" if drawn else "none from torch's global generator"
     return Finding("random draws", "ok", text)
 
 
-def _check_buffers_equal(runs: TraceSet, steps: Steps) -> Finding:
+def _check_buffers_equal(runs: VerificationTraces, steps: Steps) -> Finding:
     """Check that the model's buffers, such as batch norm statistics, are equal on all ranks."""
     for name, buffer in steps[0].buffers.items():
         norms = [l2_norm([step.buffers.get(name, buffer)]) for step in steps]
@@ -82,27 +84,29 @@ def _check_buffers_equal(runs: TraceSet, steps: Steps) -> Finding:
         if max(gaps) > 1e-5 * max(norms):
             if runs.ranks[0].attached:
                 return Finding("statistics", "note", "of each rank until sync.join(): their mean")
-            return report_fault("buffers", steps[0], name=name.partition(" ")[2], ranks=norms)
+            return report_mismatch("buffers", steps[0], name=name.partition(" ")[2], ranks=norms)
     return Finding("statistics", "ok", "equal on all ranks" if steps[0].buffers else "none")
 
 
-def _check_weights_equal(runs: TraceSet, steps: Steps) -> Finding:
-    if wrong := unequal_indices([step.before for step in steps], runs.ranks[0].eps):
+def _check_weights_equal(runs: VerificationTraces, steps: Steps) -> Finding:
+    if wrong := unequal_tensor_indices([step.before for step in steps], runs.ranks[0].eps):
         norms = [l2_norm([step.before[wrong[0]]]) for step in steps]
-        return report_fault("weights", steps[0], name=steps[0].names[wrong[0]], ranks=norms)
+        return report_mismatch("weights", steps[0], name=steps[0].names[wrong[0]], ranks=norms)
     return Finding("weights", "ok", "equal on all ranks")
 
 
-def _check_clipping_order(runs: TraceSet, steps: Steps) -> Iterator[Finding]:
+def _check_clipping_order(runs: VerificationTraces, steps: Steps) -> Iterator[Finding]:
     """Yield a failed check result if the ranks clip their gradients before averaging them."""
     eps, step = runs.ranks[0].eps, steps[0]
     between = [s.early_clipped for s in steps]
-    if all(between) and unequal_indices(between, eps):
-        yield report_fault("clipped between", step, ranks=[l2_norm(grads) for grads in between])
-    clips_local = any(step.clipped) and unequal_indices([s.gradient for s in steps], eps)
-    is_averaged = step.optimizer_averages or not unequal_indices([s.applied for s in steps], eps)
+    if all(between) and unequal_tensor_indices(between, eps):
+        yield report_mismatch("clipped between", step, ranks=[l2_norm(grads) for grads in between])
+    clips_local = any(step.clipped) and unequal_tensor_indices([s.gradient for s in steps], eps)
+    is_averaged = step.optimizer_averages or not unequal_tensor_indices(
+        [s.applied for s in steps], eps
+    )
     if clips_local and is_averaged:
-        yield report_fault("clipped early", step, ranks=[l2_norm(s.gradient) for s in steps])
+        yield report_mismatch("clipped early", step, ranks=[l2_norm(s.gradient) for s in steps])
 
 
 def _check_clipped_gradient(first: StepRecord, reference: StepRecord) -> Finding:
@@ -114,7 +118,7 @@ def _check_clipped_gradient(first: StepRecord, reference: StepRecord) -> Finding
     )
     apart = l2_norm([a - b for a, b in zip(actual, expected, strict=True)])
     if apart > 1e-3 * max(l2_norm(actual), l2_norm(expected)):
-        return report_fault(
+        return report_mismatch(
             "clipped", first, ranks=l2_norm(actual), threshold=first.threshold,
             alone=l2_norm(expected), threshold_alone=reference.threshold,
         )  # fmt: skip
@@ -129,13 +133,13 @@ def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Step
     """
     first, ranks, lrs = steps[0], len(steps), [step.lr for step in steps]
     if any(lr != first.lr for lr in lrs):
-        return report_fault("step sizes", first, ranks=[lr[0] for lr in lrs])
+        return report_mismatch("step sizes", first, ranks=[lr[0] for lr in lrs])
     for values in zip(*(step.plateau_metrics for step in steps), strict=False):
         if max(values) - min(values) > 1e-5 * max(map(abs, values)):
-            return report_fault("plateau", first, ranks=values)
+            return report_mismatch("plateau", first, ranks=values)
     counts = [first.n_scheduler_steps, reference.n_scheduler_steps]
     if first.number and counts[0] != counts[1] and not first.uses_accelerate:
-        return report_fault("schedule", first, ranks=counts[0], alone=counts[1], lr=first.lr)
+        return report_mismatch("schedule", first, ranks=counts[0], alone=counts[1], lr=first.lr)
     if not first.lr:
         text = "not compared: the optimizer's groups have no learning rate"
         return Finding(LR_CHECK, "note", text)
@@ -149,7 +153,7 @@ def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Step
     ):
         text += f": its schedule is {ranks} times as short in updates, as epochs are"
     else:
-        return report_fault(LR_CHECK, first, ranks=first.lr, alone=reference.lr)
+        return report_mismatch(LR_CHECK, first, ranks=first.lr, alone=reference.lr)
     return Finding(LR_CHECK, "note", text)
 
 
@@ -164,18 +168,22 @@ def _round_to_five_digits(number: float) -> float:
     return float(f"{number:.5g}")
 
 
-def _check_parameter_update(runs: TraceSet, step: StepRecord, reference: StepRecord) -> Finding:
+def _check_parameter_update(
+    runs: VerificationTraces, step: StepRecord, reference: StepRecord
+) -> Finding:
     """Check that the optimizer moves each parameter as it does in a single process."""
     tensors = zip(step.names, step.before, step.after, reference.after, strict=True)
     for name, before, actual, expected in tensors:
         moved = [l2_norm([actual - before]), l2_norm([expected - before])]
         tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * l2_norm([actual])
         if l2_norm([actual - expected]) > tolerance:
-            return report_fault("update", step, name=name, ranks=moved[0], alone=moved[1])
+            return report_mismatch("update", step, name=name, ranks=moved[0], alone=moved[1])
     return Finding("update", "ok", "as in one process")
 
 
-def _check_script_resume(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> Iterator[Finding]:
+def _check_script_resume(
+    ranks: Sequence[TrainingTrace], resumed: Sequence[TrainingTrace]
+) -> Iterator[Finding]:
     """Check that a script's own checkpoint restores weights, learning rate and optimizer state."""
     if not all(t.loaded_file and t.steps for t in resumed):
         if error := next((t.error for t in resumed if t.loaded_file and t.error), ""):
@@ -185,18 +193,20 @@ def _check_script_resume(ranks: Sequence[Trace], resumed: Sequence[Trace]) -> It
     for trace, other in zip(ranks, resumed, strict=True):
         for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
             if actual.lr != expected.lr:
-                yield report_fault("resumed step size", actual, ranks=actual.lr, alone=expected.lr)
+                yield report_mismatch(
+                    "resumed step size", actual, ranks=actual.lr, alone=expected.lr
+                )
                 return
             if actual.number:
                 continue  # later updates may draw other random numbers
-            if wrong := unequal_indices([actual.before, expected.before], eps):
+            if wrong := unequal_tensor_indices([actual.before, expected.before], eps):
                 norm, ref = (l2_norm([step.before[wrong[0]]]) for step in (actual, expected))
                 name = actual.names[wrong[0]]
-                yield report_fault("resumed weights", actual, name=name, ranks=norm, alone=ref)
+                yield report_mismatch("resumed weights", actual, name=name, ranks=norm, alone=ref)
                 return
             states = actual.state, expected.state
-            if len(actual.state) != len(expected.state) or unequal_indices(states, eps):
-                yield report_fault("resumed state", actual)
+            if len(actual.state) != len(expected.state) or unequal_tensor_indices(states, eps):
+                yield report_mismatch("resumed state", actual)
                 return
     if after < len(ranks[0].steps):
         yield Finding("resume", "ok", "started again, it resumes as without the stop")

@@ -12,9 +12,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.verify import run_user_script, training_trace
-from hpctrain.verify.torch_monkeypatches import install_patches
+from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.trace_recorder import ScriptRecorder
 
 _LOSSY_MODULES = (
@@ -37,7 +37,7 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
 
     It records `steps` optimizer steps into `folder`, and cuts each epoch off after `epoch` steps.
     """
-    launch = launch_from_environment()
+    launch = detect_launcher_from_env()
     folder.mkdir(exist_ok=True)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
     rank, size = launch.rank, launch.size or 1
@@ -66,8 +66,8 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
         run_user_script.write_trace_and_exit(recorder.trace, folder, rank, size)
 
     recorder = ScriptRecorder(steps, epoch, keep_values=rank == 0, end=finish)
-    install_patches(recorder, folder.parent / "saved")
-    run_user_script.run_recorded(argv, recorder, limit_s)
+    install_torch_hooks(recorder, folder.parent / "saved")
+    run_user_script.run_and_record_script(argv, recorder, limit_s)
 
 
 if __name__ == "__main__":

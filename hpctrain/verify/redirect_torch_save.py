@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import torch
 
 
-class FileListener(Protocol):
+class CheckpointFileListener(Protocol):
     """Callbacks for when a script saves or loads a file that is redirected to a scratch directory.
 
     `hpctrain verify` redirects `torch.save` so that it does not overwrite the user's checkpoints.
@@ -32,7 +32,7 @@ def monkeypatch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, wraps(original)(lambda *args, **kw: wrapper(original, *args, **kw)))
 
 
-def redirect_saved_files(listener: FileListener, folder: Path) -> None:
+def redirect_saved_files(listener: CheckpointFileListener, folder: Path) -> None:
     """Patch `torch.save` to write into `folder`, and other file calls to look there. Local.
 
     This covers loading, renaming, copying and removing such files, and asking for their existence

@@ -17,14 +17,18 @@ from torch.optim import Optimizer
 from hpctrain.data.nested_batch import concat_batches, iter_leaves, map_tensors
 from hpctrain.verify import trace_recorder
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE
-from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScript, optimizer_parameters
-from hpctrain.verify.training_trace import Trace, script_line
+from hpctrain.verify.trace_recorder import (
+    ScriptRecorder,
+    UnsupportedScriptError,
+    optimizer_parameters,
+)
+from hpctrain.verify.training_trace import TrainingTrace, user_code_location
 
 BatchesByEpoch = dict[str, list[tuple[int, Any]]]
 """Maps an epoch's key to its recorded batches, each with the number of updates before it."""
 
 
-class Replayer(ScriptRecorder):
+class SingleProcessReplayer(ScriptRecorder):
     """Reruns a script in one process with the batches and weights recorded in a distributed run.
 
     It records what that process computes, as the reference for the ranks. Recorded gradients are
@@ -42,9 +46,9 @@ class Replayer(ScriptRecorder):
 
     def __init__(
         self,
-        parts: Sequence[Trace],
+        parts: Sequence[TrainingTrace],
         read: Callable[[], list[BatchesByEpoch]],
-        first: Trace,
+        first: TrainingTrace,
         *,
         perturb: bool = False,
         end: Callable[[], None],
@@ -63,7 +67,7 @@ class Replayer(ScriptRecorder):
 
         If none was recorded, the loader's real length is returned.
         """
-        recorded, line = self._rank_traces[0].loader_lengths, script_line()
+        recorded, line = self._rank_traces[0].loader_lengths, user_code_location()
         return recorded[line].pop(0) if recorded.get(line) else get_length()
 
     def _should_end_epoch(self, iterator: Any, epoch: Any) -> bool:
@@ -72,7 +76,7 @@ class Replayer(ScriptRecorder):
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Replace a data loader's next batch with the distributed run's batches, concatenated."""
-        epoch = self._epoch_of_iterator(iterator)
+        epoch = self._get_or_create_epoch_record(iterator)
         recorded = self._rank_traces[0].batch_rng_states.get(iterator.key)
         if not epoch.trains or recorded is None:
             return read()
@@ -91,7 +95,7 @@ class Replayer(ScriptRecorder):
         self._current_epoch = epoch
         return batch
 
-    def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def on_rng_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return the arguments that the distributed run gave to the same RNG seeding call.
 
         The single process then draws the same random numbers as the recorded rank.
@@ -111,16 +115,18 @@ class Replayer(ScriptRecorder):
             tensors = dict(module.named_parameters()) | dict(module.named_buffers())
             for name, tensor in tensors.items():
                 if starts and name in starts[0]:
-                    self._load_recorded_value(tensor, starts[0][name])
+                    self._load_recorded_weight(tensor, starts[0][name])
         now, self._n_forwards = len(self.trace.steps), self._n_forwards + 1
         by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
         if self._n_forwards <= min(map(len, by_rank)):
             forwards = [p[self._n_forwards - 1] for p in by_rank]
-            args, kwargs = self._substitute_inputs((args, kwargs), [p.inputs for p in forwards])
+            args, kwargs = self._substitute_model_inputs(
+                (args, kwargs), [p.inputs for p in forwards]
+            )
             GLOBAL_RNG_STATE.load_state(forwards[0].rng_state)
         return super().before_forward(module, args, kwargs)
 
-    def _substitute_inputs(
+    def _substitute_model_inputs(
         self, arguments: tuple[Any, Any], by_rank: Sequence[list[Tensor | None]]
     ) -> tuple[Any, Any]:
         """Return the model's arguments, with tensors replaced by those of the distributed run.
@@ -129,10 +135,12 @@ class Replayer(ScriptRecorder):
         """
         tensors = [t for t in iter_leaves(arguments) if isinstance(t, Tensor)]
         if any(len(inputs) != len(tensors) for inputs in by_rank):
-            raise UnsupportedScript("its model inputs differ between one process and several ranks")
+            raise UnsupportedScriptError(
+                "its model inputs differ between one process and several ranks"
+            )
         replacements = dict[int, Tensor]()
         for tensor, *same in zip(tensors, *by_rank, strict=True):
-            if any(t is None for t in same) or _equals_all(tensor, same):
+            if any(t is None for t in same) or _equals_all_tensors(tensor, same):
                 continue
             if len(same) > 1 and _is_permutation_of(tensor, same):
                 continue
@@ -163,17 +171,17 @@ class Replayer(ScriptRecorder):
         return super().on_clip_gradients(parameters, threshold, clip_recorded)
 
     @torch.no_grad()
-    def _record_gradients(self, optimizer: Optimizer) -> None:
+    def _record_pre_step_state(self, optimizer: Optimizer) -> None:
         if self._optimizer_stack:
             self._optimizer_stack.append(optimizer)
             return
-        super()._record_gradients(optimizer)
+        super()._record_pre_step_state(optimizer)
         update = self._first_rank.updates[len(self.trace.steps)]
         groups, parameters = optimizer.param_groups, optimizer_parameters(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
-            raise UnsupportedScript("its optimizers have other parameters in one process")
+            raise UnsupportedScriptError("its optimizers have other parameters in one process")
         self._load_recorded_gradients(parameters, update.gradients)
-        self._script_settings = [trace_recorder.group_hyperparameters(group) for group in groups]
+        self._script_settings = [trace_recorder.param_group_settings(group) for group in groups]
         for group, settings in zip(groups, update.settings, strict=True):
             group.update(settings)
 
@@ -186,12 +194,12 @@ class Replayer(ScriptRecorder):
             group.update(settings)
         update, self._n_forwards = self._first_rank.updates[len(self.trace.steps) - 1], 0
         for parameter, value in zip(optimizer_parameters(optimizer), update.after, strict=True):
-            self._load_recorded_value(parameter, value)
+            self._load_recorded_weight(parameter, value)
 
-    def _remaining_updates(self) -> int:
+    def _steps_left_to_record(self) -> int:
         return len(self._first_rank.updates) - len(self.trace.steps)
 
-    def _load_recorded_value(self, tensor: Tensor, value: Tensor) -> None:
+    def _load_recorded_weight(self, tensor: Tensor, value: Tensor) -> None:
         """Overwrite a parameter or buffer with its value from the distributed run.
 
         If rounding errors are being measured, the last bit of each element is changed.
@@ -218,7 +226,7 @@ def _copy_bypassing_autograd(tensor: Tensor, value: Tensor) -> None:
     local.data.copy_(value)
 
 
-def _equals_all(tensor: Tensor, others: Sequence[Tensor]) -> bool:
+def _equals_all_tensors(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     return all(t.shape == tensor.shape and torch.equal(t.to(tensor.device), tensor) for t in others)
 
 
@@ -230,18 +238,18 @@ def _is_permutation_of(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     return torch.equal(tensor.detach().flatten().sort()[0], combined.sort()[0])
 
 
-def merge_as_micro_batches(ranks: Sequence[Trace]) -> Trace:
+def merge_as_micro_batches(ranks: Sequence[TrainingTrace]) -> TrainingTrace:
     """Merge the ranks' recordings as if one process had taken their batches as micro-batches.
 
     This is for a script that accumulates N times as many batches when it runs as one process.
     """
     trace = copy.copy(ranks[0])
     trace.passes = sorted((p for rank in ranks for p in rank.passes), key=lambda p: p.step)
-    trace.batch_rng_states = merge_batches_by_update([rank.batch_rng_states for rank in ranks])
+    trace.batch_rng_states = merge_batches_in_step_order([rank.batch_rng_states for rank in ranks])
     return trace
 
 
-def merge_batches_by_update(ranks: Sequence[BatchesByEpoch]) -> BatchesByEpoch:
+def merge_batches_in_step_order(ranks: Sequence[BatchesByEpoch]) -> BatchesByEpoch:
     """Merge the batches recorded on all ranks into one list per epoch, by step and then by rank."""
     return {
         key: sorted((pair for rank in ranks for pair in rank.get(key, ())), key=lambda p: p[0])
@@ -253,4 +261,4 @@ def _concatenate_batches(parts: Sequence[Any]) -> Any:
     try:
         return concat_batches(parts)
     except ValueError as error:
-        raise UnsupportedScript(str(error)) from None
+        raise UnsupportedScriptError(str(error)) from None

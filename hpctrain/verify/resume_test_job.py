@@ -29,12 +29,12 @@ from torch.optim.optimizer import (
 from hpctrain import torch_compat
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.verify import run_user_script, state_snapshot, training_trace
 from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
-from hpctrain.verify.state_snapshot import SnapshotBuilder, StateSnapshot, ValueSummary
+from hpctrain.verify.state_snapshot import ScriptStateCollector, StateSnapshot, ValueSummary
 from hpctrain.verify.trace_recorder import optimizer_parameters
-from hpctrain.verify.training_trace import Trace
+from hpctrain.verify.training_trace import TrainingTrace
 from hpctrain.verify.truncate_epochs import shorten_epochs
 
 _MAX_EPOCHS, _MAX_UPDATES = 12, 400
@@ -44,7 +44,7 @@ _MIN_TRAINING_S, _MAX_TRAINING_S = 4.0, 20.0
 
 
 @dataclass(frozen=True)
-class JobPlan:
+class ResumeJobSettings:
     """The settings for one launch of a script in the test that stops and resumes its training.
 
     They give the epoch length, the seed, and the step after which to stop.
@@ -65,7 +65,7 @@ class JobPlan:
 
 
 @dataclass
-class UpdateRecord:
+class ResumeStepRecord:
     """The inputs, losses and learning rates of one optimizer step, and the script's state after it.
 
     These records are compared to test whether a resumed script trains like an uninterrupted one.
@@ -82,13 +82,13 @@ class UpdateRecord:
 
 
 @dataclass
-class JobTrace(Trace):
+class ResumeJobTrace(TrainingTrace):
     """What one rank recorded in one launch of a script whose checkpoint resume is being tested.
 
     It holds each optimizer step, and the script's variables at the start and at the stop.
     """
 
-    history: list[UpdateRecord] = field(default_factory=list)
+    history: list[ResumeStepRecord] = field(default_factory=list)
     at_start: StateSnapshot = field(default_factory=dict)
     """The script's state just before the first batch, after everything was restored."""
     at_stop: StateSnapshot | None = None
@@ -96,35 +96,37 @@ class JobTrace(Trace):
     half_precision: bool = False
 
 
-class JobRecorder:
+class ResumeJobRecorder:
     """Records a script's optimizer steps and interrupts it at a chosen one, to test its resume.
 
     Every method is local.
     """
 
-    def __init__(self, plan: JobPlan, folder: Path, rank: int, end: Callable[[], None]) -> None:
-        self.trace, self.end, self.last_progress_s = JobTrace(), end, time.monotonic()
-        self.almost_done = False
+    def __init__(
+        self, plan: ResumeJobSettings, folder: Path, rank: int, end: Callable[[], None]
+    ) -> None:
+        self.trace, self.end, self.last_progress_s = ResumeJobTrace(), end, time.monotonic()
+        self.is_in_final_steps = False
         self._plan, self._last_update_file, self._rank = plan, folder / "last", rank
         self._last_update = plan.last_update
-        self._update = UpdateRecord()
+        self._update = ResumeStepRecord()
         self._tracked_objects: dict[str, Any] = {}
         self._manager: Any = None
         self._loop_start_s = 0.0
         """The monotonic time at which the loop requested its first batch; 0 before that."""
         self._forward_depth = self._step_depth = 0
 
-    def install_patches(self) -> None:
+    def install_recording_hooks(self) -> None:
         """Monkeypatch torch and `hpctrain.track` so that the script's training steps are recorded.
 
         It also shortens epochs, redirects `torch.save` to a scratch directory and seeds the RNGs.
         """
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
-        monkeypatch(ResumeManager, "__init__", self._wrap_manager_init)
-        monkeypatch(ResumeManager, "on_batch_boundary", self._wrap_batch_boundary)
-        monkeypatch(nn.Module, "__call__", self._wrap_module_call)
-        monkeypatch(Tensor, "backward", self._wrap_backward)
+        monkeypatch(ResumeManager, "__init__", self._capture_tracked_objects)
+        monkeypatch(ResumeManager, "on_batch_boundary", self._snapshot_at_start_or_stop)
+        monkeypatch(nn.Module, "__call__", self._record_forward_inputs)
+        monkeypatch(Tensor, "backward", self._record_loss_and_backward)
         register_optimizer_step_pre_hook(self._before_optimizer_step)
         register_optimizer_step_post_hook(self._after_optimizer_step)
         redirect_saved_files(self, self._plan.save_dir)
@@ -142,11 +144,15 @@ class JobRecorder:
     def _on_epoch_shortened(self) -> None:
         self.trace.shortened = True
 
-    def _snapshot_state(self) -> SnapshotBuilder:
+    def _snapshot_script_state(self) -> ScriptStateCollector:
         with torch.no_grad():
-            return SnapshotBuilder(state_snapshot.iter_script_variables(), self._tracked_objects)
+            return ScriptStateCollector(
+                state_snapshot.iter_script_variables(), self._tracked_objects
+            )
 
-    def _wrap_manager_init(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
+    def _capture_tracked_objects(
+        self, create: Any, manager: Any, *args: Any, **kwargs: Any
+    ) -> None:
         """Wrap `ResumeManager.__init__` to note the objects that the script wants checkpointed.
 
         These are the ones that it passes to `hpctrain.track`.
@@ -160,7 +166,7 @@ class JobRecorder:
             self._tracked_objects.setdefault(f"optimizer{number or ''}", model.optimizer)
         create(manager, *args, **kwargs)
 
-    def _wrap_batch_boundary(self, original: Any, *args: Any, **kwargs: Any) -> None:
+    def _snapshot_at_start_or_stop(self, original: Any, *args: Any, **kwargs: Any) -> None:
         """Snapshot the script's variables before its first batch, and when it exits for a stop.
 
         This wraps `ResumeManager.on_batch_boundary`, which runs between batches. Comparing the
@@ -170,13 +176,15 @@ class JobRecorder:
         try:
             original(*args, **kwargs)
         except SystemExit:
-            self.trace.at_stop = self._snapshot_state().snapshot
+            self.trace.at_stop = self._snapshot_script_state().snapshot
             raise
         if not self._loop_start_s:
-            self._loop_start_s, self._update = time.monotonic(), UpdateRecord()
-            self.trace.at_start = self._snapshot_state().snapshot
+            self._loop_start_s, self._update = time.monotonic(), ResumeStepRecord()
+            self.trace.at_start = self._snapshot_script_state().snapshot
 
-    def _wrap_module_call(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def _record_forward_inputs(
+        self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any
+    ) -> Any:
         """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
         if self._forward_depth or torch_compat.backward_pass_id() is not None:
             return call(module, *args, **kwargs)
@@ -192,7 +200,9 @@ class JobRecorder:
                 self._forward_depth -= 1
         return call(module, *args, **kwargs)
 
-    def _wrap_backward(self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+    def _record_loss_and_backward(
+        self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any
+    ) -> Any:
         self._update.losses += _summarize_values([loss])
         return backward(loss, *args, **kwargs)
 
@@ -208,8 +218,8 @@ class JobRecorder:
         self._step_depth -= 1
         if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
             return
-        update, self._update, walk = self._update, UpdateRecord(), self._snapshot_state()
-        update.epoch, update.line = self._manager.epoch, training_trace.script_line()
+        update, self._update, walk = self._update, ResumeStepRecord(), self._snapshot_script_state()
+        update.epoch, update.line = self._manager.epoch, training_trace.user_code_location()
         update.state = walk.snapshot
         update.learning_rates = _summarize_values(g.get("lr") for g in optimizer.param_groups)
         for number, parameter in enumerate(optimizer_parameters(optimizer)):
@@ -220,11 +230,11 @@ class JobRecorder:
         self.last_progress_s, count = time.monotonic(), len(self.trace.history)
         if count == self._plan.stop_after:
             signal.raise_signal(signal.SIGUSR1)
-        self._last_update = self._last_update or self._decide_last_update(count, update.epoch)
+        self._last_update = self._last_update or self._decide_final_step(count, update.epoch)
         if self._last_update and count >= self._last_update:
             self.end()
 
-    def _decide_last_update(self, count: int, epoch: float) -> int:
+    def _decide_final_step(self, count: int, epoch: float) -> int:
         """Return the optimizer step at which the reference training ends; 0 if not yet decided.
 
         Rank 0 decides by the time, epochs and steps so far, and tells the other ranks through a
@@ -258,15 +268,17 @@ def main(folder: Path, limit_s: float, argv: list[str]) -> None:
 
     The launch's settings, such as when to stop, are read from `folder`.
     """
-    launch = launch_from_environment()
+    launch = detect_launcher_from_env()
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
 
     def end() -> None:
         run_user_script.write_trace_and_exit(recorder.trace, folder, launch.rank, launch.size or 1)
 
-    recorder = JobRecorder(training_trace.load_pickled(folder / "plan"), folder, launch.rank, end)
-    recorder.install_patches()
-    run_user_script.run_recorded(argv, recorder, limit_s)
+    recorder = ResumeJobRecorder(
+        training_trace.load_pickled(folder / "plan"), folder, launch.rank, end
+    )
+    recorder.install_recording_hooks()
+    run_user_script.run_and_record_script(argv, recorder, limit_s)
 
 
 if __name__ == "__main__":

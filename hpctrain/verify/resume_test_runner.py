@@ -8,10 +8,10 @@ from pathlib import Path
 
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.verify import training_trace
 from hpctrain.verify.compare_resume import compare_resumed_run, report_resume_not_tested
-from hpctrain.verify.resume_test_job import JobPlan, JobTrace, UpdateRecord
+from hpctrain.verify.resume_test_job import ResumeJobSettings, ResumeJobTrace, ResumeStepRecord
 
 JobLauncher = Callable[[Path, dict[str, str]], str]
 """Runs the job in a directory with these environment variables, and returns its last output."""
@@ -32,18 +32,18 @@ def run_resume_test(
         passes: The number of micro-batches per update.
     """
 
-    def run(name: str, chain: str, plan: JobPlan) -> list[JobTrace]:
+    def run(name: str, chain: str, plan: ResumeJobSettings) -> list[ResumeJobTrace]:
         (folder / name).mkdir()
         training_trace.save_atomic(plan, folder / name / "plan")
         # A later job gets other hashes, as it would on a cluster: sets have another order.
         variables = {RUN_DIR_VAR: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
         output = launch(folder / name, variables)
         files = [folder / name / f"rank-{rank}" for rank in range(ranks)]
-        missing = JobTrace(error="it ended early", raised=[(float("inf"), output)])
+        missing = ResumeJobTrace(error="it ended early", raised=[(float("inf"), output)])
         return [training_trace.load_pickled(file) if file.exists() else missing for file in files]
 
     epoch = 32 if update_s < 0.15 else max(8 if update_s < 0.8 else 4, 2 * ranks)
-    plan = JobPlan(folder / "saved-straight", epoch, passes, seed=1000)
+    plan = ResumeJobSettings(folder / "saved-straight", epoch, passes, seed=1000)
     baseline = run("straight", "straight", plan)
     if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
         plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
@@ -51,8 +51,8 @@ def run_resume_test(
     total = min(len(job.history) for job in baseline)
     if any(job.error for job in baseline) or total < 2:
         return [report_resume_not_tested(baseline)]
-    jobs: list[list[JobTrace]] = []
-    for stop in [*choose_stop_points(baseline[0].history[:total]), 0]:
+    jobs: list[list[ResumeJobTrace]] = []
+    for stop in [*choose_interruption_steps(baseline[0].history[:total]), 0]:
         done = sum(len(job[0].history) for job in jobs)
         plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
         plan = replace(plan, stop_after=max(stop - done, 0), last_update=total - done)
@@ -63,12 +63,12 @@ def run_resume_test(
             break
     warned = [
         Finding("run's warning", "note", text, values={"category": category})
-        for category, text in read_warnings(folder / "run-stopped")
+        for category, text in read_resume_warnings(folder / "run-stopped")
     ]
     return [*warned, *findings]
 
 
-def choose_stop_points(updates: Sequence[UpdateRecord]) -> list[int]:
+def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     """Choose the optimizer steps after which to interrupt a script, to test its resume. Local.
 
     The first lies inside the second epoch, or in the middle of a run without one. A run of four

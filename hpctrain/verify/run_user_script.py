@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Protocol
 
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.transport.thread_stacks import thread_stacks
-from hpctrain.verify.trace_recorder import UnsupportedScript
-from hpctrain.verify.training_trace import Trace, save_atomic, script_line
+from hpctrain.transport.thread_stacks import get_all_thread_stacks
+from hpctrain.verify.trace_recorder import UnsupportedScriptError
+from hpctrain.verify.training_trace import TrainingTrace, save_atomic, user_code_location
 
 _HARNESS_PATHS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
 _PEER_TIMEOUT_S = 30.0
@@ -25,7 +25,7 @@ After an error it waits a tenth of this, since the others may be blocked on this
 """
 
 
-class Recorder(Protocol):
+class TrainingRecorder(Protocol):
     """The interface of an object that records a script's training and exits its process."""
 
     last_progress_s: float
@@ -33,15 +33,15 @@ class Recorder(Protocol):
     end: Callable[[], None]
 
     @property
-    def trace(self) -> Trace:
+    def trace(self) -> TrainingTrace:
         """The training steps, and any error, recorded of the user's script so far."""
 
     @property
-    def almost_done(self) -> bool:
+    def is_in_final_steps(self) -> bool:
         """True if so few optimizer steps remain that a crash now leaves the recording usable."""
 
 
-def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> None:
+def run_and_record_script(argv: Sequence[str], recorder: TrainingRecorder, limit_s: float) -> None:
     """Run the user's script in this process as `python` would, and record how it ended. Local.
 
     The script is given as `train.py --lr 0.1` or `-m package.train`.
@@ -61,7 +61,7 @@ def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> Non
             sys.argv = [*argv]
             sys.path[0] = str(Path(argv[0]).absolute().parent)
             runpy.run_path(argv[0], run_name="__main__")
-    except UnsupportedScript as reason:
+    except UnsupportedScriptError as reason:
         recorder.trace.error = str(reason)
     except BaseException as error:
         if not (isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)):
@@ -69,12 +69,12 @@ def run_recorded(argv: Sequence[str], recorder: Recorder, limit_s: float) -> Non
     recorder.end()
 
 
-def _record_script_error(error: BaseException, recorder: Recorder) -> None:
+def _record_script_error(error: BaseException, recorder: TrainingRecorder) -> None:
     """Store an exception of the user's script, with its line, for the verification report."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     summary = f"{type(error).__name__}: {error}".splitlines()[0]
-    text = f"it ends at {script_line(frames[-1])} with {summary}"
-    if recorder.almost_done:
+    text = f"it ends at {user_code_location(frames[-1])} with {summary}"
+    if recorder.is_in_final_steps:
         prefix = "the last updates were not compared: after a shortened epoch"
         recorder.trace.unfinished = f"{prefix} {text}"
         return
@@ -85,7 +85,7 @@ def _record_script_error(error: BaseException, recorder: Recorder) -> None:
         recorder.trace.raised.append((time.monotonic(), _format_user_traceback(error)))
 
 
-def write_trace_and_exit(trace: Trace, folder: Path, rank: int, size: int) -> None:
+def write_trace_and_exit(trace: TrainingTrace, folder: Path, rank: int, size: int) -> None:
     """Save this rank's recorded training steps, wait for the other ranks' files, and exit.
 
     Collective.
@@ -115,13 +115,13 @@ def exit_immediately(code: int = 0) -> None:
     os._exit(code)
 
 
-def _exit_on_hang(recorder: Recorder, limit_s: float) -> None:
+def _exit_on_hang(recorder: TrainingRecorder, limit_s: float) -> None:
     """Watchdog thread: exit the process if the script makes no progress for `limit_s` seconds.
 
     The line at which the script hangs is recorded first.
     """
     while time.monotonic() - recorder.last_progress_s < limit_s:
         time.sleep(0.5)
-    frame = thread_stacks()[threading.main_thread().ident or 0][0]
-    recorder.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
+    frame = get_all_thread_stacks()[threading.main_thread().ident or 0][0]
+    recorder.trace.error = f"it has stood still for {limit_s:g} s at {user_code_location(frame)}"
     recorder.end()

@@ -25,7 +25,7 @@ _EXIT_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
-class VerifyReport:
+class VerificationReport:
     """The results of checking that a script trains the same on N ranks as in one process.
 
     `hpctrain verify` lists the checks up to the first difference.
@@ -52,7 +52,7 @@ class VerifyReport:
 
 def verify_script(
     argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
-) -> VerifyReport:
+) -> VerificationReport:
     """Check that a training script behaves the same on several ranks as in one process. Local.
 
     It also tests that the script resumes correctly from a checkpoint.
@@ -84,7 +84,7 @@ def verify_script(
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
             # The user's environment wins, as for the hash seed, except for the run directory.
             overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
-            return _run_and_capture(command, variables | overrides, folder, traces)
+            return _run_and_capture_output(command, variables | overrides, folder, traces)
 
         def record(where: str, updates: int, epoch: int, *args: str) -> str:
             arguments = [updates, epoch, limit_s, *script, *args]
@@ -92,19 +92,21 @@ def verify_script(
             return run_on_ranks("rank_entrypoint", folder / where, arguments, variables)
 
         output = record("once", steps, max(steps - 2, 1))
-        if _read_script_facts(folder).get("is_short"):  # a single epoch must give all updates
+        if _read_script_profile(folder).get("is_short"):  # a single epoch must give all updates
             for subfolder in ("once", "run", "saved"):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
             output = record("once", steps, steps)
-        facts = _read_script_facts(folder)
-        findings = [] if facts.get("is_tracked") else [_report_untracked_script(output)]
+        facts = _read_script_profile(folder)
+        findings = [] if facts.get("is_tracked") else [_report_missing_track_call(output)]
         if ranks > 1:
             if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
                 record("again", 2, 2, *again)
             replay = [*python, "-m", "hpctrain.verify.single_process_baseline", name]
             replay += [str(ranks), str(limit_s), *script]
-            replay_output = _run_and_capture(replay, environment, folder, [folder / "found.json"])
-            findings = _read_findings(folder, output, replay_output, again=bool(again))
+            replay_output = _run_and_capture_output(
+                replay, environment, folder, [folder / "found.json"]
+            )
+            findings = _read_check_results(folder, output, replay_output, again=bool(again))
             if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
@@ -118,10 +120,12 @@ def verify_script(
 
             update_s, passes = facts["update_s"], facts["passes"]
             findings += run_resume_test(launch_job, folder, ranks, update_s, passes)
-    return VerifyReport(" ".join(argv), ranks, tuple(findings))
+    return VerificationReport(" ".join(argv), ranks, tuple(findings))
 
 
-def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
+def _read_check_results(
+    folder: Path, output: str, replay_output: str, *, again: bool
+) -> list[Finding]:
     """Read the check results from the subprocess that compared N ranks with a single process."""
     if not (folder / "found.json").exists():
         raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
@@ -134,7 +138,7 @@ def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool
     return findings
 
 
-def _report_untracked_script(output: str) -> Finding:
+def _report_missing_track_call(output: str) -> Finding:
     """Return the warning that nothing can be verified on one rank without `hpctrain.track`.
 
     On one rank only resuming from a checkpoint is tested, and that needs this call.
@@ -143,7 +147,7 @@ def _report_untracked_script(output: str) -> Finding:
     return Finding("followed", "warning", text, values={"said": output})
 
 
-def _read_script_facts(folder: Path) -> dict[str, Any]:
+def _read_script_profile(folder: Path) -> dict[str, Any]:
     """Read rank 0's observations of the script, such as step time and micro-batches per step.
 
     Returns an empty dictionary if rank 0 was killed before it wrote them.
@@ -172,7 +176,7 @@ def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return python, rest
 
 
-def _run_and_capture(
+def _run_and_capture_output(
     command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
 ) -> str:
     """Run a command and return its last 30 lines of output.

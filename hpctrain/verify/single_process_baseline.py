@@ -17,13 +17,17 @@ from typing import Any
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import LaunchInfo
+from hpctrain.transport.launcher_env import LauncherInfo
 from hpctrain.verify import run_user_script, training_trace
-from hpctrain.verify.check_gradient import TraceSet
-from hpctrain.verify.compare_traces import compare_traces
-from hpctrain.verify.replay_steps import Replayer, merge_as_micro_batches, merge_batches_by_update
-from hpctrain.verify.torch_monkeypatches import install_patches
-from hpctrain.verify.training_trace import Trace
+from hpctrain.verify.check_gradient import VerificationTraces
+from hpctrain.verify.compare_traces import compare_with_single_process
+from hpctrain.verify.replay_steps import (
+    SingleProcessReplayer,
+    merge_as_micro_batches,
+    merge_batches_in_step_order,
+)
+from hpctrain.verify.torch_monkeypatches import install_torch_hooks
+from hpctrain.verify.training_trace import TrainingTrace
 
 ReplayRanks = dict[str, list[int]]
 """Maps the name of each replay to the ranks whose data it uses."""
@@ -52,22 +56,29 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     if not errors:
         parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
         names = parts | {"shaken": [0], "whole": all_ranks}
-        *per_rank, perturbed, full = _fork_replays(folder, names, limit_s, argv)
+        *per_rank, perturbed, full = _fork_script_replays(folder, names, limit_s, argv)
         passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
         if passes[0] == ranks * passes[1]:
-            per_rank, [full] = [], _fork_replays(folder, {"in turn": all_ranks}, limit_s, argv)
-        findings = compare_traces(TraceSet(recorded, per_rank, perturbed, full), resumed)
+            per_rank, [full] = (
+                [],
+                _fork_script_replays(folder, {"in turn": all_ranks}, limit_s, argv),
+            )
+        findings = compare_with_single_process(
+            VerificationTraces(recorded, per_rank, perturbed, full), resumed
+        )
     (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
 
 
-def _read_trace(path: Path) -> Trace:
-    loaded: Trace | None = (
+def _read_trace(path: Path) -> TrainingTrace:
+    loaded: TrainingTrace | None = (
         training_trace.load_pickled(path, map_location="cpu") if path.exists() else None
     )
-    return loaded or Trace(error=_ENDED_EARLY)
+    return loaded or TrainingTrace(error=_ENDED_EARLY)
 
 
-def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]) -> list[Trace]:
+def _fork_script_replays(
+    folder: Path, names: ReplayRanks, limit_s: float, argv: list[str]
+) -> list[TrainingTrace]:
     """Rerun the script in one forked process per entry of `names`, and return their recordings.
 
     Each process trains on the samples that the listed ranks had in the distributed run.
@@ -75,17 +86,19 @@ def _fork_replays(folder: Path, names: ReplayRanks, limit_s: float, argv: list[s
     children = []
     for name, ranks in names.items():
         if not (child := os.fork()):
-            _run_replay(folder, name, ranks, limit_s, argv)
+            _replay_script_and_exit(folder, name, ranks, limit_s, argv)
         children.append(child)
     for child in children:
         os.waitpid(child, 0)
     return [_read_trace(folder / name) for name in names]
 
 
-def _run_replay(folder: Path, name: str, ranks: list[int], limit_s: float, argv: list[str]) -> None:
+def _replay_script_and_exit(
+    folder: Path, name: str, ranks: list[int], limit_s: float, argv: list[str]
+) -> None:
     """Rerun the script in this forked process on the samples that `ranks` had, then exit."""
     scratch = folder / f"of {name}"
-    launch = LaunchInfo("none", 0, 1, 0, False)
+    launch = LauncherInfo("none", 0, 1, 0, False)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, scratch))
     os.environ[RUN_DIR_VAR] = str(scratch / "run")
 
@@ -98,14 +111,16 @@ def _run_replay(folder: Path, name: str, ranks: list[int], limit_s: float, argv:
         by_rank = [
             training_trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in ranks
         ]
-        return [merge_batches_by_update(by_rank)] if name == "in turn" else by_rank
+        return [merge_batches_in_step_order(by_rank)] if name == "in turn" else by_rank
 
     traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *ranks}}
     parts = [traces[rank] for rank in ranks]
     parts = [merge_as_micro_batches(parts)] if name == "in turn" else parts
-    replayer = Replayer(parts, load_batches, traces[0], perturb=name == "shaken", end=end)
-    install_patches(replayer, scratch)
-    run_user_script.run_recorded(argv, replayer, limit_s)
+    replayer = SingleProcessReplayer(
+        parts, load_batches, traces[0], perturb=name == "shaken", end=end
+    )
+    install_torch_hooks(replayer, scratch)
+    run_user_script.run_and_record_script(argv, replayer, limit_s)
 
 
 if __name__ == "__main__":

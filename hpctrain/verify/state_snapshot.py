@@ -130,7 +130,7 @@ def _rng_state_bytes(rng: Any) -> bytes:
 
 def _summarize_tensor(tensor: Tensor) -> ValueSummary:
     """Summarize a tensor's local shard: a checksum for integers, else its norm and a sample."""
-    local = torch_compat.local_tensor(tensor).detach()
+    local = torch_compat.dtensor_local_shard(tensor).detach()
     local = local.coalesce().values() if local.is_sparse else local
     shape = tuple(local.shape)
     if local.numel() and not local.untyped_storage().nbytes():
@@ -158,13 +158,13 @@ def iter_script_variables() -> Iterator[tuple[str, Any]]:
             frames.append(frame)
     for frame in reversed(frames):
         yield from [*frame.f_locals.items()]
-    for name, module in _script_modules(len(sys.modules)):
+    for name, module in _list_user_modules(len(sys.modules)):
         prefix = "" if name == "__main__" else f"{name}."
         yield from [(prefix + key, value) for key, value in vars(module).items()]
 
 
 @cache
-def _script_modules(imported: int) -> list[tuple[str, ModuleType]]:
+def _list_user_modules(imported: int) -> list[tuple[str, ModuleType]]:
     """Return the imported modules that are the user's own code, with their names.
 
     `imported`, the number of all imported modules, only invalidates the cache after further
@@ -177,13 +177,13 @@ def _script_modules(imported: int) -> list[tuple[str, ModuleType]]:
     ]
 
 
-def _is_script_class(cls: type) -> bool:
+def _is_user_class(cls: type) -> bool:
     """Return True if the class is defined in the user's script rather than in a library."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return cls is SimpleNamespace or is_user_file(file or "<")
 
 
-class SnapshotBuilder:
+class ScriptStateCollector:
     """Collects every value that a training script's variables can reach, breadth first. Local.
 
     Comparing two such snapshots shows which state a checkpoint failed to restore.
@@ -235,7 +235,7 @@ class SnapshotBuilder:
             ids = self._tracked_ids
             tracked |= id(obj) in ids or (inner is not None and id(inner) in ids)
             if not is_generator:
-                for step, part, holder, role in self._iter_children(path, obj, owner, kind):
+                for step, part, holder, role in self._iter_nested_values(path, obj, owner, kind):
                     self._queue.append((path + step, part, holder, role, tracked, depth + 1))
                 return
             value = summarize_value(obj)
@@ -245,7 +245,9 @@ class SnapshotBuilder:
             is_array = value.numbers is not None and len(value.numbers) > 1
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
-    def _iter_children(self, path: str, obj: Any, owner: str, kind: OwnerKind) -> Iterator[Child]:
+    def _iter_nested_values(
+        self, path: str, obj: Any, owner: str, kind: OwnerKind
+    ) -> Iterator[Child]:
         """Yield the items, attributes or `state_dict()` entries that an object holds.
 
         Each comes as (path suffix such as ".lr", value, name of the holding object, kind of that
@@ -257,7 +259,7 @@ class SnapshotBuilder:
         if isinstance(obj, FunctionType | MethodType | partial):
             yield from ((step, part, owner, kind) for step, part in _iter_closure_variables(obj))
             return
-        if isinstance(obj, type) and _is_script_class(obj):
+        if isinstance(obj, type) and _is_user_class(obj):
             yield from ((f".{n}", v, owner, kind) for n, v in vars(obj).items() if n[:2] != "__")
         is_ours = type(obj).__module__.startswith("hpctrain.")
         if isinstance(obj, type | ModuleType | logging.Logger) or is_ours:
@@ -266,7 +268,7 @@ class SnapshotBuilder:
         if isinstance(obj, DataLoader | Dataset | Sampler):
             kind = "data"
         elif isinstance(obj, nn.Module):
-            yield from self._iter_module_children(path, obj)
+            yield from self._iter_module_state(path, obj)
             return
         elif isinstance(obj, torch.optim.Optimizer) and "param_groups" in attributes:
             yield from ((step, part, path, "object") for step, part in _iter_optimizer_state(obj))
@@ -281,10 +283,10 @@ class SnapshotBuilder:
         if kind == "hook":
             attributes |= {name: getattr(obj, name, None) for name in getattr(obj, "__slots__", ())}
         for name, part in attributes.items():
-            if kind == "hook" or _is_script_class(type(obj)) or name in _LIBRARY_ATTRIBUTES:
+            if kind == "hook" or _is_user_class(type(obj)) or name in _LIBRARY_ATTRIBUTES:
                 yield f".{name}", part, owner, kind
 
-    def _iter_module_children(self, path: str, module: nn.Module) -> Iterator[Child]:
+    def _iter_module_state(self, path: str, module: nn.Module) -> Iterator[Child]:
         """Yield a module's parameters, buffers, hook states and mutable attributes, recursively."""
         for prefix, part in module.named_modules():
             if part is not module and id(part) in self._visited:
@@ -301,12 +303,12 @@ class SnapshotBuilder:
             for number, (_, state) in enumerate(torch_compat.ddp_comm_hooks(part)):
                 yield f"{at}hook_state[{number}]", state, path, "hook"
             for name, value in vars(part).items():
-                is_relevant = _is_script_class(type(part)) or _is_mutable_setting(name, value)
+                is_relevant = _is_user_class(type(part)) or _is_module_hyperparameter(name, value)
                 if name not in _MODULE_INTERNALS and is_relevant:
                     yield at + name, value, path, "attribute"
 
 
-def _is_mutable_setting(name: str, value: Any) -> bool:
+def _is_module_hyperparameter(name: str, value: Any) -> bool:
     """Return True for a public float attribute of an `nn.Module`, such as a dropout rate.
 
     Training loops may change these, so they are compared after a resume.

@@ -26,12 +26,12 @@ _TOLERANCE_FACTOR = 10
 """A relative difference counts if it exceeds the machine epsilon by this factor."""
 
 
-def sketch_tensor(tensor: Tensor) -> Tensor:
+def random_projection(tensor: Tensor) -> Tensor:
     """Compress a tensor to at most 512 float64 numbers by a fixed random projection.
 
     Processes compare these in place of full tensors. Collective if the tensor is sharded.
     """
-    flat = full_tensor(tensor).to("cpu")
+    flat = to_full_tensor(tensor).to("cpu")
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
     if len(flat) <= _SKETCH_SIZE:
         return flat.clone()
@@ -41,7 +41,7 @@ def sketch_tensor(tensor: Tensor) -> Tensor:
     return (padded * _random_signs(len(padded))).view(-1, _SKETCH_SIZE).sum(0)
 
 
-def full_tensor(tensor: Tensor) -> Tensor:
+def to_full_tensor(tensor: Tensor) -> Tensor:
     """Return the tensor detached, dense and unsharded. Collective if it is a DTensor."""
     tensor = tensor.detach()
     full = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
@@ -59,7 +59,7 @@ def l2_norm(tensors: Iterable[Tensor]) -> float:
     return float(sum(tensor.square().sum() for tensor in tensors) ** 0.5)
 
 
-def unequal_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
+def unequal_tensor_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
     """Compare several lists of tensors, such as each rank's gradients, position by position. Local.
 
     Returns the indices at which they differ by more than rounding at machine epsilon `eps`.
@@ -72,12 +72,12 @@ def unequal_indices(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
     ]
 
 
-def hash_nested(tree: Any) -> str:
+def hash_pytree(tree: Any) -> str:
     """Return a hash of all tensors and other leaves in nested containers. Local."""
     hasher = hashlib.blake2b(digest_size=8)
     for leaf in iter_leaves(tree):
         if isinstance(leaf, Tensor):
-            leaf = full_tensor(leaf).cpu().contiguous().flatten().view(torch.uint8).numpy()
+            leaf = to_full_tensor(leaf).cpu().contiguous().flatten().view(torch.uint8).numpy()
         hasher.update(leaf.tobytes() if hasattr(leaf, "tobytes") else repr(leaf).encode())
     return hasher.hexdigest()
 
@@ -85,4 +85,4 @@ def hash_nested(tree: Any) -> str:
 def hash_rng_states() -> list[str]:
     """Return hashes of torch's CPU and CUDA RNG states, which drive dropout and noise. Local."""
     states = GLOBAL_RNG_STATE.state().tensors
-    return [hash_nested(states[name].tensor) for name in ("torch", "cuda") if name in states]
+    return [hash_pytree(states[name].tensor) for name in ("torch", "cuda") if name in states]

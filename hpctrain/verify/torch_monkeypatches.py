@@ -25,16 +25,16 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain import torch_compat
-from hpctrain.data.per_sample_seeding import SeedingIndex
+from hpctrain.data.per_sample_seeding import WorkerSeedingIndex
 from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
-from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScript
+from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError
 
 _WRAPPER_CLASS_NAMES = ("DistributedDataParallel", "DataParallel", "OptimizedModule")
 """Modules that only wrap a model; the model inside them is recorded instead."""
 _ATTENTION_ARGUMENTS = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 
 
-def install_patches(recorder: ScriptRecorder, folder: Path) -> None:
+def install_torch_hooks(recorder: ScriptRecorder, folder: Path) -> None:
     """Monkeypatch torch to report a script's batches, forward and backward passes and steps.
 
     Args:
@@ -45,9 +45,9 @@ def install_patches(recorder: ScriptRecorder, folder: Path) -> None:
     _patch_module_call(recorder)
     _disable_dropout(recorder)
     _patch_loss_and_clipping(recorder)
-    _patch_seeding(recorder)
+    _patch_seed_functions(recorder)
     redirect_saved_files(recorder, folder)
-    _patch_attach_and_reconcile(recorder)
+    _patch_model_sync_api(recorder)
     _add_pre_call_hook(LRScheduler, "step", lambda *_, **__: recorder.on_scheduler_step())
     _add_pre_call_hook(ReduceLROnPlateau, "step", recorder.on_plateau_step)
     register_optimizer_step_pre_hook(recorder.before_optimizer_step)
@@ -64,7 +64,7 @@ def _add_pre_call_hook(owner: Any, name: str, hook: Callable[..., None]) -> None
     monkeypatch(owner, name, wrap)
 
 
-def _patch_attach_and_reconcile(recorder: ScriptRecorder) -> None:
+def _patch_model_sync_api(recorder: ScriptRecorder) -> None:
     """Patch `hpctrain.attach` and `hpctrain.reconcile` to note that the script called them.
 
     They average a model's buffers at the end, so until then buffers may differ between ranks.
@@ -88,12 +88,12 @@ def _patch_data_loaders(recorder: ScriptRecorder) -> None:
     def next_indices(read: Any, iterator: Any) -> Any:
         """Return the next batch's indices, unwrapped if a tracked loader expected workers."""
         indices = read(iterator)
-        if isinstance(indices, SeedingIndex) and not torch_compat.iterator_workers(iterator):
+        if isinstance(indices, WorkerSeedingIndex) and not torch_compat.iterator_workers(iterator):
             return indices._index
         return indices
 
     def record_indices(read: Any, iterator: Any) -> Any:
-        return recorder.on_next_indices(iterator, partial(next_indices, read, iterator))
+        return recorder.on_sampler_indices(iterator, partial(next_indices, read, iterator))
 
     def record_batch(read: Any, iterator: Any) -> Any:
         return recorder.on_next_batch(iterator, partial(read, iterator))
@@ -110,7 +110,9 @@ def _patch_module_call(recorder: ScriptRecorder) -> None:
     def wrap(call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
         if type(module).__name__ == "FullyShardedDataParallel":
-            raise UnsupportedScript("FSDP1 hides its parameters; take fully_shard, which is FSDP2")
+            raise UnsupportedScriptError(
+                "FSDP1 hides its parameters; take fully_shard, which is FSDP2"
+            )
         if (
             recorder.in_forward
             or not torch.is_grad_enabled()
@@ -174,14 +176,14 @@ def _patch_loss_and_clipping(recorder: ScriptRecorder) -> None:
         monkeypatch(functional, name, wrap_loss)
 
 
-def _patch_seeding(recorder: ScriptRecorder) -> None:
+def _patch_seed_functions(recorder: ScriptRecorder) -> None:
     """Patch the seeding functions of torch, random and NumPy to record or replace their seeds.
 
     A single-process rerun of the script can then use the same seeds as a rank.
     """
 
     def wrap(key: str, set_seed: Any, *args: Any, **kwargs: Any) -> Any:
-        return set_seed(*recorder.on_seed(key, args), **kwargs)
+        return set_seed(*recorder.on_rng_seed(key, args), **kwargs)
 
     libraries: Any = ((torch, "manual_seed"), (random, "seed"), (np.random, "seed"))
     for library, name in (*libraries, (np.random, "default_rng")):

@@ -24,11 +24,17 @@ from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.verify import tensor_fingerprint, training_trace
 from hpctrain.verify.tensor_fingerprint import (
     GLOBAL_RNG_STATE,
-    full_tensor,
-    hash_nested,
-    sketch_tensor,
+    hash_pytree,
+    random_projection,
+    to_full_tensor,
 )
-from hpctrain.verify.training_trace import EpochRecord, ForwardPass, StepRecord, Trace, script_line
+from hpctrain.verify.training_trace import (
+    EpochRecord,
+    ForwardPassRecord,
+    StepRecord,
+    TrainingTrace,
+    user_code_location,
+)
 
 _MAX_EVAL_BATCHES = 2
 """The number of batches after which an epoch that trains nothing is cut off."""
@@ -37,7 +43,7 @@ _MAX_EPOCH_SAMPLES = 5_000_000
 """The maximum number of sample indices that are recorded for one epoch."""
 
 
-class UnsupportedScript(BaseException):
+class UnsupportedScriptError(BaseException):
     """Raised if the script does something that `verify` cannot record or replay.
 
     It derives from `BaseException`, so that the script does not catch it by accident.
@@ -60,7 +66,7 @@ class ScriptRecorder:
     def __init__(
         self, steps: int, epoch: int, *, keep_values: bool, end: Callable[[], None]
     ) -> None:
-        self.trace = Trace()
+        self.trace = TrainingTrace()
         self.batches: dict[str, list[tuple[int, Any]]] = {}
         """The training batches by epoch key, each with the number of updates before it."""
         self.in_forward = False
@@ -92,10 +98,10 @@ class ScriptRecorder:
     def on_loader_len(self, get_length: Callable[[], int]) -> int:
         """Record and return the length of a data loader."""
         length = get_length()
-        self.trace.loader_lengths.setdefault(script_line(), []).append(length)
+        self.trace.loader_lengths.setdefault(user_code_location(), []).append(length)
         return length
 
-    def on_next_indices(self, iterator: Any, draw: Callable[[], Any]) -> Any:
+    def on_sampler_indices(self, iterator: Any, draw: Callable[[], Any]) -> Any:
         """Draw, record and return the sample indices of a data loader's next batch.
 
         It ends the epoch early, so that a short recording reaches a second epoch.
@@ -103,7 +109,7 @@ class ScriptRecorder:
         Raises:
             StopIteration: The shortened epoch is over.
         """
-        epoch = self._epoch_of_iterator(iterator)
+        epoch = self._get_or_create_epoch_record(iterator)
         epoch.ended = True
         if self._should_end_epoch(iterator, epoch):
             if epoch.trains and epoch.batches and not epoch.remaining_indices:
@@ -119,15 +125,17 @@ class ScriptRecorder:
         epoch.batches = None if batches is None or indices is None else [*batches, indices]
         return drawn
 
-    def _epoch_of_iterator(self, iterator: Any) -> EpochRecord:
+    def _get_or_create_epoch_record(self, iterator: Any) -> EpochRecord:
         """Return the record of the samples that a `DataLoader` iterator has yielded in its epoch.
 
         The record is created at the first call, and stored on the iterator.
         """
         if not hasattr(iterator, "epoch"):
-            epoch = EpochRecord(script_line(), torch.is_grad_enabled(), len(self.trace.steps))
+            epoch = EpochRecord(
+                user_code_location(), torch.is_grad_enabled(), len(self.trace.steps)
+            )
             if epoch.trains:
-                epoch.dataset_hash = _fingerprint_dataset(torch_compat.iterator_dataset(iterator))
+                epoch.dataset_hash = _hash_dataset(torch_compat.iterator_dataset(iterator))
             sampler = torch_compat.index_sampler(iterator)
             epoch.has_set_epoch = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
             same = [e for e in self.trace.epochs if e.line == epoch.line]
@@ -149,7 +157,7 @@ class ScriptRecorder:
         A single-process rerun of the script later trains on these copies.
         """
         batch, self.last_progress_s = read(), time.monotonic()
-        if self._epoch_of_iterator(iterator).trains:
+        if self._get_or_create_epoch_record(iterator).trains:
             number, key = len(self.trace.steps), iterator.key
             self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
             rng_state = GLOBAL_RNG_STATE.state()
@@ -161,7 +169,7 @@ class ScriptRecorder:
             self._pending_batch_sizes.append(len((iterator.epoch.batches or [[]])[-1]))
         return batch
 
-    def on_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def on_rng_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Record the arguments of a call such as `torch.manual_seed`, and return those to use."""
         self.trace.seeds.setdefault(function, []).append(args)
         return args
@@ -180,20 +188,20 @@ class ScriptRecorder:
     def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Record a model's inputs, buffers and RNG state; return the arguments to call it with."""
         step, self.last_progress_s = self._step, time.monotonic()
-        step.lines["forward"] = script_line()
+        step.lines["forward"] = user_code_location()
         if not any(module is model for model in self._models):
             self._register_model(module)
         number = next(n for n, model in enumerate(self._models) if model is module)
         for name, buffer in module.named_buffers():
             if buffer.is_floating_point():
-                step.buffers.setdefault(f"{number} {name}", sketch_tensor(buffer))
+                step.buffers.setdefault(f"{number} {name}", random_projection(buffer))
         tensors = [t for t in iter_leaves((args, kwargs)) if isinstance(t, Tensor)]
-        inputs = [None if t.grad_fn else full_tensor(t).clone() for t in tensors]
+        inputs = [None if t.grad_fn else to_full_tensor(t).clone() for t in tensors]
         if any(t is not None for t in inputs):
-            step.inputs.append(hash_nested(inputs))
+            step.inputs.append(hash_pytree(inputs))
         step.n_rows += next((len(t) for t in tensors if t.ndim), 0)
         rng_state = GLOBAL_RNG_STATE.state()
-        self.trace.passes.append(ForwardPass(len(self.trace.steps), inputs, rng_state))
+        self.trace.passes.append(ForwardPassRecord(len(self.trace.steps), inputs, rng_state))
         self._rng_hashes = self._rng_hashes or tensor_fingerprint.hash_rng_states()
         return args, kwargs
 
@@ -207,7 +215,7 @@ class ScriptRecorder:
         self.trace.has_batch_norm |= bool(norms)
         synced = (isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms)
         self.trace.has_sync_batch_norm |= any(synced)
-        initial = self._copy_full_tensors(tensors.values())
+        initial = self._gather_full_tensors(tensors.values())
         if self._keep_values:
             self.trace.initial_weights.append(dict(zip(tensors, initial, strict=True)))
 
@@ -228,7 +236,7 @@ class ScriptRecorder:
         if "clip" in step.lines and self._before_clip:
             step.lines["clip between"] = step.lines["clip"]
             step.early_clipped = [*self._before_clip.values()]
-        step.lines["backward"], self._before_clip = script_line(), {}
+        step.lines["backward"], self._before_clip = user_code_location(), {}
         step.losses.append(float(loss.detach().sum()))
         step.n_loaded += self._pending_batch_sizes.pop(0) if self._pending_batch_sizes else 0
         step.loss_is_sum |= is_sum_over_batch(loss)
@@ -253,9 +261,9 @@ class ScriptRecorder:
     @torch.no_grad()
     def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
         """Record the unclipped gradients and the threshold, then run the script's clipping."""
-        self._step.lines["clip"], self._step.threshold = script_line(), threshold
-        self._before_clip |= {id(p): _sketch_gradient(p) for p in parameters}
-        gradients = self._copy_full_tensors(p.grad for p in parameters)
+        self._step.lines["clip"], self._step.threshold = user_code_location(), threshold
+        self._before_clip |= {id(p): _project_gradient(p) for p in parameters}
+        gradients = self._gather_full_tensors(p.grad for p in parameters)
         if self._keep_values:
             self.trace.gradients_before_clip.append(gradients)
         return clip()
@@ -267,7 +275,7 @@ class ScriptRecorder:
 
     def on_plateau_step(self, scheduler: Any, metrics: Any, *_: Any, **__: Any) -> None:
         """Record the metric that the script passes to `ReduceLROnPlateau.step`."""
-        self._step.lines["schedule"] = script_line()
+        self._step.lines["schedule"] = user_code_location()
         self._step.plateau_metrics.append(float(metrics))
 
     def before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
@@ -277,20 +285,22 @@ class ScriptRecorder:
         """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
-            return self._record_gradients(optimizer)
+            return self._record_pre_step_state(optimizer)
         first = iter([closure])
 
         def run_closure_once() -> Any:
             if not (compute := next(first, None)):
-                raise UnsupportedScript("its optimizer evaluates the loss several times per update")
+                raise UnsupportedScriptError(
+                    "its optimizer evaluates the loss several times per update"
+                )
             loss = compute()
-            self._record_gradients(optimizer)
+            self._record_pre_step_state(optimizer)
             return loss
 
         return args[:1], {"closure": run_closure_once}
 
     @torch.no_grad()
-    def _record_gradients(self, optimizer: Optimizer) -> None:
+    def _record_pre_step_state(self, optimizer: Optimizer) -> None:
         """Record the parameters, gradients, optimizer state and learning rates before an update.
 
         If optimizers are nested, the gradients that the innermost one sees are the ones that count.
@@ -304,25 +314,25 @@ class ScriptRecorder:
             step.rng_hashes, step.divisors = list(last.rng_hashes), list(last.divisors)
             step.n_targets, step.n_rows, step.n_loaded = last.n_targets, last.n_rows, last.n_loaded
             step.loss_is_sum, step.has_dropout = last.loss_is_sum, last.has_dropout
-        step.lines["step"] = script_line()
+        step.lines["step"] = user_code_location()
         step.optimizer_averages = hasattr(optimizer, "synchronize")
         step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
-        step.before = [sketch_tensor(p) for p in parameters]
-        step.applied = [_sketch_gradient(p) for p in parameters]
+        step.before = [random_projection(p) for p in parameters]
+        step.applied = [_project_gradient(p) for p in parameters]
         step.clipped = [id(p) in self._before_clip for p in parameters]
         pairs = zip(parameters, step.applied, strict=True)
         step.gradient = [self._before_clip.get(id(p), applied) for p, applied in pairs]
         step.state = [
-            sketch_tensor(value)
+            random_projection(value)
             for p in parameters
             for value in optimizer.state.get(p, {}).values()
             if isinstance(value, Tensor) and value.numel() > 1
         ]
         step.lr = [float(group["lr"]) for group in optimizer.param_groups if "lr" in group]
         self.trace.eps = max(torch.finfo(p.dtype).eps for p in parameters)
-        settings = [copy.deepcopy(group_hyperparameters(group)) for group in optimizer.param_groups]
-        gradients = self._copy_full_tensors(p.grad for p in parameters)
-        self._update = training_trace.OptimizerUpdate(settings, gradients, [])
+        settings = [copy.deepcopy(param_group_settings(group)) for group in optimizer.param_groups]
+        gradients = self._gather_full_tensors(p.grad for p in parameters)
+        self._update = training_trace.OptimizerUpdateRecord(settings, gradients, [])
 
     @torch.no_grad()
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
@@ -331,8 +341,8 @@ class ScriptRecorder:
         if self._optimizer_stack:
             return
         parameters, self.last_progress_s = optimizer_parameters(optimizer), time.monotonic()
-        self._step.after = [sketch_tensor(p) for p in parameters]
-        self._update.after.extend(self._copy_full_tensors(parameters))
+        self._step.after = [random_projection(p) for p in parameters]
+        self._update.after.extend(self._gather_full_tensors(parameters))
         if self._keep_values:
             self.trace.updates.append(self._update)
         self.trace.steps.append(self._step)
@@ -341,29 +351,29 @@ class ScriptRecorder:
         if optimizer is self._first_optimizer:
             self._n_updates += 1
             self.update_times_s.append(time.monotonic())
-        if self._remaining_updates() <= 0:
+        if self._steps_left_to_record() <= 0:
             self.end()
 
-    def _copy_full_tensors(self, tensors: Iterable[Tensor | None]) -> list[Any]:
+    def _gather_full_tensors(self, tensors: Iterable[Tensor | None]) -> list[Any]:
         """Return the tensors detached and unsharded. Collective if they are sharded.
 
         They are cloned if this process keeps full weights and gradients for a single-process rerun.
         """
-        full = [None if t is None else full_tensor(t) for t in tensors]
+        full = [None if t is None else to_full_tensor(t) for t in tensors]
         return [t.clone() if self._keep_values and t is not None else t for t in full]
 
-    def _remaining_updates(self) -> int:
+    def _steps_left_to_record(self) -> int:
         """Return the number of optimizer steps that are still to be recorded."""
         return self._n_steps - self._n_updates
 
     @property
-    def almost_done(self) -> bool:
+    def is_in_final_steps(self) -> bool:
         """True during the last two optimizer steps that are to be recorded.
 
         An error in the script may then be caused by the recorder, which has cut the first epoch
         short.
         """
-        return bool(self.trace.steps) and self._remaining_updates() <= 2
+        return bool(self.trace.steps) and self._steps_left_to_record() <= 2
 
 
 def optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -371,7 +381,7 @@ def optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def group_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
+def param_group_settings(group: dict[str, Any]) -> dict[str, Any]:
     """Return the entries of an optimizer's parameter group other than `params`. Local."""
     return {name: value for name, value in group.items() if name != "params"}
 
@@ -389,8 +399,10 @@ def _find_loss_divisors(node: Any, depth: int = 0) -> list[float]:
     return divisors
 
 
-def _sketch_gradient(parameter: Tensor) -> Tensor:
-    return sketch_tensor(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
+def _project_gradient(parameter: Tensor) -> Tensor:
+    return random_projection(
+        torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+    )
 
 
 def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
@@ -405,7 +417,7 @@ def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
     return indices
 
 
-def _fingerprint_dataset(dataset: Any) -> str:
+def _hash_dataset(dataset: Any) -> str:
     """Return a string that tells datasets apart: the length and a hash of three samples.
 
     Random transforms are seeded, and any `Subset`s are unwrapped first. Returns "" if the dataset
@@ -418,7 +430,7 @@ def _fingerprint_dataset(dataset: Any) -> str:
         for index in (0, len(dataset) // 2, len(dataset) - 1):
             GLOBAL_RNGS.seed(index)
             samples.append(dataset[index])
-        return f"{len(dataset)} {hash_nested(samples)}"
+        return f"{len(dataset)} {hash_pytree(samples)}"
     except Exception:  # a dataset without random access can raise anything
         return ""
     finally:

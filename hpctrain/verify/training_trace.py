@@ -50,7 +50,7 @@ class EpochRecord:
         return [index for batch in self.batches or () for index in batch] + self.remaining_indices
 
 
-class ForwardPass(NamedTuple):
+class ForwardPassRecord(NamedTuple):
     """One recorded call of a model: the optimizer step's number, input tensors and RNG state.
 
     An input that is part of an autograd graph is stored as None.
@@ -61,7 +61,7 @@ class ForwardPass(NamedTuple):
     rng_state: State
 
 
-class OptimizerUpdate(NamedTuple):
+class OptimizerUpdateRecord(NamedTuple):
     """The hyperparameters, full gradients and resulting parameters of one optimizer step."""
 
     settings: list[dict[str, Any]]
@@ -126,7 +126,7 @@ class StepRecord:
 
 
 @dataclass
-class Trace:
+class TrainingTrace:
     """Everything that one process recorded of a training script: steps, epochs and errors.
 
     It includes the inputs, seeds and weights that are needed to repeat the training in a single
@@ -157,7 +157,7 @@ class Trace:
     """The number of updates that had been made when each file was saved."""
     loaded_file: str = ""
     """The first of the saved files that the script loaded."""
-    passes: list[ForwardPass] = field(default_factory=list)
+    passes: list[ForwardPassRecord] = field(default_factory=list)
     batch_rng_states: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
     """Maps an epoch's key to each batch's count of earlier updates and RNG state at its arrival."""
     seeds: dict[str, list[Any]] = field(default_factory=dict)
@@ -167,7 +167,7 @@ class Trace:
     """Each model's tensors at its first call. Only rank 0 keeps this and the following fields."""
     gradients_before_clip: list[list[Tensor | None]] = field(default_factory=list)
     """The full gradients before each clipping call."""
-    updates: list[OptimizerUpdate] = field(default_factory=list)
+    updates: list[OptimizerUpdateRecord] = field(default_factory=list)
 
 
 def save_atomic(obj: Any, path: Path) -> None:
@@ -186,7 +186,7 @@ def is_user_file(file: str) -> bool:
     return not file.startswith(_LIBRARY_PATHS)
 
 
-def script_line(frame: FrameType | None = None) -> str:
+def user_code_location(frame: FrameType | None = None) -> str:
     """Return the innermost stack frame in the user's code, formatted as "train.py:31"."""
     frame = frame or sys._getframe(1)
     while frame is not None and not is_user_file(frame.f_code.co_filename):

@@ -12,7 +12,7 @@ _KIND_PRIORITY = ("object", "hook", "generator", "attribute", "variable", "data"
 _MAX_SHOWN = 5
 
 
-class LostValue(NamedTuple):
+class UnrestoredValue(NamedTuple):
     """A script variable or attribute that a checkpoint did not restore.
 
     Its value after the resume differs from its value in uninterrupted training.
@@ -41,42 +41,42 @@ class LostValue(NamedTuple):
         )
 
 
-def diff_snapshots(
+def diff_state_snapshots(
     baseline: StateSnapshot, resumed: StateSnapshot, tolerance: float = 0.0
-) -> list[LostValue]:
+) -> list[UnrestoredValue]:
     """Return the values that differ between two snapshots of the script's state. Local."""
     return [
-        LostValue(path, leaf, resumed[path])
+        UnrestoredValue(path, leaf, resumed[path])
         for path, leaf in baseline.items()
         if path in resumed
         and relative_difference(leaf.value, resumed[path].value) > tolerance
         and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
     ] + [  # a variable that starts as None, and holds a container or an object later
-        LostValue(path, inner._replace(value=inner.value._replace(text="set")), leaf)
+        UnrestoredValue(path, inner._replace(value=inner.value._replace(text="set")), leaf)
         for path, leaf in resumed.items()
         if leaf.value.exact is None and (inner := baseline.get(f"{path}.__len__()"))
     ]
 
 
-def keep_one_per_owner(lost: Iterable[LostValue]) -> list[LostValue]:
+def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[UnrestoredValue]:
     """Shorten a list of values that a resume did not restore to one per object. Local.
 
     The values most likely to change training come first.
     """
 
-    def priority(diff: LostValue) -> tuple[int, bool, bool, bool]:
+    def priority(diff: UnrestoredValue) -> tuple[int, bool, bool, bool]:
         leaf = diff.baseline
         is_secondary = leaf.is_array == (leaf.kind == "object")
         return _KIND_PRIORITY.index(leaf.kind), diff.is_index, diff.name != diff.path, is_secondary
 
-    by_owner: dict[str, LostValue] = {}
+    by_owner: dict[str, UnrestoredValue] = {}
     for diff in sorted(lost, key=priority):
         is_single = diff.baseline.kind in ("attribute", "data") and "[" not in diff.path
         by_owner.setdefault(diff.path if is_single else diff.baseline.owner, diff)
     return [*by_owner.values()]
 
 
-def format_lost_values(lost: list[LostValue]) -> str:
+def format_unrestored_values(lost: list[UnrestoredValue]) -> str:
     """Describe the first few variables that a resume did not restore, for a message. Local.
 
     Each is shown with its value after the resume and its value in uninterrupted training.
@@ -85,16 +85,16 @@ def format_lost_values(lost: list[LostValue]) -> str:
     return "; ".join(map(str, lost[:_MAX_SHOWN])) + (f"; {rest} differ too" if rest else "")
 
 
-def suggest_fixes(lost: list[LostValue]) -> str:
+def suggest_checkpoint_fixes(lost: list[UnrestoredValue]) -> str:
     """Return advice on how to checkpoint the first few variables that a resume has lost. Local."""
     names: dict[str, list[str]] = {}
     for diff in lost[:_MAX_SHOWN]:
         name = diff.baseline.owner if diff.baseline.kind == "variable" else diff.name
-        names.setdefault(_fix_template(diff), []).append(name)
+        names.setdefault(_checkpoint_advice_template(diff), []).append(name)
     return "; ".join(text.replace("{names}", ", ".join(group)) for text, group in names.items())
 
 
-def _fix_template(lost: LostValue) -> str:
+def _checkpoint_advice_template(lost: UnrestoredValue) -> str:
     """Return advice on how to checkpoint one variable that a resume did not restore.
 
     In the text, `{names}` stands for the variables that it applies to.

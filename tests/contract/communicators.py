@@ -216,7 +216,7 @@ def splits_order_by_key_and_share_the_ledger(comm: Communicator) -> None:
     members = [rank for rank in reversed(range(comm.size)) if rank % 2 == comm.rank % 2]
     assert part.size == len(members)
     assert members[part.rank] == comm.rank
-    assert part.topology == comm.topology.subset(members)
+    assert part.topology == comm.topology.for_rank_subset(members)
     assert part.ledger is comm.ledger
     total = np.array([comm.rank])
     part.allreduce(total)
@@ -254,17 +254,17 @@ def node_and_cross_follow_the_topology(comm: Communicator) -> None:
     node, cross = comm.node(), comm.cross()
     assert comm.node() is node
     assert comm.cross() is cross
-    assert node.size == len(topology.ranks_on(topology.node_of[rank]))
+    assert node.size == len(topology.ranks_on_node(topology.node_of[rank]))
     assert node.rank == topology.local_rank(rank)
     assert node.topology.n_nodes == 1
     assert node.topology.hosts[node.rank] == topology.hosts[rank]
     peers = [r for r in range(comm.size) if topology.local_rank(r) == topology.local_rank(rank)]
-    assert cross.topology == topology.subset(peers)
+    assert cross.topology == topology.for_rank_subset(peers)
     assert peers[cross.rank] == rank
     total = np.array([1])
     node.allreduce(total)
     cross.allreduce(total)
-    assert total[0] == sum(len(topology.ranks_on(topology.node_of[peer])) for peer in peers)
+    assert total[0] == sum(len(topology.ranks_on_node(topology.node_of[peer])) for peer in peers)
 
 
 def a_window_is_seen_by_the_whole_node(comm: Communicator) -> None:
@@ -289,20 +289,20 @@ def a_window_is_seen_by_the_whole_node(comm: Communicator) -> None:
 
 def mailboxes_deliver_in_order_without_waiting(comm: Communicator) -> None:
     box = comm.mailbox()
-    assert box.poll() == []
+    assert box.poll_received() == []
     comm.barrier()
     rounds = 5
     for number in range(rounds):
         for dest in range(comm.size):
             payload = np.array([comm.rank, number], np.int64)
-            box.post(dest, payload)
+            box.start_send(dest, payload)
             payload[:] = -1  # the mailbox sends a copy
     received: list[tuple[int, np.ndarray]] = []
     deadline_s = time.monotonic() + 60
     while len(received) < rounds * comm.size:
-        received += box.poll()
+        received += box.poll_received()
         assert time.monotonic() < deadline_s
-    assert box.drain() == []
+    assert box.wait_for_all_messages() == []
     numbers: dict[int, list[int]] = {}
     for source, payload in received:
         assert payload.dtype == np.uint8
@@ -316,15 +316,15 @@ def drain_returns_earlier_posts(comm: Communicator) -> None:
     box = comm.mailbox()
     for dest in range(comm.size):
         for length in (0, 10, 300_000)[: 1 + (comm.rank + dest) % 3]:
-            box.post(dest, np.full(length, comm.rank, np.uint8))
-    messages = box.drain()
+            box.start_send(dest, np.full(length, comm.rank, np.uint8))
+    messages = box.wait_for_all_messages()
     expected = {rank: [0, 10, 300_000][: 1 + (comm.rank + rank) % 3] for rank in range(comm.size)}
     arrived: dict[int, list[int]] = {}
     for source, payload in messages:
         assert (payload == source).all()
         arrived.setdefault(source, []).append(payload.size)
     assert arrived == expected
-    assert box.drain() == []
+    assert box.wait_for_all_messages() == []
 
 
 def byte_counts_match_the_formulas(comm: Communicator) -> None:
@@ -349,7 +349,7 @@ def byte_counts_match_the_formulas(comm: Communicator) -> None:
     assert spent(lambda: comm.iallgather(buffer, gathered).wait()) == (
         (around, 0) if inside else (0, around)
     )
-    peers = len(topology.ranks_on(topology.node_of[rank])) - 1
+    peers = len(topology.ranks_on_node(topology.node_of[rank])) - 1
     slices = np.zeros(10 * size, np.float32)
     assert spent(lambda: comm.ialltoall(slices, slices.copy()).wait()) == (
         40 * peers,

@@ -20,7 +20,7 @@ from hpctrain.exchange import ExchangeTable
 from hpctrain.regularise import RegulariserTable
 from hpctrain.sync import RuleTable
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.trained import trained
@@ -124,7 +124,7 @@ def resumed_run_matches_uninterrupted(tree: dict[str, Any]) -> None:
         resumed = run_threads(
             2,
             lambda comm: run_training(
-                ProcessGroupInfo(comm), loaded, StartOptions(out=run_dir, resume="auto")
+                ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=run_dir, resume="auto")
             ),
         )
     assert resumed[0].results == uninterrupted.outcomes[0].results

@@ -38,8 +38,8 @@ def assert_same_bits(comm: Communicator, tensors: list[torch.Tensor]) -> None:
 
 def reduce_step(reducer: DenseReducer, buckets: list[torch.Tensor]) -> None:
     for index, bucket in enumerate(buckets):
-        reducer.start(index, bucket)
-    reducer.finish()
+        reducer.start_bucket_reduce(index, bucket)
+    reducer.wait_for_all_buckets()
 
 
 def sums_are_those_of_all_ranks(comm: Communicator, make: Make) -> None:
@@ -54,7 +54,7 @@ def sums_are_those_of_all_ranks(comm: Communicator, make: Make) -> None:
                 scale = tolerance * comm.size * 10
                 torch.testing.assert_close(bucket.double(), expected, rtol=0, atol=scale)
             assert_same_bits(comm, buckets)
-            assert reducer.current == -1
+            assert reducer.awaited_bucket_index == -1
         reducer.close()
 
 
@@ -106,7 +106,9 @@ def bytes_in_half_precision_are_counted(comm: Communicator, make: Make, wire_dty
     slice_bytes = 2 * n // size
     expected = np.array(topology.alltoall_bytes(rank, slice_bytes))
     if size > 1:
-        expected += topology.p2p_bytes(rank, (rank + 1) % size, (size - 1) * slice_bytes)
+        expected += topology.intra_inter_node_bytes(
+            rank, (rank + 1) % size, (size - 1) * slice_bytes
+        )
     np.testing.assert_array_equal(after - before, expected)
 
 
@@ -124,13 +126,13 @@ def native_bytes_follow_the_ring(comm: Communicator, make: Make) -> None:
 def buckets_out_of_order_or_of_odd_shape_are_refused(comm: Communicator, make: Make) -> None:
     reducer = make(comm, names=["a", "b"], wire_dtype="native")
     with pytest.raises(ValueError, match="order"):
-        reducer.start(1, torch.zeros(3))
+        reducer.start_bucket_reduce(1, torch.zeros(3))
     for wrong in (torch.zeros(2, 2), torch.zeros(6)[::2], torch.zeros(3, dtype=torch.int64)):
         with pytest.raises(ValueError, match="1-D"):
-            reducer.start(0, wrong)
+            reducer.start_bucket_reduce(0, wrong)
     reduce_step(reducer, [torch.ones(2), torch.ones(3)])
     with pytest.raises(ValueError, match="order"):
-        reducer.start(1, torch.zeros(3))
+        reducer.start_bucket_reduce(1, torch.zeros(3))
     reducer.close()
     comm.barrier()
 
@@ -138,5 +140,5 @@ def buckets_out_of_order_or_of_odd_shape_are_refused(comm: Communicator, make: M
 def closing_with_buckets_in_flight_does_not_hang(comm: Communicator, make: Make) -> None:
     """This happens when an exception unwinds, and the all-reduces may never complete."""
     reducer = make(comm, names=["a"], wire_dtype="native")
-    reducer.start(0, torch.ones(3))
+    reducer.start_bucket_reduce(0, torch.ones(3))
     reducer.close()

@@ -15,13 +15,13 @@ from hpctrain.optimiser import Sgd
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo
 from hpctrain.sync.config import RuleTable
-from hpctrain.sync.fedaware import min_norm_weights
+from hpctrain.sync.fedaware import min_norm_convex_weights
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.rule_chain import NamedRule, RuleChain
-from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.communicator import Communicator
 
 N, STEPS, LR = 7, 12, 0.1
@@ -62,20 +62,20 @@ class Replica:
         running = []
         for number, (config, group_of) in enumerate(zip(rules, groups, strict=True)):
             alone = comm.split(comm.rank, 0)
-            payload = SyncPayload(self.flat, {}, alone, config.buffers)
+            payload = FlatParameterPacker(self.flat, {}, alone, config.buffers)
             members = ReplicaGroup(comm, range(comm.size), group_of, payload.size)
             context = RuleContext(members, payload, gradient_norm=self.flat.grad_norm)
-            running.append(NamedRule(f"{number}", config.build(context), payload))
+            running.append(NamedSyncRule(f"{number}", config.build(context), payload))
         self.rules = RuleChain(running)
 
     def step(self, step: int, rank: int) -> np.ndarray:
         """Run a step with the gradient of `rank`; return the live parameters. Collective."""
         x_N = self.flat.params_P.numpy()
         self.flat.grads_P.copy_(torch.from_numpy(gradient(rank, step, x_N)))
-        at = StepInfo(ElapsedProgress(step, step / STEPS), LR, loss(rank, step), 1)
-        self.rules.before_update(at)
+        at = TrainingStepInfo(ElapsedStepsAndTime(step, step / STEPS), LR, loss(rank, step), 1)
+        self.rules.before_optimizer_step(at)
         self._sgd.step(LR)
-        self.rules.after_update(at)
+        self.rules.after_optimizer_step(at)
         return x_N
 
     def resume_from(self, other: Replica) -> None:
@@ -202,7 +202,7 @@ def fedaware(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None
         delta = start - x_MN
         m[:] = 0.5 * m + 0.5 * delta
         u = m / np.linalg.norm(m, axis=1, keepdims=True)
-        d = min_norm_weights(u @ u.T) @ u
+        d = min_norm_convex_weights(u @ u.T) @ u
         start -= np.linalg.norm(delta, axis=1).mean() * d
         x_MN[:] = start
 
@@ -257,7 +257,7 @@ def int4_round_trip(x_N: np.ndarray) -> np.ndarray:
     code, read = Int4Codec(len(x_N)), torch.zeros(len(x_N))
     message = np.empty(code.message_bytes(len(x_N)), np.uint8)
     code.encode(torch.tensor(x_N, dtype=torch.float32), message)
-    code.decode_add(message, read)
+    code.decode_and_add(message, read)
     return read.double().numpy()
 
 

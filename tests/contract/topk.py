@@ -153,7 +153,7 @@ def compression_groups(comm: Communicator, config: Topk) -> tuple[list[list[int]
     topology = comm.topology
     if not config.hierarchy:
         return [[rank] for rank in range(comm.size)], 1
-    nodes = [list(topology.ranks_on(node)) for node in range(topology.n_nodes)]
+    nodes = [list(topology.ranks_on_node(node)) for node in range(topology.n_nodes)]
     return nodes, min(len(ranks) for ranks in nodes)
 
 
@@ -273,17 +273,17 @@ def exact_bytes(rig: ExchangeRig) -> int:
         if not k:
             total += size * (2 * (size - 1) * 4 * n // size)
         elif config.algorithm == "gather":
-            total += size * (size - 1) * coding.slot_bytes(n, k)
+            total += size * (size - 1) * coding.message_nbytes(n, k)
         elif config.algorithm == "exclusive":
             part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
-            places = SparseEncoding(coding.index, "none").slot_bytes(part, k_part)
-            numbers = SparseEncoding("none", coding.value).slot_bytes(part, k_part)
+            places = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
+            numbers = SparseEncoding("none", coding.value).message_nbytes(part, k_part)
             total += size * (size - 1) * (places + 2 * numbers)
         else:
             part, k_part = BlockCyclicPartition(n, size).part_length(0), k / size
             capacity = min(part, k, int(np.ceil(k_part + 4 * k_part**0.5)))
             total += size * (size - 1) * (
-                coding.slot_bytes(part, capacity) + coding.slot_bytes(part, -(-k // size))
+                coding.message_nbytes(part, capacity) + coding.message_nbytes(part, -(-k // size))
             )  # fmt: skip
     return total
 

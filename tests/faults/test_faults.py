@@ -20,7 +20,7 @@ import pytest
 from hpctrain.config.loader import load_config
 from hpctrain.runs import status_text
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
 from tests.needs import why_no_horovod
@@ -268,7 +268,7 @@ def test_another_number_of_ranks_continues_the_same_samples(jobs):
     run_threads(
         2,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), load_config(together), StartOptions(out=uninterrupted)
+            ProcessGroupInfo(comm), load_config(together), TrainCommandOptions(out=uninterrupted)
         ),
     )
     expected, result = losses(uninterrupted), losses(run)

@@ -142,7 +142,7 @@ def test_a_run_with_harmless_oddities_completes_and_is_saved(run):
     code, output = run.start("late")
     assert (code, run.status.state, run.status.step) == (0, "complete", 12), output
     assert "missing: rank 0 (" in output
-    assert manifest.find_latest(run.folder / "checkpoints").step == 12
+    assert manifest.find_latest_checkpoint(run.folder / "checkpoints").step == 12
     weight = run.exported_weight()
     if run.entry_point == "train":
         assert [line["step"] for line in lines(run.folder, "eval")] == [4, 8, 12]

@@ -50,11 +50,11 @@ import torch
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Dense
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import StartOptions, ProcessGroupInfo
+from hpctrain.trainer.trainer_builder import TrainCommandOptions, ProcessGroupInfo
 from hpctrain.transport.threads import run_threads
 from pathlib import Path
 
-dense, options = load_config(Path("dense.toml")), StartOptions(out=Path("dense"))
+dense, options = load_config(Path("dense.toml")), TrainCommandOptions(out=Path("dense"))
 run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), dense, options))
 without_numba("a dense run")
 

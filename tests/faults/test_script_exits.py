@@ -51,7 +51,7 @@ def test_the_timeout_of_the_process_group_ends_a_wait_in_hpctrain(jobs):
 def test_a_sharded_model_is_saved_at_the_exit_after_its_process_group_is_gone(jobs):
     code, status, output = launch(jobs, "epoch()\ndist.destroy_process_group()", "1800", "fsdp")
     assert (code, status.state) == (0, "complete"), output
-    assert manifest.find_latest(jobs.folder / "run/checkpoints").step == 4
+    assert manifest.find_latest_checkpoint(jobs.folder / "run/checkpoints").step == 4
 
 
 def test_a_failed_save_at_the_exit_fails_the_run(jobs):
@@ -84,4 +84,4 @@ except LookupError:
 """
     code, status, output = launch(jobs, body, "1800")
     assert (code, status.state) == (0, "complete"), output
-    assert manifest.find_latest(jobs.folder / "run/checkpoints").step == 4
+    assert manifest.find_latest_checkpoint(jobs.folder / "run/checkpoints").step == 4

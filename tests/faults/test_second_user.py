@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.runs import status_text
 from tests.faults.conftest import HANGS_S, ROOT
 
@@ -190,9 +190,9 @@ def test_planted_files_have_no_effect_and_secrets_stay_unreadable(place):
     assert sorted(map(str, his)) == planted
     assert as_other_user(lambda: readable_files(tmp)) == []
 
-    n_steps = len(load_history(runs / "second").steps["step"])  # loads what he cannot reach
+    n_steps = len(load_run_history(runs / "second").steps["step"])  # loads what he cannot reach
     visible = as_other_user(lambda: readable_files(runs))
     assert {"second/status.json", "second/config.toml", "second/metrics.jsonl"} <= set(visible)
     assert not [name for name in visible if "secret" in (runs / name).read_text(errors="replace")]
     assert "complete" in as_other_user(lambda: status_text.format_status(runs / "second"))
-    assert as_other_user(lambda: len(load_history(runs / "second").steps["step"])) == n_steps
+    assert as_other_user(lambda: len(load_run_history(runs / "second").steps["step"])) == n_steps

@@ -10,7 +10,7 @@ import pytest
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from tests.golden_run import MLP, step_losses
 from tests.needs import HOROVOD
 
@@ -23,7 +23,9 @@ SHARE = 4
 def run(comm, tree: dict[str, Any], folder: Path, resume: str = "never") -> list[float]:
     """Every step's loss, as rank 0 recorded it."""
     run_training(
-        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tree),
+        TrainCommandOptions(out=folder, resume=resume),
     )
     comm.barrier()
     return step_losses(folder)

@@ -83,7 +83,7 @@ def test_all_ranks_together_hold_one_copy(
     before = pss_of_all(comm)
     data: DataSets = make(SET_BYTES, rank_tmp_path, comm).load(comm.node(), 0)
     order = GlobalBatchSampler(len(data.train), 0, comm.rank, comm.size)
-    order.next_indices(64)
+    order.next_batch_indices(64)
     read_all(data.train)
     grown = pss_of_all(comm) - before
     assert data.nbytes >= 0.97 * SET_BYTES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.analysis.gradient_diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 from hpctrain.transport.communicator import Communicator
@@ -22,9 +22,10 @@ TREE = {
 @pytest.mark.ranks(3)
 def test_diversity_equals_that_of_a_single_rank(comm: Communicator) -> None:
     loaded = load_config_from_dict(TREE)
-    result = measure_run_diversity(loaded, ProcessGroupInfo(comm), rank_samples=40)
+    result = measure_gradient_diversity(loaded, ProcessGroupInfo(comm), rank_samples=40)
     (alone,) = run_threads(
-        1, lambda entry: measure_run_diversity(loaded, ProcessGroupInfo(entry), rank_samples=40)
+        1,
+        lambda entry: measure_gradient_diversity(loaded, ProcessGroupInfo(entry), rank_samples=40),
     )
     assert result.diversity.b_s == pytest.approx(alone.diversity.b_s, rel=1e-10)
     assert result.effective_rank == pytest.approx(alone.effective_rank, rel=1e-6)

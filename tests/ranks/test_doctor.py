@@ -7,20 +7,22 @@ from pathlib import Path
 import pytest
 
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
-from hpctrain.doctor.collect_system_info import collect_facts
-from hpctrain.doctor.report import DoctorReport
-from hpctrain.doctor.run_doctor import diagnose_all_ranks, print_on_rank0
+from hpctrain.doctor.collect_system_info import collect_rank_system_info
+from hpctrain.doctor.report import DiagnosticsReport
+from hpctrain.doctor.run_doctor import diagnose_all_ranks, print_and_share_exit_code
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 
 @pytest.mark.ranks(1, 2, 3, 4, limit_s=60)
 def test_one_report_and_one_exit_code(comm: Communicator, rank_tmp_path: Path) -> None:
-    local = collect_facts(launch_from_environment(), {}, without_mpi=False, first_on_node=False)
+    local = collect_rank_system_info(
+        detect_launcher_from_env(), {}, without_mpi=False, first_on_node=False
+    )
     report = diagnose_all_ranks(local, comm, mpi.get_mpi_info(), rank_tmp_path)
-    shown: list[DoctorReport] = []
-    code = print_on_rank0(comm, report, lambda report: shown.append(report) or 69)
+    shown: list[DiagnosticsReport] = []
+    code = print_and_share_exit_code(comm, report, lambda report: shown.append(report) or 69)
     assert code == 69
     assert (report is not None) == (comm.rank == 0) == bool(shown)
     assert report is None or [entry.rank for entry in report.facts] == list(range(comm.size))
@@ -28,13 +30,13 @@ def test_one_report_and_one_exit_code(comm: Communicator, rank_tmp_path: Path) -
 
 @pytest.mark.ranks(2, 3)
 def test_bandwidth_is_measured_between_ranks(comm: Communicator, rank_tmp_path: Path) -> None:
-    stored = storage_checks.probe_storage(rank_tmp_path, comm)
+    stored = storage_checks.measure_storage_writes(rank_tmp_path, comm)
     assert (stored is None) == (comm.rank > 0)
     assert stored is None or (stored.blind, stored.problem) == ((), "")
     assert clock_skew.measure_clock_offsets(comm) == []
-    measured = network_bandwidth.measure_bandwidth(comm)
+    measured = network_bandwidth.measure_allreduce_bandwidth(comm)
     assert [entry.n_bytes for entry in measured] == list(network_bandwidth.SIZES_BYTES)
-    assert all(entry.size == comm.size and entry.mb_per_s > 0 for entry in measured)
+    assert all(entry.size == comm.size and entry.bus_bandwidth_mb_s > 0 for entry in measured)
 
 
 @pytest.mark.ranks(2)

@@ -10,14 +10,14 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain import attach, reconcile, track
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShards
+from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models.module_state import get_module_state
-from hpctrain.runs.checkpoint.manifest import find_latest
-from hpctrain.runs.checkpoint.restore import load_model
+from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
+from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
 from hpctrain.sync import Average, Leader
-from hpctrain.transport.nccl_reducer import init_distributed
+from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.fake_gpu import one_gpu
 
 pytestmark = pytest.mark.ranks(4)
@@ -31,7 +31,7 @@ def mesh():
 
     from hpctrain.transport import mpi
 
-    store = init_distributed("gloo", mpi.start(), 60.0)
+    store = init_torch_distributed("gloo", mpi.start(), 60.0)
     yield init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
     dist.destroy_process_group()
     del store
@@ -235,8 +235,10 @@ def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
     """Once to the rule and once back; the other steps touch nothing."""
     copies = []
     for name in ("copy_from_model", "copy_to_model"):
-        copy = getattr(LocalShards, name)
-        monkeypatch.setattr(LocalShards, name, lambda parts, copy=copy: copies.append(copy(parts)))
+        copy = getattr(LocalShardModule, name)
+        monkeypatch.setattr(
+            LocalShardModule, name, lambda parts, copy=copy: copies.append(copy(parts))
+        )
     model, counts = build(mesh), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = reconcile(model, optimizer, Average(every=3))
@@ -350,7 +352,9 @@ def test_a_sharded_model_resumes_bitwise(comm, mesh, kind, tmp_path_factory):
     with pytest.raises(SystemExit):
         tracked(kind, mesh, comm, f"{folder}/parts", stop_at=5)
     assert torch.equal(tracked(kind, mesh, comm, f"{folder}/parts"), full)
-    state = load_model(find_latest(Path(folder, "parts", "checkpoints")).path)
+    state = load_model_from_checkpoint(
+        find_latest_checkpoint(Path(folder, "parts", "checkpoints")).path
+    )
     actual = torch.cat([placed.tensor.flatten() for placed in state.tensors.values()])
     if kind != "track" or comm.rank < 2:  # the pairs know nothing of each other
         torch.testing.assert_close(actual, full, rtol=1e-6, atol=0)

@@ -31,10 +31,10 @@ def test_every_gradient_is_delivered_or_kept_in_the_residual(comm, bits, per_gro
         fresh_P = torch.randn(flat.n_params, generator=random)
         flat.grads_P.copy_(fresh_P)
         for bucket in buckets:
-            sums.start(bucket.index, flat.grads_P[bucket.start : bucket.stop])
-        sums.finish()
+            sums.start_bucket_reduce(bucket.index, flat.grads_P[bucket.start : bucket.stop])
+        sums.wait_for_all_buckets()
         if step % 3 < 2:  # else it was refused
-            sums.commit_step([])
+            sums.commit_residual([])
             given_P += fresh_P
             arrived_P += flat.grads_P
     state = sums.state()

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology
@@ -47,7 +47,7 @@ CASES: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
 def on_nodes(comm: Communicator, node_of: tuple[int, ...]) -> Communicator:
     """Return the same ranks as if they were on these nodes."""
     placed = comm.duplicate()
-    placed.topology = Topology.from_labels(node_of)
+    placed.topology = Topology.from_node_labels(node_of)
     return placed
 
 
@@ -56,7 +56,9 @@ def train(
 ) -> torch.Tensor:
     """Run to the end, and return the parameters of the model that the run leaves."""
     assert run_training(
-        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tree),
+        TrainCommandOptions(out=folder, resume=resume),
     ).complete
     comm.barrier()
     tensors = load_file(folder / "model.safetensors")

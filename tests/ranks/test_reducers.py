@@ -15,14 +15,14 @@ from contract import reducers
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_reducer
-from hpctrain.transport.horovod_reducer import HorovodReducer, get_build_info
+from hpctrain.transport.dense_reducer import make_gradient_reducer
+from hpctrain.transport.horovod_reducer import HorovodReducer, get_horovod_build_info
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.nccl_reducer import (
     FOREIGN_GROUP,
     NcclReducer,
-    init_distributed,
-    process_group_status,
+    default_group_creator,
+    init_torch_distributed,
 )
 from tests.needs import needs_horovod
 
@@ -74,11 +74,11 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(
     for reducer in (first, second):
         bucket = torch.ones(3)
         if comm.rank == 0:
-            reducer.start(0, bucket)
+            reducer.start_bucket_reduce(0, bucket)
         comm.barrier()  # which parameters did no loss reach?
         if comm.rank == 1:
-            reducer.start(0, bucket)
-        reducer.finish()
+            reducer.start_bucket_reduce(0, bucket)
+        reducer.wait_for_all_buckets()
         assert bucket.tolist() == [2.0] * 3
     first.close()
     second.close()
@@ -87,18 +87,18 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(
 @pytest.mark.ranks(2, 3)
 def test_several_models_have_a_group_each(comm: Communicator) -> None:
     reducers = [make_gloo(comm, names=["a"]) for _ in range(3)]
-    assert process_group_status(comm) not in ("", FOREIGN_GROUP)
+    assert default_group_creator(comm) not in ("", FOREIGN_GROUP)
     buckets = [torch.full((2,), 10.0**place) for place in range(3)]
     order = [0, 1, 2] if comm.rank else [2, 0, 1]  # as gradients happen to be ready
     for place in order:
-        reducers[place].start(0, buckets[place])
+        reducers[place].start_bucket_reduce(0, buckets[place])
     for reducer in reducers:
-        reducer.finish()
+        reducer.wait_for_all_buckets()
     assert [bucket[0] / comm.size for bucket in buckets] == [1, 10, 100]
     for reducer in reducers:
         reducer.close()
-    assert process_group_status(comm) == ""
-    store = init_distributed("gloo", comm, 60.0)
+    assert default_group_creator(comm) == ""
+    store = init_torch_distributed("gloo", comm, 60.0)
     with pytest.raises(BackendError, match="torch.distributed runs already"):
         make_gloo(comm, names=["a"])
     comm.barrier()
@@ -146,10 +146,10 @@ def test_main_thread_and_reducer_communicate_at_the_same_time(comm: Communicator
     assert other is not None
     for step in range(20):
         bucket = torch.full((50_000,), float(comm.rank + step))
-        reducer.start(0, bucket)
+        reducer.start_bucket_reduce(0, bucket)
         vote = np.array([step + comm.rank])
         handle = other.iallreduce(vote)
-        reducer.finish()
+        reducer.wait_for_all_buckets()
         handle.wait()
         assert bucket[0] == sum(range(comm.size)) + step * comm.size
         assert vote[0] == sum(range(comm.size)) + step * comm.size
@@ -159,9 +159,9 @@ def test_main_thread_and_reducer_communicate_at_the_same_time(comm: Communicator
 @pytest.mark.ranks(2)
 def test_an_error_in_the_thread_surfaces_in_finish(comm: Communicator) -> None:
     reducer = MpiReducer(comm, names=["a"])
-    reducer.start(0, torch.ones(3, dtype=torch.bfloat16))
+    reducer.start_bucket_reduce(0, torch.ones(3, dtype=torch.bfloat16))
     with pytest.raises(TypeError, match="wire_dtype"):
-        reducer.finish()
+        reducer.wait_for_all_buckets()
     reducer.close()
 
 
@@ -214,10 +214,10 @@ def test_auto_selects_horovod_if_installed_and_mpi_otherwise(
 
     def names() -> list[str]:
         created = [
-            make_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0),
-            make_reducer("auto", "bfloat16", ["a"], comm, torch.device("cpu"), 60.0),
+            make_gradient_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0),
+            make_gradient_reducer("auto", "bfloat16", ["a"], comm, torch.device("cpu"), 60.0),
             # Horovod knows the ranks in the launcher's order only.
-            make_reducer("auto", "native", ["a"], part, torch.device("cpu"), 60.0),
+            make_gradient_reducer("auto", "native", ["a"], part, torch.device("cpu"), 60.0),
         ]
         for reducer in created:
             assert reducer is not None
@@ -234,7 +234,7 @@ def test_auto_selects_horovod_if_installed_and_mpi_otherwise(
 @needs_horovod
 @pytest.mark.ranks(2)
 def test_horovod_without_cuda_refuses_gradients_on_a_gpu(comm: Communicator) -> None:
-    if get_build_info()["cuda"]:
+    if get_horovod_build_info()["cuda"]:
         pytest.skip("this Horovod was built with CUDA")
     with pytest.raises(BackendError, match="without CUDA"):
         HorovodReducer(comm, names=["a"], device=torch.device("cuda", 0))

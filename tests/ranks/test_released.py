@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from tests.recorded import losses
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -32,7 +32,7 @@ def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     run_training(
         ProcessGroupInfo(comm),
         load_config(run / "config.toml"),
-        StartOptions(out=run, resume="auto"),
+        TrainCommandOptions(out=run, resume="auto"),
     )
     comm.barrier()
     released = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]

@@ -14,7 +14,7 @@ from hpctrain.transport.mpi import resource_cleanup
 
 def free_unused() -> set[resource_cleanup.Key]:
     """Return the resources that remain."""
-    resource_cleanup.free_unused(mpi.MPI.COMM_WORLD)
+    resource_cleanup.free_unused_mpi_resources(mpi.MPI.COMM_WORLD)
     return set(resource_cleanup._RESOURCES)
 
 

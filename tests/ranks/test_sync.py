@@ -9,7 +9,7 @@ from contract import rules
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from tests.golden_run import MLP
 
@@ -46,7 +46,9 @@ def test_two_levels(comm: Communicator) -> None:
 def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
     tree = under(rule, train={"steps": 240})  # ranks that go at uneven paces learn more slowly
     outcome = run_training(
-        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=rank_tmp_path / "run")
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tree),
+        TrainCommandOptions(out=rank_tmp_path / "run"),
     )
     assert outcome.complete
     assert outcome.step >= 240
@@ -59,7 +61,9 @@ def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
     exchange = {"kind": "dense", "scope": "group", "dense_backend": "mpi"}
     tree = under(rule, exchange=exchange, topology={"groups": "size:2"}, train={"steps": 120})
     outcome = run_training(
-        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=rank_tmp_path / "run")
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tree),
+        TrainCommandOptions(out=rank_tmp_path / "run"),
     )
     assert outcome.complete
     assert outcome.results["accuracy"] > 0.5

@@ -15,7 +15,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from tests.golden_run import GOLDEN, MLP, step_losses
 from tests.needs import HOROVOD
 
@@ -32,7 +32,9 @@ def jittery(spec: Spec, widths: list[int], dropout: float) -> nn.Module:
 def run(comm, tree: dict[str, Any], folder: Path, resume: str = "never") -> list[float]:
     """Every step's loss, as rank 0 recorded it."""
     run_training(
-        ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+        ProcessGroupInfo(comm),
+        load_config_from_dict(tree),
+        TrainCommandOptions(out=folder, resume=resume),
     )
     comm.barrier()
     return step_losses(folder)

@@ -9,7 +9,7 @@ import pytest
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from tests.golden_run import MLP
@@ -33,7 +33,7 @@ CASES: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", CASES)
 def test_equals_hpctrain(name, tmp_path):
     loaded = load_config_from_dict(BASE | CASES[name])
-    options = StartOptions(out=tmp_path / "run")
+    options = TrainCommandOptions(out=tmp_path / "run")
     run_threads(
         RANKS, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
     )

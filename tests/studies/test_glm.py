@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.noise import glm
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 
 
 def signs(n: int, d: int, seed: int = 0) -> np.ndarray:
@@ -41,7 +41,7 @@ def test_nothing_falls_below_the_bound(n, d, seed):
     result = glm.b_s(x, residual)
     assert result >= glm.feature_bound(x) * (1 - 1e-9)
     assert result == pytest.approx(
-        diversity_from_matrix(torch.from_numpy(x * residual[:, None])).b_s, rel=1e-6
+        gradient_diversity_of_matrix(torch.from_numpy(x * residual[:, None])).b_s, rel=1e-6
     )
 
 

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 from studies import mechanisms, plasticity, width_depth
 from studies.width_depth import BATCHES, Race, Shape
 
@@ -66,7 +66,7 @@ def test_the_formula_of_independent_noise(monkeypatch):
     sum_v = 64 * 0.49 * 500
     sum_sq, norm_sq = float(g_NP.square().sum()), float(g_NP.sum(0).square().sum())
     assert result["predicted"] == pytest.approx(64 * (sum_sq + sum_v) / (norm_sq + sum_v), rel=0.02)
-    assert result["b_s_of_means"] == pytest.approx(diversity_from_matrix(g_NP).b_s, rel=0.02)
+    assert result["b_s_of_means"] == pytest.approx(gradient_diversity_of_matrix(g_NP).b_s, rel=0.02)
     assert result["ratio"] == pytest.approx(1.0, abs=0.03)
 
 

@@ -23,7 +23,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimiz
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.transport import mpi
-from hpctrain.transport.nccl_reducer import init_distributed
+from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.resuming import Script, assert_exact, mlp
 
 
@@ -120,7 +120,7 @@ CASES = [
 
 if __name__ == "__main__":
     comm = mpi.start()
-    store = init_distributed("gloo", comm, 60.0)
+    store = init_torch_distributed("gloo", comm, 60.0)
     for case in CASES:
         stop_at = 9 if case is Rewraps else 6
         step = assert_exact(case, comm, Path(sys.argv[1], case.__name__), stop_at)

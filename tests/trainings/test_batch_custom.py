@@ -70,8 +70,8 @@ def test_decisions_needed_for_a_replay_are_always_logged(reason, reasons):
     measured.form = "pieces"
     created, result = make_controller(policy, measured), []
     for _ in range(3):
-        result.append(created.next_batch(clock).decision)
-        clock.advance(24, 6)
+        result.append(created.next_batch_size(clock).decision)
+        clock.count_step(24, 6)
     assert [decision.reason for decision in result] == reasons
     assert [decision.facts for decision in result] == [{"splits": True}, {}, {}]
 

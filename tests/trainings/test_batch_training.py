@@ -16,8 +16,8 @@ from hpctrain.errors import ConfigError
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.trainer import training_context
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP
@@ -30,12 +30,12 @@ TREE["train"] = {"steps": 60}
 
 def train(
     tree: dict[str, Any], size: int, folder: Path, node_of: list[int] | None = None, **options: Any
-) -> list[RunOutcome]:
+) -> list[TrainingResult]:
     loaded = load_config_from_dict(tree)
     return run_threads(
         size,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, **options)
         ),
         node_of=node_of,
     )
@@ -43,7 +43,7 @@ def train(
 
 def parameters(folder: Path) -> dict[str, bytes]:
     """The tensors of the last checkpoint, bit for bit."""
-    last = manifest.find_latest(folder / "checkpoints")
+    last = manifest.find_latest_checkpoint(folder / "checkpoints")
     assert last is not None
     return {path.name: path.read_bytes() for path in last.path.glob("*.safetensors")}
 
@@ -158,7 +158,7 @@ def test_a_run_by_measured_times_is_replayed_bitwise(tmp_path):
 def _model(folder: Path) -> dict[str, list[float]]:
     from safetensors.torch import load_file
 
-    last = manifest.find_latest(folder / "checkpoints")
+    last = manifest.find_latest_checkpoint(folder / "checkpoints")
     assert last is not None
     tensors = load_file(last.path / manifest.REPLICATED_FILE)
     return {

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.analysis.critical_batch_result import (
-    BranchResult,
-    CalibrationRequest,
-    CalibrationResult,
+    BatchTrialResult,
+    CriticalBatchOptions,
+    CriticalBatchResult,
     LossTolerance,
-    block_mean_losses,
-    exponential_average,
+    exponential_moving_average,
+    mean_loss_per_sample_block,
 )
 from hpctrain.analysis.critical_batch_search import find_critical_batch, lr_scale_factor
 from hpctrain.cli.main import run_command_line
@@ -29,9 +29,9 @@ from hpctrain.noise.grad_norms import GradNormMeter
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.manifest import hash_file, step_folder_name
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.stop_request import StopRequest
-from hpctrain.trainer.train_step import BlockingStep
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.stop_request import StopRequestWatcher
+from hpctrain.trainer.train_step import BlockingStepRunner
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from studies import critical_batch as study
 from tests.golden_run import MLP, step_losses
@@ -44,13 +44,13 @@ DIGITS: dict[str, Any] = MLP | {
     "checkpoint": {"every_steps": 32},
     "evaluate": {"every_epochs": 0, "replicas": "never"},
 }
-WANTED = CalibrationRequest(max_multiple=4, samples=512)
+WANTED = CriticalBatchOptions(max_multiple=4, samples=512)
 NOISE = NoiseEstimate(101.0, 80.0, 130.0, True, 1.0, 0.01, 50)
 
 
 def train(tree: dict[str, Any], ranks: int, folder: Path) -> Path:
     """A finished run."""
-    loaded, options = load_config_from_dict(tree), StartOptions(out=folder)
+    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=folder)
     run_threads(
         ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
     )
@@ -58,8 +58,12 @@ def train(tree: dict[str, Any], ranks: int, folder: Path) -> Path:
 
 
 def find(
-    folder: Path, ranks: int, request: CalibrationRequest, *overrides: str, step: int | None = None
-) -> CalibrationResult:
+    folder: Path,
+    ranks: int,
+    request: CriticalBatchOptions,
+    *overrides: str,
+    step: int | None = None,
+) -> CriticalBatchResult:
     """Run the calibration and return its result, which is identical on all ranks."""
     loaded, messages = load_config(folder / "config.toml", overrides), []
     where = folder if step is None else folder / "checkpoints" / step_folder_name(step)
@@ -117,17 +121,17 @@ def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch
     folder = train(DIGITS, 2, tmp_path / "run")
     shapes: set[tuple[int, int]] = set()
 
-    step = BlockingStep.run
+    step = BlockingStepRunner.run_step
 
     def watched(runner: Any, batch: Any, lr: float, began: float) -> Any:
         shapes.add((len(batch.micro_batches), max(len(t) for _, t in batch.micro_batches)))
         return step(runner, batch, lr, began)
 
-    monkeypatch.setattr(BlockingStep, "run", watched)
+    monkeypatch.setattr(BlockingStepRunner, "run_step", watched)
     find(
         folder,
         2,
-        CalibrationRequest(max_multiple=4, samples=256, tolerance=LossTolerance(9.0)),
+        CriticalBatchOptions(max_multiple=4, samples=256, tolerance=LossTolerance(9.0)),
         step=32,
     )
     assert {shape for shape in shapes if shape[1] == 8} == {(1, 8), (2, 8), (4, 8)}
@@ -138,14 +142,14 @@ def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch)
     folder = train(DIGITS, 2, tmp_path / "run")
     monkeypatch.setattr(noise_monitor, "COST_LIMIT", 0.0)  # whatever it costs is too much
     measured: list[int] = []
-    begin = GradNormMeter.begin_step
+    begin = GradNormMeter.install_backward_hooks
 
     def counting(meter: GradNormMeter, samples: int, **how: Any) -> None:
         measured.append(samples)
         begin(meter, samples, **how)
 
-    monkeypatch.setattr(GradNormMeter, "begin_step", counting)
-    find(folder, 2, CalibrationRequest(max_multiple=2, samples=96 * 16), step=32)
+    monkeypatch.setattr(GradNormMeter, "install_backward_hooks", counting)
+    find(folder, 2, CriticalBatchOptions(max_multiple=2, samples=96 * 16), step=32)
     # Seconds are looked at after 50 steps, which are all-reduced one step late.
     assert measured.count(16) / 2 == pytest.approx(51, abs=1), "of 96 steps"
 
@@ -162,7 +166,7 @@ def test_the_critical_batch_of_a_known_problem_is_found(tmp_path):
         "record": {"progress": "none"},
     }
     folder = train(tree, 1, tmp_path / "run")
-    request = CalibrationRequest(max_multiple=16, samples=10 * 128, tolerance=LossTolerance(0.5))
+    request = CriticalBatchOptions(max_multiple=16, samples=10 * 128, tolerance=LossTolerance(0.5))
     result = find(folder, 1, request, "batch.measure=on")
     assert (result.critical_batch, result.too_large, result.bound) == (32, 64, "found")
     assert [branch.lr for branch in result.branches] == [8 * lr * k for k in (1, 2, 4, 8)]
@@ -175,7 +179,7 @@ def test_an_adaptive_run_branches_from_the_batch_it_has_come_to(tmp_path):
     lines = [json.loads(line) for line in (folder / "batch_plan.jsonl").read_text().splitlines()]
     now = [line["batch_global"] for line in lines if line["step"] < 32][-1]
     assert now > 16
-    result = find(folder, 2, CalibrationRequest(max_multiple=2, samples=512), step=32)
+    result = find(folder, 2, CriticalBatchOptions(max_multiple=2, samples=512), step=32)
     assert result.branches[0].batch_global == now
     recorded = step_losses(folder)[32:]
     assert result.branches[0].losses[0] == recorded[0]
@@ -188,7 +192,7 @@ def test_synchronizing_replicas_are_calibrated_and_others_refused(tmp_path, monk
     assert result.branches[0].losses[0] > result.branches[0].losses[-1]
 
     messages: list[str] = []  # asked to stop in the second branch, they do so too
-    monkeypatch.setattr(StopRequest, "poll", lambda *_: float(len(messages) > 3))
+    monkeypatch.setattr(StopRequestWatcher, "poll_stop_reason", lambda *_: float(len(messages) > 3))
     where, loaded = (
         folder / "checkpoints" / step_folder_name(32),
         load_config(folder / "config.toml", []),
@@ -203,25 +207,25 @@ def test_synchronizing_replicas_are_calibrated_and_others_refused(tmp_path, monk
 
     tree["sync"] = [{"kind": "downpour", "every": 4}]
     with pytest.raises(UsageError, match="calibrate a run with synchronous rules"):
-        find(train(tree, 2, tmp_path / "apart"), 2, CalibrationRequest(max_multiple=2))
+        find(train(tree, 2, tmp_path / "apart"), 2, CriticalBatchOptions(max_multiple=2))
 
 
 def test_invalid_requests_are_rejected(tmp_path):
     tree = DIGITS | {"lr": {"base": 0.02, "schedule": "cosine"}}
     folder = train(tree, 1, tmp_path / "run")
     with pytest.raises(UsageError, match="schedule of .* ends 0 samples after this checkpoint"):
-        find(folder, 1, CalibrationRequest(max_multiple=2))
+        find(folder, 1, CriticalBatchOptions(max_multiple=2))
     with pytest.raises(UsageError, match="at least 64, and at most 512"):
-        find(folder, 1, CalibrationRequest(max_multiple=2, samples=513), step=32)
+        find(folder, 1, CriticalBatchOptions(max_multiple=2, samples=513), step=32)
     # Weights that a run once started from may be gone.
-    fits = find(folder, 1, CalibrationRequest(max_multiple=2), "model.start=gone", step=32)
+    fits = find(folder, 1, CriticalBatchOptions(max_multiple=2), "model.start=gone", step=32)
     assert fits.samples == 512
     with pytest.raises(UsageError, match="is no folder"):
-        find(folder, 1, CalibrationRequest(), step=31)
+        find(folder, 1, CriticalBatchOptions(), step=31)
     with pytest.raises(UsageError, match="B_S is not known"):
-        find(folder, 1, CalibrationRequest(max_multiple=2, lr="adascale"), step=32)
+        find(folder, 1, CriticalBatchOptions(max_multiple=2, lr="adascale"), step=32)
     with pytest.raises(NonFinite, match="own batch of 16 samples"):
-        find(folder, 1, CalibrationRequest(max_multiple=2), "lr.base=1e200", step=32)
+        find(folder, 1, CriticalBatchOptions(max_multiple=2), "lr.base=1e200", step=32)
     assert not (tmp_path / "none").exists()
     assert run_command_line(["calibrate", str(tmp_path / "none")]) == 2
     for given_text in ("0", "-1", "x", "nan", "inf%"):
@@ -229,23 +233,21 @@ def test_invalid_requests_are_rejected(tmp_path):
             LossTolerance.parse(given_text)
     for limit in (0, 1, 3):
         with pytest.raises(UsageError, match="power of two"):
-            CalibrationRequest(max_multiple=limit)
+            CriticalBatchOptions(max_multiple=limit)
 
 
 def test_a_length_that_is_not_given_is_whole_blocks():
-    request = CalibrationRequest(max_multiple=4)
-    assert (
-        request.samples_per_branch(16, 10_000, math.inf) == 5056
-    )  # half an epoch, in blocks of 64
-    assert request.samples_per_branch(100, 1000, math.inf) == 3200  # 8 blocks of 400
-    assert request.samples_per_branch(100, 1000, 1999.0) == 1600
+    request = CriticalBatchOptions(max_multiple=4)
+    assert request.samples_per_trial(16, 10_000, math.inf) == 5056  # half an epoch, in blocks of 64
+    assert request.samples_per_trial(100, 1000, math.inf) == 3200  # 8 blocks of 400
+    assert request.samples_per_trial(100, 1000, 1999.0) == 1600
 
 
 def test_tolerances():
     assert LossTolerance.parse("0.02") == LossTolerance(0.02)
-    assert LossTolerance.parse("5%").allows(2.1, 2.0)
-    assert not LossTolerance.parse("5%").allows(2.11, 2.0)
-    assert not LossTolerance(1.0).allows(math.inf, math.inf)
+    assert LossTolerance.parse("5%").accepts_loss(2.1, 2.0)
+    assert not LossTolerance.parse("5%").accepts_loss(2.11, 2.0)
+    assert not LossTolerance(1.0).accepts_loss(math.inf, math.inf)
     assert (str(LossTolerance.parse("5%")), str(LossTolerance(0.01))) == ("5%", "0.01")
 
 
@@ -262,7 +264,7 @@ def test_learning_rate_factors():
 def test_blocks_share_out_the_loss(sizes, block):
     samples_T = np.array(sizes, float)
     loss_T = samples_T * np.arange(1.0, len(sizes) + 1)
-    means = block_mean_losses(loss_T, samples_T, block)
+    means = mean_loss_per_sample_block(loss_T, samples_T, block)
     total = int(samples_T.sum())
     lengths = [min(block, total - start) for start in range(0, total, block)]
     assert len(means) == len(lengths)
@@ -273,8 +275,8 @@ def test_blocks_share_out_the_loss(sizes, block):
 
 
 def test_the_average_starts_at_the_first_block():
-    assert exponential_average([4.0]) == 4.0
-    assert exponential_average([4.0, 2.0, 1.0]) == 2.0
+    assert exponential_moving_average([4.0]) == 4.0
+    assert exponential_moving_average([4.0, 2.0, 1.0]) == 2.0
 
 
 @pytest.mark.parametrize(
@@ -287,9 +289,10 @@ def test_the_average_starts_at_the_first_block():
 )
 def test_report_text_and_json(losses, too_large, critical, bound, line):
     branches = [
-        BranchResult(16 * 2**at, 0.1, [loss], [loss], loss, None) for at, loss in enumerate(losses)
+        BatchTrialResult(16 * 2**at, 0.1, [loss], [loss], loss, None)
+        for at, loss in enumerate(losses)
     ]
-    result = CalibrationResult("run", 3, 1, 256, "linear", "0.01", branches, too_large, NOISE)
+    result = CriticalBatchResult("run", 3, 1, 256, "linear", "0.01", branches, too_large, NOISE)
     assert (result.critical_batch, result.bound) == (critical, bound)
     assert result.format_summary()[-1] == f"config    {line}"
     content = json.loads(result.to_json())

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError
 from tests.trainings.test_callbacks import NEEDS, Noisy, net, run, stop
 
@@ -238,7 +238,7 @@ def assert_resumes_exactly(train, folder, stops, *args, **options):
         resumed = run(train, out, *args, seen=parts, **options)
         assert parts == reference
         assert resumed == end
-    assert read_warnings(out) == []
+    assert read_resume_warnings(out) == []
 
 
 @NEEDS["lightning"]
@@ -327,7 +327,7 @@ def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
         return Base(), [Average()]
 
     run(fit, tmp_path / "run", case, 2)
-    warned = dict(read_warnings(tmp_path / "run"))
+    warned = dict(read_resume_warnings(tmp_path / "run"))
     assert "head of callback 0 (Average)" in warned["state"]
     assert "state_dict() and load_state_dict()" in warned["state"]
     assert "StepLR was created during training" in warned["scheduler"]

@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from hpctrain.callbacks.framework_base import import_framework
-from hpctrain.custom_loop.base_loop_handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
@@ -50,7 +50,7 @@ def net() -> nn.Module:
 
 
 def stop(comm) -> None:
-    get_script_context(
+    get_training_services(
         comm
     ).resume_manager._run_manager.stop._stop_file_seen = True  # it is looked for every 2 s
 

@@ -16,7 +16,7 @@ from hpctrain.exchange import Dense, Topk
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Elastic
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
@@ -62,7 +62,7 @@ def train(folder, case, *, last, steps=6, device="cpu"):
     } | CASES[case]
     tree["train"] = tree.get("train", {}) | {"steps": steps, "device": device, "share_gpus": True}
     ordered.last = last
-    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume="auto")
+    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=folder, resume="auto")
     run_threads(
         2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
     )

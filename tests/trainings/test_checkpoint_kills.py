@@ -27,7 +27,7 @@ from pathlib import Path
 import torch
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.checkpointer import CheckpointConfig, Checkpointer
-from hpctrain.runs.checkpoint.restore import load_states
+from hpctrain.runs.checkpoint.restore import load_checkpoint_states
 from hpctrain.state import Placed, State
 
 torch.set_num_threads(1)
@@ -41,14 +41,14 @@ def saver(folder, attempt, **options):
     return Checkpointer(folder, CheckpointConfig(**options), rank=0, size=1, attempt=attempt)
 
 def check(folder, attempt):
-    found = manifest.find_latest(folder)
+    found = manifest.find_latest_checkpoint(folder)
     assert found is None or not found.rejected, found.rejected
-    manifest.remove_leftovers(folder)
+    manifest.remove_partial_checkpoints(folder)
     for path in manifest.list_checkpoints(folder):
         manifest.verify_checkpoint(path)  # the older ones too: none half deleted
     if found is None:
         return 0
-    back = load_states(found.path, 0, 1)["m"]
+    back = load_checkpoint_states(found.path, 0, 1)["m"]
     assert back.counters["step"] == found.step
     assert torch.equal(back.tensors["w"].tensor, parts(found.step)["m"].tensors["w"].tensor)
     return found.step

@@ -3,7 +3,7 @@
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange.dense_allreduce import DenseExchange
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.trained import trained
 from tests.trainings.test_gpu import TREE
@@ -32,7 +32,7 @@ def test_the_residual_follows_clip_norm(tmp_path, monkeypatch):
     assert 0 < straight[0] < 100 * LIMIT
 
     factors.clear()
-    options = StartOptions(out=reference.left_at(2, tmp_path / "run"), resume="auto")
+    options = TrainCommandOptions(out=reference.left_at(2, tmp_path / "run"), resume="auto")
     config = load_config_from_dict(tree)
     run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), config, options))
     assert len(factors) == 2 * 2

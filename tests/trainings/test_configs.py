@@ -13,7 +13,7 @@ from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,7 +48,7 @@ def test_config_trains_three_steps(path, tmp_path, request):
     outcomes = run_threads(
         2,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=tmp_path / "run")
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=tmp_path / "run")
         ),
     )
     own_pace = any(rule.own_pace for rule in run.sync)

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.resume.loop_counters import LoopCounters
+from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Topk
 from hpctrain.state import State
@@ -248,7 +248,7 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 
 
 def test_a_folder_that_knows_a_single_loop_is_continued():
-    loops = LoopCounters([])
+    loops = ResumableLoopCounters([])
     loops.load_state(State(counters={"position": 2}))
     assert (list(loops.resumable_range(4)), list(loops.resumable_range(3)), loops.n_iterations) == (
         [2, 3],

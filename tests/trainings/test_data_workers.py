@@ -18,10 +18,10 @@ from recorded import losses
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
-from hpctrain.data.worker_processes import WorkerPool
+from hpctrain.data.worker_processes import DataWorkerPool
 from hpctrain.errors import DataError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 MODULE = """
@@ -68,7 +68,7 @@ def train(folder, workers, steps, resume="never"):
     run_threads(
         1,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, resume=resume)
         ),
     )
     return losses(folder)
@@ -103,7 +103,7 @@ def test_worker_errors_are_reported():
 def test_each_worker_knows_its_number():
     import shaken
 
-    workers = WorkerPool(3, shaken.number, (), 0, "mine")
+    workers = DataWorkerPool(3, shaken.number, (), 0, "mine")
     try:
         assert [workers.read_batch(0, [0], 0) for _ in range(4)] == [0, 1, 2, 0]
     finally:
@@ -134,7 +134,7 @@ def test_no_worker_outlives_its_rank(end, tmp_path):
         "import shaken, threading\n"
         "from hpctrain.data import worker_processes as workers\n"
         "workers._JOIN_TIMEOUT_S = 0.1\n"
-        "some = workers.WorkerPool(1, shaken.endless, (), 0, 'mine')\n"
+        "some = workers.DataWorkerPool(1, shaken.endless, (), 0, 'mine')\n"
         "threading.Thread(target=some.read_batch, args=(0, [0], 0), daemon=True).start()\n"
         "input()\n"
     )

@@ -16,8 +16,11 @@ import torch
 from conftest import outside_any_launch
 from rich.console import Console
 
-from hpctrain.analysis.gradient_diversity import DiversityReport, measure_run_diversity
-from hpctrain.analysis.gradient_diversity_report import interpret_diversity, print_diversity_report
+from hpctrain.analysis.gradient_diversity import GradientDiversityReport, measure_gradient_diversity
+from hpctrain.analysis.gradient_diversity_report import (
+    explain_gradient_diversity,
+    print_diversity_report,
+)
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
@@ -26,9 +29,9 @@ from hpctrain.models import Logistic
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity as census
 from hpctrain.noise import glm
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -49,17 +52,20 @@ LOCAL_SGD = TREE | {
 }
 
 
-def appraised(tree: dict[str, Any], ranks: int = 1, **options: Any) -> list[DiversityReport]:
+def appraised(
+    tree: dict[str, Any], ranks: int = 1, **options: Any
+) -> list[GradientDiversityReport]:
     loaded = load_config_from_dict(tree)
     return run_threads(
-        ranks, lambda comm: measure_run_diversity(loaded, ProcessGroupInfo(comm), **options)
+        ranks, lambda comm: measure_gradient_diversity(loaded, ProcessGroupInfo(comm), **options)
     )
 
 
 def trained(tree: dict[str, Any], folder: Path, ranks: int = 1) -> Path:
     loaded = load_config_from_dict(tree)
     run_threads(
-        ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder))
+        ranks,
+        lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder)),
     )
     return folder
 
@@ -135,7 +141,7 @@ def test_a_part_of_the_set():
     chosen = census.choose_sample_indices(400, 100, 3)
     assert rows.asked == chosen.tolist() == sorted(set(rows.asked))
     g = torch.from_numpy(rows.x_ND[chosen] * (0.5 - rows.y_N[chosen])[:, None])
-    assert result.sum_sq == pytest.approx(diversity_from_matrix(g).sum_sq, rel=1e-6)
+    assert result.sum_sq == pytest.approx(gradient_diversity_of_matrix(g).sum_sq, rel=1e-6)
     assert len(census.choose_sample_indices(5, None, 0)) == 5
     # More ranks than samples: some have none.
     assert run_threads(4, lambda comm: census.measure_diversity(flat, spec, rows, comm, count=2))
@@ -223,20 +229,20 @@ def test_from_the_command_line(run_folder, tmp_path):
 
 
 def test_the_interpretation_claims_no_more_than_b_s_supports():
-    spread = diversity_from_matrix(
+    spread = gradient_diversity_of_matrix(
         torch.randn(50, 4, generator=torch.Generator().manual_seed(0)) + 1.0
     )
-    text = " ".join(interpret_diversity(spread, 32))
+    text = " ".join(explain_gradient_diversity(spread, 32))
     assert f"{1 + 31 / spread.b_s:.3g}" in text
     assert "nor about how well the model will do on new data" in text
     assert (
         "All gradients are zero"
-        in interpret_diversity(diversity_from_matrix(torch.zeros(3, 2)), 8)[0]
+        in explain_gradient_diversity(gradient_diversity_of_matrix(torch.zeros(3, 2)), 8)[0]
     )
-    cancelling = diversity_from_matrix(torch.tensor([[1.0], [-1.0]]))
-    assert "cancel exactly" in interpret_diversity(cancelling, 8)[0]
+    cancelling = gradient_diversity_of_matrix(torch.tensor([[1.0], [-1.0]]))
+    assert "cancel exactly" in explain_gradient_diversity(cancelling, 8)[0]
     console = Console(width=100, record=True, file=io.StringIO())
-    result = DiversityReport("a.toml", None, 0, "1 rank on 1 node", 8, cancelling, None, 0)
+    result = GradientDiversityReport("a.toml", None, 0, "1 rank on 1 node", 8, cancelling, None, 0)
     print_diversity_report(result, console, layers=True)
     assert "inf" in console.export_text()
     assert json.loads(result.to_json())["b_s"] is None
@@ -252,4 +258,4 @@ def test_an_unresolved_part_is_shown_as_a_lower_estimate():
 
     (result,) = run_threads(1, body)
     assert not result.resolved
-    assert interpret_diversity(result, 8)[0].startswith("Not resolved")
+    assert explain_gradient_diversity(result, 8)[0].startswith("Not resolved")

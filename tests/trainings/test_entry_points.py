@@ -15,7 +15,7 @@ import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense
 from hpctrain.exchange.topk import Topk
-from hpctrain.runs.checkpoint.manifest import find_latest
+from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.status_text import format_status
 from hpctrain.sync.average import Average
@@ -96,7 +96,8 @@ def test_it_resumes_bitwise_and_logs_metrics(tmp_path, entry_point):
     np.testing.assert_array_equal(parts[0][1], parts[1][1])
 
     export_model(
-        find_latest(tmp_path / "whole" / "checkpoints").path, tmp_path / "model.safetensors"
+        find_latest_checkpoint(tmp_path / "whole" / "checkpoints").path,
+        tmp_path / "model.safetensors",
     )
     saved = load_file(tmp_path / "model.safetensors")
     assert list(saved) == ["0.bias", "0.weight", "3.bias", "3.weight"]

@@ -15,7 +15,11 @@ from safetensors.torch import load_file
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
@@ -63,20 +67,20 @@ def train(
     loaded: LoadedConfig, node_of: list[int], folder: Path, resume: str = "never"
 ) -> list[Ranks]:
     def rank(comm: Communicator) -> Ranks:
-        with open_trainer(
-            loaded, ProcessGroupInfo(comm), StartOptions(out=folder, resume=resume)
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(out=folder, resume=resume)
         ) as trainer:
             trainer.ctx.batch_controller.override_step_times(
                 StepTimes(fixed_s=0.05, per_sample_s=1e-4)
             )
-            decided, next_batch = [], trainer.ctx.batch_controller.next_batch
+            decided, next_batch = [], trainer.ctx.batch_controller.next_batch_size
 
             def following(clock: Any) -> Any:
                 result = next_batch(clock)
                 decided.append(result.decision.batch_global)
                 return result
 
-            trainer.ctx.batch_controller.next_batch = following  # type: ignore[method-assign]
+            trainer.ctx.batch_controller.next_batch_size = following  # type: ignore[method-assign]
             assert trainer.train() is None
             return Ranks(
                 decided, trainer.ctx.flat.params_P.clone(), trainer.ctx.replicas.replica_index
@@ -91,7 +95,7 @@ def plan(folder: Path) -> list[dict[str, Any]]:
 
 def last_tensors(folder: Path) -> dict[str, bytes]:
     """Return the last checkpoint's parameters, velocities, residuals and rule states."""
-    last = manifest.find_latest(folder / "checkpoints")
+    last = manifest.find_latest_checkpoint(folder / "checkpoints")
     assert last is not None
     return {
         f"{path.stem} {name}": tensor.numpy().tobytes()

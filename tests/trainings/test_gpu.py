@@ -26,7 +26,7 @@ from hpctrain.optimiser.sgd import SgdOptimiser
 from hpctrain.sync import Average
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
@@ -93,7 +93,7 @@ def gradients_travel_as_with_mpi(monkeypatch):
 
 def train(tree: dict[str, Any], folder: Path, resume: str = "never") -> float:
     """Two ranks; the held-out loss at the end."""
-    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume=resume)
+    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=folder, resume=resume)
 
     def rank_program(comm):
         return run_training(ProcessGroupInfo(comm), loaded, options)
@@ -318,7 +318,7 @@ def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkey
 def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
     with one_gpu(monkeypatch):
         monkeypatch.setattr(
-            gpu_assignment, "visible_gpu_ids", lambda: [gpu_assignment.gpu_id(0), "GPU-idle"]
+            gpu_assignment, "visible_gpu_ids", lambda: [gpu_assignment.unique_gpu_id(0), "GPU-idle"]
         )
         with pytest.raises(RankError, match=r"ranks 0, 1 on .* compute on the same GPU"):
             custom_loop("cuda", Dense(dense_backend="mpi"))
@@ -329,12 +329,12 @@ class QueuedReducer(ThreadReducer):
 
     takes_s = 0.0
 
-    def start(self, index, bucket):
+    def start_bucket_reduce(self, index, bucket):
         with torch._C.DisableTorchFunction():
-            super().start(index, bucket.as_subclass(torch.Tensor))
+            super().start_bucket_reduce(index, bucket.as_subclass(torch.Tensor))
 
-    def finish(self):
-        super().finish()
+    def wait_for_all_buckets(self):
+        super().wait_for_all_buckets()
         if GPU:
             GPU[0].queue(self.takes_s)
 

@@ -15,13 +15,13 @@ from torch import nn
 
 from hpctrain import attach
 from hpctrain.data.eval_loader import iter_eval_batches
-from hpctrain.data.loader import Loader
-from hpctrain.data.sources.image_folder import ImageFileSamples
+from hpctrain.data.loader import PrefetchingLoader
+from hpctrain.data.sources.image_folder import ImageFileDataset
 from hpctrain.errors import NonFinite
 from hpctrain.exchange import Dense, Topk
 from hpctrain.trainer import step_timer
 from hpctrain.trainer.step_timer import StepTimer
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.fake_gpu import FakeStream, OnGpu, one_gpu
@@ -219,13 +219,13 @@ def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
 
 
 def test_an_input_bound_run_is_reported(tmp_path, monkeypatch):
-    following = Loader.next_batch
+    following = PrefetchingLoader.next_batch
 
     def slowly(loader, *args):
         time.sleep(0.003)
         return following(loader, *args)
 
-    monkeypatch.setattr(Loader, "next_batch", slowly)
+    monkeypatch.setattr(PrefetchingLoader, "next_batch", slowly)
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         train(TREE | {"train": TREE["train"] | {"steps": 110}}, tmp_path / "run")
@@ -250,7 +250,7 @@ def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_
 
     monkeypatch.setattr(torch.cuda, "Event", lambda enable_timing: Event())
     monkeypatch.setattr(step_timer.time, "perf_counter", lambda: now["host"])
-    totals = SumStats()
+    totals = SummedStepStats()
     watch = StepTimer(torch.device("cuda"), totals)
     for _ in range(2):
         began, now["host"] = now["host"], now["host"] + 2.0
@@ -272,7 +272,7 @@ def test_validation_batches_are_transferred_like_training_batches(monkeypatch):
         return images[[int(name) for name in requested[0]]], {}
 
     usual = (120.0, 110.0, 100.0), (60.0, 61.0, 62.0)
-    samples = ImageFileSamples(files, np.arange(7), labels, False, read, None, *usual, set())
+    samples = ImageFileDataset(files, np.arange(7), labels, False, read, None, *usual, set())
     parts = [np.arange(4), np.arange(4, 7)]
     expected = [samples.batch(part, epoch=0) for part in parts]
     with one_gpu(monkeypatch) as gpu:

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from hpctrain.runs.checkpoint.manifest import find_latest
+from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -46,7 +46,7 @@ def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_p
     assert ended.returncode == 0, ended.stderr
     assert json.loads((out / "status.json").read_text())["epoch"] == 10
 
-    export_model(find_latest(out / "checkpoints").path, out / "model.safetensors")
+    export_model(find_latest_checkpoint(out / "checkpoints").path, out / "model.safetensors")
     net = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
     net.load_state_dict(load_file(out / "model.safetensors"))
     points = torch.randn(1280, 64, generator=torch.Generator().manual_seed(0))

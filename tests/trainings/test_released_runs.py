@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from hpctrain.analysis.critical_batch_result import CalibrationRequest
+from hpctrain.analysis.critical_batch_result import CriticalBatchOptions
 from hpctrain.analysis.critical_batch_search import find_critical_batch
-from hpctrain.analysis.gradient_diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines, losses
 from tests.released.arithmetic import rounds_alike
@@ -46,7 +46,7 @@ def resume(run: Path, size: int) -> dict[str, float]:
     outcomes = run_threads(
         size,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), config, StartOptions(out=run, resume="auto")
+            ProcessGroupInfo(comm), config, TrainCommandOptions(out=run, resume="auto")
         ),
         node_of=range(size),
     )
@@ -131,7 +131,7 @@ def test_commands_read_the_folder(name, run, capsys):
 def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
     config = load_config(run / "config.toml")
     (result,) = run_threads(
-        1, lambda comm: measure_run_diversity(config, ProcessGroupInfo(comm), checkpoint=run)
+        1, lambda comm: measure_gradient_diversity(config, ProcessGroupInfo(comm), checkpoint=run)
     )
     assert result.diversity.b_s == pytest.approx(RUNS[name]["b_s"], rel=1e-4)
 
@@ -140,7 +140,7 @@ def test_calibration_starts_from_the_checkpoint(tmp_path):
     run = shutil.copytree(RELEASED / "dense-adamw", tmp_path / "run")
     config, request = (
         load_config(run / "config.toml"),
-        CalibrationRequest(max_multiple=2, samples=96),
+        CriticalBatchOptions(max_multiple=2, samples=96),
     )
     (result,) = run_threads(
         1, lambda comm: find_critical_batch(ProcessGroupInfo(comm), config, run, request, print)
@@ -156,7 +156,7 @@ def test_released_batch_plans_are_replayed(tmp_path):
     run = tmp_path / "run"
     run_threads(
         2,
-        lambda comm: run_training(ProcessGroupInfo(comm), config, StartOptions(out=run)),
+        lambda comm: run_training(ProcessGroupInfo(comm), config, TrainCommandOptions(out=run)),
         node_of=range(2),
     )
     assert losses(run) == near(losses(released))
@@ -172,6 +172,9 @@ def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path / "programs")
     config = load_config("own.toml")
     run_threads(
-        2, lambda comm: run_training(ProcessGroupInfo(comm), config, StartOptions(out=Path("run")))
+        2,
+        lambda comm: run_training(
+            ProcessGroupInfo(comm), config, TrainCommandOptions(out=Path("run"))
+        ),
     )
     assert "asked 3 times" in Path("run/batch_plan.jsonl").read_text()

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.model_export import export_model
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from tests.resuming import mlp
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,7 +22,7 @@ def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_pa
     assert done.stdout.count(": exact") == 12
     assert "ShardedAccumulation: exact, stopped after 10" in done.stdout
 
-    warnings = {case.name: read_warnings(case / "stopped") for case in tmp_path.iterdir()}
+    warnings = {case.name: read_resume_warnings(case / "stopped") for case in tmp_path.iterdir()}
     ((_, text),) = warnings.pop("forgotten_hook")
     assert "PowerSGDState" in text
     assert not any(warnings.values()), warnings
@@ -30,13 +30,13 @@ def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_pa
     assert "differ from those of rank 0 (2.bias)" in done.stderr
 
     def newest(case):
-        return manifest.find_latest(tmp_path / case / "stopped" / "checkpoints").path
+        return manifest.find_latest_checkpoint(tmp_path / case / "stopped" / "checkpoints").path
 
     for case in ("experts", "zero", "fsdp1"):
         with pytest.raises(ConfigError, match="resume with 2 ranks"):
-            restore.load_states(newest(case), 0, 3)
+            restore.load_checkpoint_states(newest(case), 0, 3)
     for case in ("powersgd", "Drifts"):
-        assert "model.0" in restore.load_states(newest(case), 0, 3)
+        assert "model.0" in restore.load_checkpoint_states(newest(case), 0, 3)
 
     export_model(newest("compiled_ddp"), tmp_path / "model")
     assert load_file(tmp_path / "model").keys() == mlp().state_dict().keys()

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -21,7 +21,7 @@ SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "clip_norm": 0.5}
 # Several buckets and unequal parts; a learning rate that does not go by the number of steps.
 def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> list[float]:
     tree = MLP | {"exchange": {"bucket_mib": 0.002}, "lr": {"base": 0.05}} | tables
-    options = StartOptions(out=folder, resume=resume)
+    options = TrainCommandOptions(out=folder, resume=resume)
     loaded = load_config_from_dict(tree)
     run_threads(
         ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True

@@ -15,8 +15,12 @@ from torch import Tensor, nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP
@@ -67,12 +71,12 @@ def batch_norm(spec: Spec) -> nn.Module:
 
 def train(
     tree: dict[str, Any], size: int, folder: Path, node_of: list[int] | None = None, **options: Any
-) -> list[RunOutcome]:
+) -> list[TrainingResult]:
     loaded = load_config_from_dict(tree)
     return run_threads(
         size,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, **options)
         ),
         node_of=node_of,
     )
@@ -218,8 +222,8 @@ def test_ranks_of_a_replica_stay_equal_in_asynchronous_training(rule, tmp_path):
     loaded = load_config_from_dict(tree | {"lr": {"base": 0.03}})
 
     def body(comm: Communicator) -> Tensor:
-        options = StartOptions(out=tmp_path / "run")
-        with open_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
+        options = TrainCommandOptions(out=tmp_path / "run")
+        with build_or_resume_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
             assert trainer.train() is None
             assert trainer.evaluator.results["accuracy"] > 0.5
             return trainer.ctx.flat.params_P.clone()

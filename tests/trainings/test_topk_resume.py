@@ -13,9 +13,13 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.runs.checkpoint.restore import parse_piece_layout
+from hpctrain.runs.checkpoint.restore import parse_flat_vector_layout
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 from tests.trained import trained
@@ -40,7 +44,9 @@ def train(tree: dict[str, Any], node_of: list[int], folder: Path, resume: str = 
     loaded = load_config_from_dict(tree)
 
     def rank_program(comm):
-        return run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume))
+        return run_training(
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, resume=resume)
+        )
 
     for outcome in run_threads(len(node_of), rank_program, node_of=node_of):
         assert outcome.complete
@@ -57,7 +63,7 @@ def written(folder: Path, step: int, name: str) -> np.ndarray:
         entry = json.loads(path.read_bytes())["tensors"].get(f"exchange/{name}")
         if entry is not None:
             values = load_file(path.with_suffix(".safetensors"))[f"exchange/{name}"]
-            total = added(total, parse_piece_layout(entry), values)
+            total = added(total, parse_flat_vector_layout(entry), values)
     return total
 
 
@@ -66,8 +72,8 @@ def loaded(tree: dict[str, Any], node_of: list[int], folder: Path) -> dict[str, 
     config = load_config_from_dict(tree)
 
     def rank_program(comm):
-        with open_trainer(
-            config, ProcessGroupInfo(comm), StartOptions(out=folder, resume="auto")
+        with build_or_resume_trainer(
+            config, ProcessGroupInfo(comm), TrainCommandOptions(out=folder, resume="auto")
         ) as trainer:
             tensors = trainer.ctx.exchange.state().tensors
             stored = [(name, placed) for name, placed in tensors.items() if placed.pieces]

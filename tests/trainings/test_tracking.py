@@ -15,10 +15,10 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.resume.state_adapters import StateDictAdapter
+from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
 from hpctrain.runs.status_text import format_status
-from hpctrain.trainer.stop_request import process_start_s
+from hpctrain.trainer.stop_request import process_start_time_s
 from hpctrain.transport.threads import RankError, run_threads
 
 EPOCHS, N = 4, 30
@@ -159,13 +159,15 @@ class Average:
 
 def test_loaded_tensors_are_on_the_objects_device_and_may_be_kept():
     on_meta = Average(mean=torch.zeros(2, device="meta"))
-    StateDictAdapter("mean", on_meta).load_state(StateDictAdapter("mean", Average()).state())
+    StateDictCheckpointer("mean", on_meta).load_state(
+        StateDictCheckpointer("mean", Average()).state()
+    )
     assert on_meta.state["mean"].device.type == "meta"
-    saved = StateDictAdapter("mean", Average()).state()
+    saved = StateDictCheckpointer("mean", Average()).state()
     on_cpu = Average()
-    StateDictAdapter("mean", on_cpu).load_state(saved)
+    StateDictCheckpointer("mean", on_cpu).load_state(saved)
     on_cpu.state["mean"] += 1
-    StateDictAdapter("mean", on_cpu).load_state(saved)
+    StateDictCheckpointer("mean", on_cpu).load_state(saved)
     assert not on_cpu.state["mean"].any()
 
 
@@ -338,10 +340,10 @@ def test_the_launcher_sets_the_folder_and_time_limit(script_limit, limit_s, tmp_
         model = nn.Linear(3, 1)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
             sync.track(out=tmp_path / "own", walltime=script_limit)
-            return sync._context.resume_manager._run_manager.stop.end_s
+            return sync._context.resume_manager._run_manager.stop.job_end_time_s
 
     (end_s,) = run_threads(1, rank_program)
-    assert end_s - process_start_s() == pytest.approx(limit_s, abs=1)
+    assert end_s - process_start_time_s() == pytest.approx(limit_s, abs=1)
     assert [path.name for path in tmp_path.iterdir()] == ["told"]
 
 

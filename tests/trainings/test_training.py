@@ -19,8 +19,12 @@ from torch import nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import NonFinite
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import GOLDEN, MLP, step_losses
@@ -38,12 +42,12 @@ CNN: dict[str, Any] = MLP | {
 
 def train_threads(
     tree: dict[str, Any], size: int, folder: Path, **options: Any
-) -> list[RunOutcome]:
+) -> list[TrainingResult]:
     loaded = load_config_from_dict(tree)
     return run_threads(
         size,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, **options)
         ),
     )
 
@@ -338,15 +342,15 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
     silenced, logged, trainers = [], [], []
-    monkeypatch.setattr(Watchdog, "stop_locally", lambda self: silenced.append(self))
+    monkeypatch.setattr(Watchdog, "stop_without_waiting", lambda self: silenced.append(self))
 
     def rank_main(comm):
         world = ProcessGroupInfo(comm, before_abort=logged.append)
         for name in ("good", "failed"):
-            options = StartOptions(out=tmp_path / name)
+            options = TrainCommandOptions(out=tmp_path / name)
             with (
                 suppress(NonFinite),
-                open_trainer(load_config_from_dict(MLP), world, options) as trainer,
+                build_or_resume_trainer(load_config_from_dict(MLP), world, options) as trainer,
             ):
                 trainers.append(ref(trainer.ctx))
                 if name == "failed":

@@ -15,7 +15,7 @@ from pathlib import Path
 from hpctrain.config.loader import load_config
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, NonFinite
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -26,7 +26,7 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--per-node", type=int, default=1, help="ranks on each emulated node")
     args = parser.parse_args()
-    loaded, options = load_config(args.config), StartOptions(out=args.out)
+    loaded, options = load_config(args.config), TrainCommandOptions(out=args.out)
     try:
         outcomes = run_threads(
             args.ranks,

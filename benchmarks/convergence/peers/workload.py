@@ -23,7 +23,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.convergence.peers.target import Target
 from hpctrain.config.loader import load_config
-from hpctrain.data.loader import Loader
+from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser import AdamW, Sgd
@@ -60,7 +60,7 @@ class Workload:
         self._args, self._rank, self._size = args, rank, size
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         self._data = run_threads(1, lambda comm: self.run.data.load(comm, self.run.seed))[0]
-        RngState(self.run.seed, rank).seed_model()
+        RngState(self.run.seed, rank).seed_for_model_init()
         self.model = self.run.model.build(self._data.spec)
         self._curve: list[list[float]] = []
         self._curve_s: list[float] = []
@@ -127,7 +127,7 @@ class Workload:
         total_samples = run.train.steps * run.batch.batch_global
         order = GlobalBatchSampler(len(train), run.seed, self._rank, self._size)
         self.model.train()
-        with Loader(train, order, None, run.data.prefetch) as loader:
+        with PrefetchingLoader(train, order, None, run.data.prefetch) as loader:
             for step in range(1, run.train.steps + 1):
                 sent, began = link_bytes(), time.perf_counter()
                 before = loader.samples_seen

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from hpctrain.config.toml_read import parse_toml
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from tests.cluster.cluster import Cluster
 from tests.cluster.site import ROOT, Site
 from tests.cluster.slurm import Slurm
@@ -160,7 +160,7 @@ def check_script(script: Script, sources: Path, folder: Path, slurm: Slurm) -> N
         else:
             lose_node(training, at, slurm)
         print(f"  {name}: {compare_updates(baseline, training)}", flush=True)
-        for _, text in read_warnings(training.folder / "run"):
+        for _, text in read_resume_warnings(training.folder / "run"):
             print(f"    warning: {text}", flush=True)
 
 

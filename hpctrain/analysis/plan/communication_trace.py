@@ -49,7 +49,7 @@ class RankGroups:
         both = self.group_of_P * (int(groups.max()) + 1) + groups[places_P]
         return RankGroups(np.unique(both, return_inverse=True)[1], self.node_of_P)
 
-    def group_max(self, clocks_P: Floats) -> Floats:
+    def max_within_groups(self, clocks_P: Floats) -> Floats:
         """Return, for each rank, the latest of the times `clocks_P` in its group. Local.
 
         That is when a collective of the group can start. The shape is (P,), for P ranks.
@@ -60,7 +60,7 @@ class RankGroups:
 
 
 @dataclass(frozen=True)
-class CommCall:
+class CommunicationCall:
     """One traced communication call: its operation, message size and rank groups."""
 
     op: CommOp
@@ -70,7 +70,7 @@ class CommCall:
 
 
 @dataclass(frozen=True)
-class TraceEvent:
+class CommunicationEvent:
     """The moment at which a thread started a communication call or waited for its result."""
 
     call: int
@@ -82,25 +82,25 @@ class TraceEvent:
 
 
 @dataclass
-class CallTrace:
+class CommunicationTrace:
     """A thread-safe log of communication calls, with the times of their starts and waits."""
 
-    calls: list[CommCall] = field(default_factory=list)
-    events: list[TraceEvent] = field(default_factory=list)
+    calls: list[CommunicationCall] = field(default_factory=list)
+    events: list[CommunicationEvent] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def record_start(self, call: CommCall) -> int:
+    def record_call_start(self, call: CommunicationCall) -> int:
         """Record the start of a communication call and return its index. Thread-safe."""
         with self._lock:
             self.calls.append(call)
             self._add_event(len(self.calls) - 1, True)
             return len(self.calls) - 1
 
-    def record_wait(self, call: int) -> None:
+    def record_call_wait(self, call: int) -> None:
         """Record that this thread now waits for a communication call to complete. Thread-safe."""
         with self._lock:
             self._add_event(call, False)
 
     def _add_event(self, call: int, begins: bool) -> None:
         now_s, busy_s = time.perf_counter(), time.thread_time()
-        self.events.append(TraceEvent(call, begins, threading.get_ident(), now_s, busy_s))
+        self.events.append(CommunicationEvent(call, begins, threading.get_ident(), now_s, busy_s))

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
 from hpctrain.analysis.plan.scaling_planner import (
-    Forecast,
+    ScalingForecast,
     fastest_per_node_count,
     max_efficient_nodes,
 )
-from hpctrain.units import format_duration, format_size
+from hpctrain.units import format_bytes, format_duration
 
 TABLE_HEADER = (
     f"{'nodes':>6} {'method':>9} {'batch':>7} {'step':>9} {'sent/node':>12} {'memory/rank':>12} "
@@ -19,20 +19,20 @@ TABLE_HEADER = (
 )
 
 
-def format_forecast_row(fc: Forecast) -> str:
+def format_forecast_row(fc: ScalingForecast) -> str:
     """Format the predicted time, traffic and memory on one node count as a table row.
 
     Local, pure.
     """
-    sent = format_size(fc.node_bytes) if fc.node_bytes else "-"
+    sent = format_bytes(fc.node_bytes) if fc.node_bytes else "-"
     return (
         f"{fc.nodes:>6} {fc.method:>9} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
-        f"{format_size(fc.held_bytes):>12} {format_duration(fc.run_s):>9} {fc.node_hours:>11.3g}  "
+        f"{format_bytes(fc.held_bytes):>12} {format_duration(fc.run_s):>9} {fc.node_hours:>11.3g}  "
         f"{fc.certainty}"
     )
 
 
-def format_recommendations(results: Sequence[Forecast]) -> Iterator[str]:
+def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
     """Yield lines of advice: the fastest communication method for each node count.
 
     They also say from which node count on more nodes waste the allocation.
@@ -52,7 +52,7 @@ def format_recommendations(results: Sequence[Forecast]) -> Iterator[str]:
         yield "all methods are given the same number of steps; some need more for the same loss"
 
 
-def forecasts_to_json(results: Sequence[Forecast]) -> str:
+def forecasts_to_json(results: Sequence[ScalingForecast]) -> str:
     """Serialize scaling forecasts as JSON, with all times in seconds. Local, pure."""
     rows = [asdict(fc) | {"node_hours": fc.node_hours} for fc in results]
     return json.dumps({"format": 1, "forecasts": rows}, indent=1)

@@ -26,10 +26,10 @@ from math import ceil, log2
 from pathlib import Path
 from typing import Any
 
-from hpctrain.analysis.plan.communication_trace import CommCall
-from hpctrain.doctor.network_bandwidth import BandwidthSample
+from hpctrain.analysis.plan.communication_trace import CommunicationCall
+from hpctrain.doctor.network_bandwidth import AllreduceTiming
 from hpctrain.errors import UsageError
-from hpctrain.runs.size_limited_read import RejectedFileError, read_bounded
+from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_with_size_limit
 
 RING_FROM_BYTES = 1 << 20
 _PER_MESSAGE = 0.25
@@ -38,7 +38,7 @@ _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 
 
 @dataclass(frozen=True)
-class Link:
+class NetworkLink:
     """Latency and bandwidth of the connection between two ranks."""
 
     latency_s: float
@@ -46,7 +46,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class CallCost:
+class CommunicationCost:
     """The predicted duration and network traffic of one communication call."""
 
     seconds: float
@@ -57,24 +57,24 @@ class CallCost:
 
 
 @dataclass(frozen=True)
-class NetworkModel:
+class NetworkCostModel:
     """A latency-bandwidth model of a cluster's network, which predicts how long collectives take.
 
     It has one link for ranks on the same node, and one for ranks on different nodes.
     """
 
-    intra: Link
-    inter: Link | None
+    intra: NetworkLink
+    inter: NetworkLink | None
     """The inter-node link; None if it is unknown."""
     nodes: int = 1
     """Number of nodes on which the links were measured; 0 if the user specified them."""
 
-    def predict_cost(self, call: CommCall) -> CallCost:
+    def predict_cost(self, call: CommunicationCall) -> CommunicationCost:
         """Predict the duration and traffic of one communication call. Local, pure."""
         groups = call.groups
         size, nodes = groups.size, groups.nodes
         if size == 1:
-            return CallCost(0.0, 0.0, 0.0)
+            return CommunicationCost(0.0, 0.0, 0.0)
         link = self.intra if nodes == 1 else self.inter
         assert link is not None
         latency_s, n = link.latency_s, float(call.nbytes)
@@ -97,15 +97,17 @@ class NetworkModel:
         else:
             waits_s, sent = max(nodes - 1, 1) * latency_s, n
         if nodes == 1:
-            return CallCost(waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0)
+            return CommunicationCost(
+                waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0
+            )
         link_s = groups.groups_per_node * sent / link.bytes_per_s
         counted = ring if call.op == "sum" else sent
         if call.op == "broadcast":  # the last of the chain passes nothing on
             counted *= (nodes - 1) / nodes
-        return CallCost(waits_s + link_s, link_s, groups.groups_per_node * counted)
+        return CommunicationCost(waits_s + link_s, link_s, groups.groups_per_node * counted)
 
 
-def fit_network(measured: Sequence[BandwidthSample], nodes: int) -> NetworkModel:
+def fit_network_cost_model(measured: Sequence[AllreduceTiming], nodes: int) -> NetworkCostModel:
     """Fit latency and bandwidth to the all-reduce timings of `hpctrain doctor`. Local, pure.
 
     Args:
@@ -120,18 +122,20 @@ def fit_network(measured: Sequence[BandwidthSample], nodes: int) -> NetworkModel
                 n: max(t.seconds for t in timings if t.n_bytes == n)
                 for n in sorted({t.n_bytes for t in timings})
             }
-            links[scope] = _fit_link(timings[0].size, seconds)
-    return NetworkModel(links.get("node", _default_intra_link()), links.get("cross"), nodes)
+            links[scope] = _fit_latency_and_bandwidth(timings[0].size, seconds)
+    return NetworkCostModel(
+        links.get("node", _default_intra_node_link()), links.get("cross"), nodes
+    )
 
 
-def read_doctor_report(path: Path) -> NetworkModel:
+def load_measured_network(path: Path) -> NetworkCostModel:
     """Build a latency-bandwidth model from the timings saved by `hpctrain doctor --json`. Local.
 
     Raises:
         UsageError: it is something else, or was started on one rank.
     """
     try:
-        report = json.loads(read_bounded(path, pipe=True))
+        report = json.loads(read_with_size_limit(path, pipe=True))
         values: Mapping[str, Any] = {f["check"]: f["values"] for f in report["findings"]}
         nodes = int(report["nodes"])
         measured = []
@@ -139,10 +143,10 @@ def read_doctor_report(path: Path) -> NetworkModel:
             check = values.get(f"allreduce_{scope}", {"seconds": {}})
             for n_bytes, seconds in check["seconds"].items():
                 ranks, size, time_s = int(check["ranks"]), int(n_bytes), float(seconds)
-                measured.append(BandwidthSample(scope, "", ranks, size, time_s, "", {}))
+                measured.append(AllreduceTiming(scope, "", ranks, size, time_s, "", {}))
         if measured:
-            return fit_network(measured, nodes)
-    except RejectedFileError:
+            return fit_network_cost_model(measured, nodes)
+    except OversizedOrSpecialFileError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise UsageError(
@@ -154,7 +158,7 @@ def read_doctor_report(path: Path) -> NetworkModel:
     )
 
 
-def parse_link(text: str) -> NetworkModel:
+def parse_network_link(text: str) -> NetworkCostModel:
     """Parse a network's bandwidth and optional latency, such as `25gbit,2us`. Local, pure.
 
     Without a latency, as in `25gbit`, that of TCP is assumed.
@@ -172,15 +176,15 @@ def parse_link(text: str) -> NetworkModel:
         good = False
     if not good:
         raise UsageError(f"--link {text}: give a rate, as in 25gbit, or with a latency: 25gbit,2us")
-    return NetworkModel(_default_intra_link(), Link(latency_s, bytes_per_s), 0)
+    return NetworkCostModel(_default_intra_node_link(), NetworkLink(latency_s, bytes_per_s), 0)
 
 
-def _default_intra_link() -> Link:
+def _default_intra_node_link() -> NetworkLink:
     """Return typical shared-memory latency and bandwidth, for an unmeasured intra-node link."""
-    return Link(1e-6, 5e9)
+    return NetworkLink(1e-6, 5e9)
 
 
-def _fit_link(size: int, seconds: Mapping[int, float]) -> Link:
+def _fit_latency_and_bandwidth(size: int, seconds: Mapping[int, float]) -> NetworkLink:
     """Fit a link's latency to one small all-reduce and its bandwidth to two large ones."""
     small, middle, large = sorted(seconds)
     latency_s = seconds[small] / ceil(log2(size))
@@ -188,4 +192,4 @@ def _fit_link(size: int, seconds: Mapping[int, float]) -> Link:
     more_s = seconds[large] - seconds[middle]
     if more_s <= 0:  # noise on a very fast link
         sent, more_s = 2 * (size - 1) / size * large, seconds[large]
-    return Link(latency_s, sent / more_s)
+    return NetworkLink(latency_s, sent / more_s)

@@ -15,16 +15,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from hpctrain.analysis.plan.communication_trace import CallTrace
+from hpctrain.analysis.plan.communication_trace import CommunicationTrace
 from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
-from hpctrain.analysis.plan.network_cost_model import NetworkModel
-from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_steps
+from hpctrain.analysis.plan.network_cost_model import NetworkCostModel
+from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_training_steps
 from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.trainer.memory_report import memory_by_component
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 
 METHODS = {
@@ -43,7 +47,7 @@ Certainty = Literal["measured", "near", "far", "link as given"]
 
 
 @dataclass(frozen=True)
-class PlanRequest:
+class ForecastOptions:
     """The node counts and batch sizes for which `hpctrain plan` predicts training time and cost."""
 
     nodes: Sequence[int]
@@ -55,7 +59,7 @@ class PlanRequest:
 
 
 @dataclass(frozen=True)
-class Forecast:
+class ScalingForecast:
     """The predicted training time, network traffic and memory for one job size.
 
     It applies to one node count, batch size and communication method, such as dense all-reduce or
@@ -82,14 +86,14 @@ class Forecast:
         return self.nodes * self.run_s / 3600
 
 
-def iter_forecasts(
+def iter_scaling_forecasts(
     config: Path | None,
     settings: Sequence[str],
-    request: PlanRequest,
-    network: NetworkModel,
+    request: ForecastOptions,
+    network: NetworkCostModel,
     on_skip: Callable[[str], None],
     barrier: Callable[[], None] = lambda: None,
-) -> Iterator[Forecast]:
+) -> Iterator[ScalingForecast]:
     """Predict training time for each node count, batch size and communication method. Local.
 
     Each prediction is yielded as soon as it is computed.
@@ -117,7 +121,7 @@ def iter_forecasts(
             "train.budget does not fix the amount of training; give a length to plan for: --set "
             "train.epochs=10"
         )
-    configured = _configured_method(base.run)
+    configured = _communication_method_name(base.run)
     methods = {configured: base}
     for name, changes in METHODS.items():
         if name != configured:
@@ -133,19 +137,19 @@ def iter_forecasts(
                 continue
             for name, loaded in methods.items():
                 barrier()
-                yield _make_forecast(name, loaded, nodes, batch, base.run, request, network)
+                yield _predict_training_time(name, loaded, nodes, batch, base.run, request, network)
 
 
-def fastest_per_node_count(results: Sequence[Forecast]) -> list[Forecast]:
+def fastest_per_node_count(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
     """Return the forecast with the shortest run time for each node count. Local, pure."""
-    by_nodes: dict[int, Forecast] = {}
+    by_nodes: dict[int, ScalingForecast] = {}
     for fc in results:
         if fc.nodes not in by_nodes or fc.run_s < by_nodes[fc.nodes].run_s:
             by_nodes[fc.nodes] = fc
     return [by_nodes[nodes] for nodes in sorted(by_nodes)]
 
 
-def max_efficient_nodes(results: Sequence[Forecast]) -> int:
+def max_efficient_nodes(results: Sequence[ScalingForecast]) -> int:
     """Return the largest node count that costs at most twice the minimum node-hours.
 
     Local, pure.
@@ -155,23 +159,25 @@ def max_efficient_nodes(results: Sequence[Forecast]) -> int:
     return max(fc.nodes for fc in fastest if fc.node_hours <= 2 * least)
 
 
-def _make_forecast(
+def _predict_training_time(
     name: str,
     loaded: LoadedConfig,
     nodes: int,
     batch: int,
     base: Run,
-    request: PlanRequest,
-    network: NetworkModel,
-) -> Forecast:
+    request: ForecastOptions,
+    network: NetworkCostModel,
+) -> ScalingForecast:
     """Predict the time of a training run on `nodes` nodes with one communication method.
 
     It times a few steps in this process, then simulates their communication on all ranks.
     """
-    trace = CallTrace()
-    comm = FakeCommunicator.for_cluster(nodes, request.ranks_per_node, trace)
-    steps, held_bytes, clock = run_trial_steps(make_trial_config(loaded, batch), comm, trace)
-    result = simulate_steps(steps, trace.calls, comm.size, network)
+    trace = CommunicationTrace()
+    comm = FakeCommunicator.for_simulated_cluster(nodes, request.ranks_per_node, trace)
+    steps, held_bytes, clock = profile_training_steps(
+        make_profiling_config(loaded, batch), comm, trace
+    )
+    result = simulate_training_steps(steps, trace.calls, comm.size, network)
     samples = float(clock.total_samples)
     if request.noise:
         first = base.batch.batch_global
@@ -180,7 +186,7 @@ def _make_forecast(
         samples = base_clock.total_samples
         samples *= (request.noise + batch) / (request.noise + first)
     step_s = result.seconds / len(steps)
-    return Forecast(
+    return ScalingForecast(
         nodes=nodes,
         method=name,
         batch=batch,
@@ -188,12 +194,12 @@ def _make_forecast(
         own_s=sum(step.compute_s for step in steps) / len(steps),
         node_bytes=result.node_bytes / len(steps),
         held_bytes=held_bytes,
-        run_s=step_s * count_steps(samples, clock.samples_per_epoch, batch),
-        certainty=_rate_certainty(nodes, network),
+        run_s=step_s * steps_for_samples(samples, clock.samples_per_epoch, batch),
+        certainty=_forecast_confidence(nodes, network),
     )
 
 
-def count_steps(samples: float, samples_per_epoch: int, batch: int) -> int:
+def steps_for_samples(samples: float, samples_per_epoch: int, batch: int) -> int:
     """Return the steps needed for `samples`, given that epochs end with a short batch.
 
     Local, pure.
@@ -202,7 +208,7 @@ def count_steps(samples: float, samples_per_epoch: int, batch: int) -> int:
     return int(epochs) * math.ceil(samples_per_epoch / batch) + math.ceil(rest / batch)
 
 
-def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
+def _forecast_confidence(nodes: int, network: NetworkCostModel) -> Certainty:
     """Label how reliable a predicted step time is: "measured", "near", "far" or "link as given".
 
     The label depends on how far `nodes` exceeds the node count on which the network was measured.
@@ -214,8 +220,8 @@ def _rate_certainty(nodes: int, network: NetworkModel) -> Certainty:
     return "near" if nodes <= _NEAR_FACTOR * network.nodes else "far"
 
 
-def run_trial_steps(
-    loaded: LoadedConfig, comm: Communicator, trace: CallTrace
+def profile_training_steps(
+    loaded: LoadedConfig, comm: Communicator, trace: CommunicationTrace
 ) -> tuple[list[TracedStep], int, TrainingClock]:
     """Run a few throwaway training steps, and log their times and communication. Collective.
 
@@ -229,23 +235,25 @@ def run_trial_steps(
     period = max(periods, default=1)
     count = period * -(-_MIN_STEPS // period)
     steps = []
-    with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(dry_run=True)) as trainer:
+    with build_or_resume_trainer(
+        loaded, ProcessGroupInfo(comm), TrainCommandOptions(dry_run=True)
+    ) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         for _ in range(WARMUP_STEPS + count):
             first, began_s = len(trace.events), time.perf_counter()
             # The decision is only timed: the batch size stays as requested.
-            decision = trainer.next_batch_decision()
+            decision = trainer.choose_next_batch_size()
             batch = trainer.ctx.loader.next_batch(loaded.run.batch.batch_global)
             lr = trainer.learning_rate(batch, decision.gain)
-            trainer.step_runner.run(batch, lr, began_s)
+            trainer.step_runner.run_step(batch, lr, began_s)
             ended_s = time.perf_counter()
             steps.append(TracedStep(trace.events[first:], threading.get_ident(), began_s, ended_s))
         held_bytes = sum(memory_by_component(trainer.ctx).values())
-        trainer.ctx.watchdog.stop_locally()  # there are no other ranks to answer it
+        trainer.ctx.watchdog.stop_without_waiting()  # there are no other ranks to answer it
         return steps[WARMUP_STEPS:], held_bytes, trainer.ctx.clock
 
 
-def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
+def make_profiling_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
     """Adapt a training configuration for timing a few steps at a fixed global batch size. Local."""
     run = loaded.run
     exchange = run.exchange
@@ -261,7 +269,7 @@ def make_trial_config(loaded: LoadedConfig, batch: int) -> LoadedConfig:
     return replace(loaded, run=run.model_copy(update=sections))
 
 
-def _configured_method(run: Run) -> str:
+def _communication_method_name(run: Run) -> str:
     """Return the name of the configured communication method, such as "dense" or "topk".
 
     It is that of the first parameter synchronization method ([[sync]]), or else the way in which

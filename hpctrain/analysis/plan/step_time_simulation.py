@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.analysis.plan.communication_trace import CommCall, Floats, TraceEvent
-from hpctrain.analysis.plan.network_cost_model import NetworkModel
+from hpctrain.analysis.plan.communication_trace import CommunicationCall, CommunicationEvent, Floats
+from hpctrain.analysis.plan.network_cost_model import NetworkCostModel
 
 _OUTLIER_RATIO = 2.0
 """A step this many times slower than the median did extra work, such as a sync round."""
@@ -24,7 +24,7 @@ _OUTLIER_RATIO = 2.0
 class TracedStep:
     """The communication events and the start and end time of one step on one rank."""
 
-    events: Sequence[TraceEvent]
+    events: Sequence[CommunicationEvent]
     main_thread: int
     """Identifier of the training thread."""
     began_s: float
@@ -37,7 +37,7 @@ class TracedStep:
 
 
 @dataclass(frozen=True)
-class SimulationResult:
+class SimulatedStepTotals:
     """The predicted total time and network traffic of several training steps on a cluster."""
 
     seconds: float
@@ -46,9 +46,12 @@ class SimulationResult:
     """Bytes sent per node."""
 
 
-def simulate_steps(
-    steps: Sequence[TracedStep], calls: Sequence[CommCall], ranks: int, network: NetworkModel
-) -> SimulationResult:
+def simulate_training_steps(
+    steps: Sequence[TracedStep],
+    calls: Sequence[CommunicationCall],
+    ranks: int,
+    network: NetworkCostModel,
+) -> SimulatedStepTotals:
     """Predict the time and traffic of training steps on many ranks from one rank's log.
 
     Local, pure.
@@ -70,16 +73,16 @@ def simulate_steps(
         pace_P = drawn_P / pace if pace < _OUTLIER_RATIO else drawn_P
         clocks_P, node_bytes = _simulate_step(step, calls, clocks_P, done, pace_P, network)
         sent += node_bytes
-    return SimulationResult(float(clocks_P.max()), sent)
+    return SimulatedStepTotals(float(clocks_P.max()), sent)
 
 
 def _simulate_step(
     step: TracedStep,
-    calls: Sequence[CommCall],
+    calls: Sequence[CommunicationCall],
     clocks_P: Floats,
     done: dict[int, Floats],
     pace_P: Floats,
-    network: NetworkModel,
+    network: NetworkCostModel,
 ) -> tuple[Floats, float]:
     """Simulate one training step on all ranks; return their finish times and bytes sent per node.
 
@@ -100,7 +103,7 @@ def _simulate_step(
         if event.begins:
             call = calls[event.call]
             cost = network.predict_cost(call)
-            begins_P = call.groups.group_max(np.maximum(now_P, free_P))
+            begins_P = call.groups.max_within_groups(np.maximum(now_P, free_P))
             done[event.call] = begins_P + cost.seconds
             free_P = np.maximum(free_P, begins_P + cost.link_s)
             sent += cost.node_bytes

@@ -21,7 +21,7 @@ _STATISTICS = {
 }
 
 
-def sync_metric_titles(names: Iterable[str]) -> dict[str, str]:
+def replica_sync_chart_titles(names: Iterable[str]) -> dict[str, str]:
     """Return a chart title for each metric that is logged when model replicas synchronize. Local.
 
     Metrics have names such as "0_leader.leader_score". If several synchronization methods are

@@ -33,7 +33,7 @@ _ids = count()
 
 
 @dataclass(frozen=True)
-class Curve:
+class ChartCurve:
     """The data and style of one line in a chart.
 
     Attributes:
@@ -57,7 +57,7 @@ class Curve:
     labels: bool = False
 
 
-def downsample(
+def downsample_curve(
     x: np.ndarray, y: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Reduce a line to (x, mean, min, max) over at most `MAX_POINTS` buckets. Local, pure.
@@ -84,7 +84,7 @@ def moving_average(y: np.ndarray) -> np.ndarray:
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
 
 
-def render_chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
+def render_chart(curves: Sequence[ChartCurve], x_label: str, *, log: int = 0) -> str:
     """Render curves as an inline <svg> element that contains no user-supplied text. Local.
 
     Args:
@@ -130,7 +130,7 @@ def render_chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
     return _make_inline_svg(text.getvalue())
 
 
-def _draw_curve(axes: Axes, curve: Curve) -> None:
+def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
     """Plot one curve with its band, marks and optional smoothed line."""
     finite = np.isfinite(curve.x) & np.isfinite(curve.y)
     x, y = curve.x[finite], curve.y[finite]
@@ -145,11 +145,11 @@ def _draw_curve(axes: Axes, curve: Curve) -> None:
         rows = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
         axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=colour)
         return
-    at, mean, lower, upper = downsample(x, y)
+    at, mean, lower, upper = downsample_curve(x, y)
     if curve.low is not None and curve.high is not None:
         low, high = curve.low[finite], curve.high[finite]
-        _, _, lower, _ = downsample(x, np.where(np.isfinite(low), low, y))
-        _, _, _, upper = downsample(x, np.where(np.isfinite(high), high, y))
+        _, _, lower, _ = downsample_curve(x, np.where(np.isfinite(low), low, y))
+        _, _, _, upper = downsample_curve(x, np.where(np.isfinite(high), high, y))
     if (lower < upper).any():
         axes.fill_between(at, lower, upper, color=colour, alpha=0.25, linewidth=0, gid="raw")
     marker = "o" if len(at) < 12 else None

@@ -9,7 +9,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.diff import affects_training, flatten_config, iter_dotted_items
+from hpctrain.config.diff import flatten_config, iter_dotted_items, key_affects_training
 from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
@@ -23,7 +23,7 @@ _SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
 """Matches script options that may be secrets; reports are shared, so they omit these."""
 
 
-def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
+def read_settings_per_restart(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
     """Return the settings of each attempt of a training run: its first start and each resume.
 
     Local.
@@ -37,23 +37,23 @@ def read_attempt_settings(run: Path, attempts: Sequence[int]) -> dict[int, Setti
     """
     configs = _iter_file_versions(run / "config.toml")
     envs = list(_iter_file_versions(run / "env.json"))
-    known = {last: _parse_config(path, text) for last, path, text in configs}
+    known = {last: _parse_saved_config(path, text) for last, path, text in configs}
     known = known or {last: _parse_script_options(text) for last, _, text in envs}
     ranks = {last: _parse_world_size(text) for last, _, text in envs}
     return {
-        number: _settings_at_attempt(number, known) | _settings_at_attempt(number, ranks)
+        number: _settings_for_restart(number, known) | _settings_for_restart(number, ranks)
         for number in attempts
     }
 
 
-def differing_keys(configs: Sequence[Settings]) -> list[str]:
+def differing_config_keys(configs: Sequence[Settings]) -> list[str]:
     """Return the training settings whose values differ among several configurations. Local, pure.
 
     The keys come in config order. A key that only some have counts only if its section selects the
     same method (`kind`) in the others; otherwise it belongs to another method.
     """
     keys = dict.fromkeys(key for config in configs for key in config)
-    return [key for key in keys if affects_training(key) and _key_differs(key, configs)]
+    return [key for key in keys if key_affects_training(key) and _config_key_differs(key, configs)]
 
 
 def format_setting(value: object) -> str:
@@ -63,7 +63,7 @@ def format_setting(value: object) -> str:
     return format_toml_value(value).removesuffix(".0")
 
 
-def _key_differs(key: str, configs: Sequence[Settings]) -> bool:
+def _config_key_differs(key: str, configs: Sequence[Settings]) -> bool:
     """Return True if a setting has different values in several runs' configurations.
 
     A missing key counts too, if that run uses the same method (`kind`) as one that has it.
@@ -97,11 +97,11 @@ def _iter_file_versions(path: Path) -> Iterator[tuple[float, Path, str]]:
             continue
 
 
-def _settings_at_attempt(attempt: int, known: Mapping[float, Settings]) -> Settings:
+def _settings_for_restart(attempt: int, known: Mapping[float, Settings]) -> Settings:
     return next((values for last, values in known.items() if attempt <= last), {})
 
 
-def _parse_config(path: Path, text: str) -> Settings:
+def _parse_saved_config(path: Path, text: str) -> Settings:
     """Parse a run's config.toml into dotted keys, with the defaults of the version that wrote it.
 
     The folder may be another user's, so functions that the configuration names are not imported.

@@ -13,11 +13,11 @@ from typing import Any, Literal, cast, get_args
 
 import numpy as np
 
-from hpctrain.analysis.report.config_diff import differing_keys
-from hpctrain.analysis.report.run_history import Columns, RunHistory, load_histories
+from hpctrain.analysis.report.config_diff import differing_config_keys
+from hpctrain.analysis.report.run_history import Columns, RunHistory, load_run_histories
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import UsageError
-from hpctrain.runs.find_runs import resolve_runs
+from hpctrain.runs.find_runs import expand_run_folder_patterns
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
 from hpctrain.runs.text_escaping import escape_csv_cell
 
@@ -52,12 +52,12 @@ def read(
         UsageError: There is no such run; the message lists nearby runs.
         NewerFormat: A newer hpctrain wrote one of the runs.
     """
-    each = parse_row_unit(each)
+    each = parse_row_granularity(each)
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs
-    return build_rows(load_histories(resolve_runs(paths)[0]), each)
+    return build_metric_rows(load_run_histories(expand_run_folder_patterns(paths)[0]), each)
 
 
-def parse_row_unit(text: str) -> RowUnit:
+def parse_row_granularity(text: str) -> RowUnit:
     """Check the option that selects one row of metrics per "evaluation" or per "step". Local, pure.
 
     Raises:
@@ -68,13 +68,15 @@ def parse_row_unit(text: str) -> RowUnit:
     raise UsageError(f'each = "{text}": write {" or ".join(get_args(RowUnit))}')
 
 
-def build_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
+def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
     """Convert the logged metrics of runs to table rows, one per evaluation or step. Local, pure.
 
     All rows are dictionaries with the same keys.
     """
-    keys = differing_keys([config for history in histories for config in history.settings.values()])
-    rows = [row for history in histories for row in _build_run_rows(history, keys, each)]
+    keys = differing_config_keys(
+        [config for history in histories for config in history.settings.values()]
+    )
+    rows = [row for history in histories for row in _build_rows_for_run(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
     names = [name for name in dict.fromkeys(name for row in rows for name in row) if name in known]
     return [{name: row.get(name) for name in names} for row in rows]
@@ -94,7 +96,7 @@ def rows_to_json(rows: Sequence[Row]) -> str:
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
 
 
-def _build_run_rows(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:
+def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:
     """Convert one run's logged metrics to table rows, one per evaluation or per logged step."""
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
@@ -132,7 +134,7 @@ def _build_run_rows(history: RunHistory, keys: Sequence[str], each: RowUnit) -> 
     lists = {name: _column_to_list(name, column) for name, column in columns.items()}
     return [
         {"run": history.name}
-        | {key: _to_scalar(configs[row].get(key)) for key in keys}
+        | {key: _stringify_containers(configs[row].get(key)) for key in keys}
         | {name: values[row] for name, values in lists.items()}
         for row in range(len(at))
     ]
@@ -154,6 +156,6 @@ def _column_to_list(name: str, column: np.ndarray) -> list[Any]:
     return [kind(value) if isfinite(value) else None for value in column.tolist()]
 
 
-def _to_scalar(value: object) -> object:
+def _stringify_containers(value: object) -> object:
     """Format lists and dicts as TOML text, because pandas cannot group by them."""
     return format_toml_value(value) if isinstance(value, list | dict) else value

@@ -14,13 +14,13 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.analysis.report import run_comparison
-from hpctrain.analysis.report.chart_titles import sync_metric_titles
-from hpctrain.analysis.report.charts import COLOURS, Curve, render_chart
+from hpctrain.analysis.report.chart_titles import replica_sync_chart_titles
+from hpctrain.analysis.report.charts import COLOURS, ChartCurve, render_chart
 from hpctrain.analysis.report.run_comparison import format_name_list, format_number
 from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
-from hpctrain.errors import escape_controls
+from hpctrain.errors import escape_control_chars
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
-from hpctrain.runs.text_escaping import escape_line
+from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import choose_size_unit
 
 STYLE = Path(__file__).with_name("page.css")
@@ -38,7 +38,9 @@ SeriesGetter = Callable[[RunHistory], Pair]
 ColumnsGetter = Callable[[RunHistory], Columns]
 
 
-def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: str = "") -> str:
+def render_html_report(
+    histories: Sequence[RunHistory], settings: Sequence[str], by: str = ""
+) -> str:
     """Render the complete HTML report of one or more runs. Local.
 
     Args:
@@ -50,26 +52,28 @@ def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: st
         BackendError: matplotlib is not installed.
     """
     runs = list(histories)
-    unit, n_bytes = choose_size_unit(1e9 * max(_axis_max(run, "gigabytes") for run in runs))
+    unit, n_bytes = choose_size_unit(1e9 * max(_x_axis_max(run, "gigabytes") for run in runs))
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     now = datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
     custom = _list_custom_metrics(runs, by)
     sync = list(dict.fromkeys(name for run in runs for name in run.sync_metrics))
     body = [
         f"<header><h1>{escape(title)}</h1><p>Written by hpctrain report, {now}</p></header>",
-        _comparison_table(runs, by),
-        *_settings_diff_section(runs),
-        _render_controls(runs, unit),
+        _render_comparison_table(runs, by),
+        *_render_settings_diff(runs),
+        _render_chart_controls(runs, unit),
         *_render_setting_changes(runs),
         '<section class="charts" aria-label="Charts">',
         *_render_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MAX_SYNC_CHARTS]),
         "</section>",
-        *_render_omitted_note([name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]),
+        *_render_omitted_charts_note(
+            [name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]
+        ),
         *_render_time_breakdown(runs),
-        *_render_notes(runs),
+        *_render_logged_notes(runs),
         *(_render_config(run, text) for run, text in zip(runs, settings, strict=True) if text),
     ]
-    return escape_controls(
+    return escape_control_chars(
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
@@ -78,7 +82,7 @@ def render_page(histories: Sequence[RunHistory], settings: Sequence[str], by: st
     )
 
 
-def _swatch(number: int) -> str:
+def _legend_swatch(number: int) -> str:
     """Return the HTML of a legend marker: a short line in the colour and style of a run."""
     line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
@@ -97,18 +101,23 @@ def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: 
     )
 
 
-def _comparison_table(runs: Runs, by: str) -> str:
+def _render_comparison_table(runs: Runs, by: str) -> str:
     heads, rows = run_comparison.build_comparison_table(runs, by, settings=False)
-    cells = [[_swatch(n) + escape(row[0]), *map(escape, row[1:])] for n, row in enumerate(rows)]
+    cells = [
+        [_legend_swatch(n) + escape(row[0]), *map(escape, row[1:])] for n, row in enumerate(rows)
+    ]
     return _render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
-def _settings_diff_section(runs: Runs) -> Iterator[str]:
+def _render_settings_diff(runs: Runs) -> Iterator[str]:
     """Yield an HTML table of the settings in which the compared runs differ, if there are any."""
-    if settings := run_comparison.differing_settings(runs):
-        heads = [_wrap_heading(escape_line(key)) for key in ("run", *settings)]
+    if settings := run_comparison.settings_diff_columns(runs):
+        heads = [_wrap_heading(escape_to_single_line(key)) for key in ("run", *settings)]
         rows = [
-            [_swatch(n) + escape(run.name), *(escape(cells[n]) for cells in settings.values())]
+            [
+                _legend_swatch(n) + escape(run.name),
+                *(escape(cells[n]) for cells in settings.values()),
+            ]
             for n, run in enumerate(runs)
         ]
         title = "Settings that differ"
@@ -124,18 +133,18 @@ def _wrap_heading(head: str) -> str:
     return escape(head)
 
 
-def _axis_max(run: RunHistory, axis: str) -> float:
+def _x_axis_max(run: RunHistory, axis: str) -> float:
     """Return a run's largest value on a chart's x axis, such as steps or seconds; 0 if unknown."""
     return float(np.nan_to_num(run.steps[axis]).max(initial=0.0))
 
 
-def _render_controls(runs: Runs, unit: str) -> str:
+def _render_chart_controls(runs: Runs, unit: str) -> str:
     """Return the HTML controls for the x axis, the log scale and smoothing, with the legend."""
     choices = [
         f'<label><input type="radio" name="axis" id="by-{axis}"'
         f"{' checked' if axis == 'step' else ''}> {title.replace('GB', unit)}</label>"
         for axis, title in AXES.items()
-        if axis == "step" or any(_axis_max(run, axis) for run in runs)
+        if axis == "step" or any(_x_axis_max(run, axis) for run in runs)
     ]
     toggles = [
         f'<label><input type="checkbox" id="{name}"> {text}</label>'
@@ -154,7 +163,7 @@ def _render_legend(runs: Runs) -> str:
     """
     if not 1 < len(runs) <= COLOURS:
         return ""
-    names = "".join(f"<li>{_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
+    names = "".join(f"<li>{_legend_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
     return f'<ul class="legend">{names}</ul>'
 
 
@@ -162,7 +171,7 @@ def _render_setting_changes(runs: Runs) -> Iterator[str]:
     """Yield an HTML paragraph for each change of settings, which charts mark with dotted lines."""
     for number, run in enumerate(runs):
         for _, text in run.changes:
-            yield f"<p>{_swatch(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
+            yield f"<p>{_legend_swatch(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
 
 
 def _list_custom_metrics(runs: Runs, by: str) -> list[tuple[str, bool]]:
@@ -172,11 +181,11 @@ def _list_custom_metrics(runs: Runs, by: str) -> list[tuple[str, bool]]:
     """
     names = [(name, False) for run in runs for name in run.recorded]
     names += [(name, True) for run in runs for name in run.metrics if name not in EVAL_METRICS]
-    first = {name.removeprefix("-") for name in (by, *(run.keep_best for run in runs))}
+    first = {name.removeprefix("-") for name in (by, *(run.best_checkpoint_metric for run in runs))}
     return sorted(dict.fromkeys(names), key=lambda metric: metric[0] not in first)
 
 
-def _render_omitted_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
+def _render_omitted_charts_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
     if custom:
         yield (
             f"<p>The first {MAX_CHARTED} of your metrics have a chart. Not drawn: "
@@ -192,7 +201,7 @@ def _render_charts(
 ) -> Iterator[str]:
     """Yield the HTML of all charts: losses, custom metrics, speed, traffic and sync metrics."""
     unit, factor = sent
-    per_axis = partial(_render_per_axis, runs, sent=sent)
+    per_axis = partial(_render_chart_per_x_axis, runs, sent=sent)
     yield from per_axis("Training loss", "loss", lambda run: run.steps)
     if not any("accuracy" in run.metrics for run in runs):
         yield from per_axis("Training accuracy", "accuracy", lambda run: run.steps)
@@ -204,21 +213,29 @@ def _render_charts(
         if position < _MAX_ON_ALL_AXES:
             yield from per_axis(title, _CUSTOM, source)
         else:
-            yield from _render_figure(title, runs, partial(_series_by_step, source), noisy=True)
-    yield from _render_figure("Learning rate", runs, _step_series("lr"))
+            yield from _render_figure(
+                title, runs, partial(_custom_metric_by_step, source), noisy=True
+            )
+    yield from _render_figure("Learning rate", runs, _step_metric_getter("lr"))
     yield from _render_batch_size_chart(runs)
-    yield from _render_figure("Samples per second", runs, _step_series("samples_per_s"), noisy=True)
+    yield from _render_figure(
+        "Samples per second", runs, _step_metric_getter("samples_per_s"), noisy=True
+    )
     for scope, name in (("inter", "between nodes"), ("intra", "inside nodes")):
         if any(len(run.steps[scope]) and run.steps[scope][-1] for run in runs):
-            yield from _render_figure(f"{unit} sent {name}", runs, _step_series(scope, factor))
+            yield from _render_figure(
+                f"{unit} sent {name}", runs, _step_metric_getter(scope, factor)
+            )
     if any((run.steps["density"] < 1.0).any() for run in runs):
-        yield from _render_figure("Fraction of the gradient sent", runs, _step_series("density"))
-    for name, title in sync_metric_titles(sync).items():
-        pick = partial(_sync_metric_series, name)
+        yield from _render_figure(
+            "Fraction of the gradient sent", runs, _step_metric_getter("density")
+        )
+    for name, title in replica_sync_chart_titles(sync).items():
+        pick = partial(_replica_sync_metric_series, name)
         yield from _render_figure(title, runs, pick, labels=name.endswith(".leader"))
 
 
-def _sync_metric_series(name: str, run: RunHistory) -> Pair:
+def _replica_sync_metric_series(name: str, run: RunHistory) -> Pair:
     return run.sync_metrics.get(name, (_EMPTY, _EMPTY))
 
 
@@ -230,19 +247,19 @@ def _custom_metric_columns(name: str, is_held_out: bool, run: RunHistory) -> Col
     if is_held_out:
         unknown = np.full(len(run.evaluations["step"]), np.nan)
         return run.evaluations | {_CUSTOM: run.evaluations.get(name, unknown)}
-    return run.steps | {_CUSTOM: run.recorded_column(name)}
+    return run.steps | {_CUSTOM: run.custom_metric_column(name)}
 
 
-def _series_by_step(source: ColumnsGetter, run: RunHistory) -> Pair:
+def _custom_metric_by_step(source: ColumnsGetter, run: RunHistory) -> Pair:
     columns = source(run)
     return columns["step"], columns[_CUSTOM]
 
 
-def _step_series(name: str, factor: float = 1.0) -> SeriesGetter:
+def _step_metric_getter(name: str, factor: float = 1.0) -> SeriesGetter:
     return lambda run: (run.steps["step"], factor * run.steps[name])
 
 
-def _render_per_axis(
+def _render_chart_per_x_axis(
     runs: Runs, title: str, name: str, source: ColumnsGetter, sent: tuple[str, float]
 ) -> Iterator[str]:
     """Yield an HTML chart of a metric against each of steps, samples, time and bytes sent.
@@ -291,24 +308,24 @@ def _render_figure(
         axis: The key in `AXES`, if the page has this chart once per axis.
         scale: The unit conversion factor of that axis.
         noisy: Also draw smoothed lines, which the page can show instead.
-        labels: The y values are identifiers; see `Curve`.
+        labels: The y values are identifiers; see `ChartCurve`.
     """
     curves = []
     for number, run in enumerate(runs):
         marks = [scale * at for at in run.setting_change_positions(axis or "step")]
-        curves.append(Curve(*pick(run), number, marks=marks, noisy=noisy, labels=labels))
+        curves.append(ChartCurve(*pick(run), number, marks=marks, noisy=noisy, labels=labels))
     shown = [curve for curve in curves if np.isfinite(curve.y).any()]
     if not shown:
         return
     svg = render_chart(shown, x_label)
-    if axis and "accuracy" not in title and _suits_log_axis(shown):
+    if axis and "accuracy" not in title and _should_offer_log_scale(shown):
         log = render_chart(shown, x_label, log=10)
         svg = f'<div class="linear">{svg}</div><div class="log">{log}</div>'
     numbers = _chart_data_table([runs[curve.colour] for curve in shown], shown, x_label)
     yield _wrap_in_figure(title, svg, _chart_alt_text(runs, shown), numbers, axis)
 
 
-def _suits_log_axis(curves: Sequence[Curve]) -> bool:
+def _should_offer_log_scale(curves: Sequence[ChartCurve]) -> bool:
     """Return True if all values are positive and span at least a factor of 4."""
     y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
     return bool(y.min() > 0 and y.max() >= 4 * y.min())
@@ -319,15 +336,15 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
     curves, changes, noise = [], False, False
     for number, run in enumerate(runs):
         steps = run.steps
-        x, batch = steps["step"], run.planned_batch_sizes()
+        x, batch = steps["step"], run.nominal_batch_sizes()
         known = batch[np.isfinite(batch)]
         if not len(known):  # a loop without a loader
             continue
         changes = changes or bool(known.max() > known.min())
-        curves.append(Curve(x, batch, number, marks=run.setting_change_positions("step")))
+        curves.append(ChartCurve(x, batch, number, marks=run.setting_change_positions("step")))
         if np.isfinite(steps["bs_bound"]).any():
             low, high = steps["bs_low"], steps["bs_high"]
-            curves.append(Curve(x, steps["bs_bound"], number, low, high, dashed=True))
+            curves.append(ChartCurve(x, steps["bs_bound"], number, low, high, dashed=True))
             changes = noise = True
     if changes:
         title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
@@ -339,7 +356,7 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
         yield _wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
 
 
-def _chart_alt_text(runs: Runs, curves: Sequence[Curve]) -> str:
+def _chart_alt_text(runs: Runs, curves: Sequence[ChartCurve]) -> str:
     """Return a chart's text for screen readers: each run's first, last and extreme values."""
     parts = []
     for curve in curves:
@@ -351,7 +368,9 @@ def _chart_alt_text(runs: Runs, curves: Sequence[Curve]) -> str:
     return "; ".join(parts)
 
 
-def _chart_data_table(runs: Sequence[RunHistory], curves: Sequence[Curve], x_label: str) -> str:
+def _chart_data_table(
+    runs: Sequence[RunHistory], curves: Sequence[ChartCurve], x_label: str
+) -> str:
     """Return an HTML table of evenly spaced points from each curve."""
     rows = []
     for run, curve in zip(runs, curves, strict=True):
@@ -374,7 +393,7 @@ def _render_time_breakdown(runs: Runs) -> Iterator[str]:
 
     The parts are compute, gradient communication, parameter synchronization and data loading.
     """
-    shares = [(number, run, run.time_fractions()) for number, run in enumerate(runs)]
+    shares = [(number, run, run.step_time_breakdown()) for number, run in enumerate(runs)]
     known = [entry for entry in shares if entry[2]]
     if not known:
         return
@@ -386,13 +405,13 @@ def _render_time_breakdown(runs: Runs) -> Iterator[str]:
             for part, share in fractions.items()
         )
         text = ", ".join(f"{part} {share:.0%}" for part, share in fractions.items())
-        yield f"<p>{_swatch(number)}{escape(run.name)}: {text}</p>"
+        yield f"<p>{_legend_swatch(number)}{escape(run.name)}: {text}</p>"
         yield f'<div class="bar" role="img" aria-label="{escape(text)}">{bar}</div>'
     legend = "".join(f'<li><i class="key part-{part}"></i>{part}</li>' for part in parts)
     yield f'<ul class="legend">{legend}</ul></section>'
 
 
-def _render_notes(runs: Runs) -> Iterator[str]:
+def _render_logged_notes(runs: Runs) -> Iterator[str]:
     rows = [
         [escape(run.name), f"{step:,}", escape(text)]
         for run in runs

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.runs.metrics.jsonl import Line, parse_line
-from hpctrain.runs.metrics.metrics_file import sanitize_line
+from hpctrain.runs.metrics.jsonl import Line, parse_json_line
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
 from hpctrain.runs.size_limited_read import read_lines
 
 STEP_FIELDS = (
@@ -80,10 +80,10 @@ def read_metrics_file(path: Path) -> ParsedMetrics:
     size = path.stat().st_size
     count = min(size // _PART_BYTES, len(os.sched_getaffinity(0)), _MAX_PROCESSES)
     if count < 2:
-        return _parse_byte_range(path, 0, size)
+        return _parse_metrics_chunk(path, 0, size)
     cuts = [size * number // count for number in range(count + 1)]
     with make_process_pool(count) as pool:
-        parts = list(pool.map(_parse_byte_range, [path] * count, cuts[:-1], cuts[1:]))
+        parts = list(pool.map(_parse_metrics_chunk, [path] * count, cuts[:-1], cuts[1:]))
     for later in parts[1:]:
         parts[0].extend(later)
     return parts[0]
@@ -111,7 +111,7 @@ def float_or_nan(value: object) -> float:
     return float(value) if isinstance(value, int | float) and abs(value) < 1e300 else nan
 
 
-def _parse_byte_range(path: Path, start: int, stop: int) -> ParsedMetrics:
+def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
     """Parse the metrics rows that begin in the byte range [start, stop)."""
     parsed, rows = ParsedMetrics(), []
     with open(path, "rb") as file:
@@ -122,17 +122,17 @@ def _parse_byte_range(path: Path, start: int, stop: int) -> ParsedMetrics:
             if offset >= stop:
                 break
             offset += len(raw)
-            if (line := parse_line(raw)) is None:
+            if (line := parse_json_line(raw)) is None:
                 continue
             kind = line.get("kind")
             if kind == "step":
-                rows.append(_step_values(line))
+                rows.append(_extract_step_fields(line))
                 if len(rows) == _PACK_ROWS:
                     parsed.steps.append(_rows_to_array(rows))
                     rows = []
-                _append_series(parsed.sync_metrics, line, "sync")
-                _append_series(parsed.metrics, line, "metrics")
-            elif (line := sanitize_line(line)) is None:
+                _append_metric_values(parsed.sync_metrics, line, "sync")
+                _append_metric_values(parsed.metrics, line, "metrics")
+            elif (line := drop_mistyped_fields(line)) is None:
                 continue
             elif kind == "eval":
                 parsed.evaluations.append(line)
@@ -147,7 +147,7 @@ def _parse_byte_range(path: Path, start: int, stop: int) -> ParsedMetrics:
     return parsed
 
 
-def _append_series(series: Series, line: Line, name: str) -> None:
+def _append_metric_values(series: Series, line: Line, name: str) -> None:
     """Append each metric in a log row's nested dict `name` to that metric's (steps, values)."""
     entries = line.get(name)
     for key, value in entries.items() if isinstance(entries, dict) else ():
@@ -156,7 +156,7 @@ def _append_series(series: Series, line: Line, name: str) -> None:
         values.append(float_or_nan(value))
 
 
-def _step_values(line: Line) -> tuple[object, ...]:
+def _extract_step_fields(line: Line) -> tuple[object, ...]:
     try:
         values: tuple[object, ...] = _FIELDS_OF(line)
     except KeyError:  # a custom training loop logs fewer fields

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from itertools import groupby
 from math import isfinite, nan
 
-from hpctrain.analysis.report.config_diff import differing_keys, format_setting
-from hpctrain.analysis.report.run_history import RunHistory, best_common_value, last_finite
+from hpctrain.analysis.report.config_diff import differing_config_keys, format_setting
+from hpctrain.analysis.report.run_history import RunHistory, best_metric_reached_by_all, last_finite
 from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metrics_file import format_metric
-from hpctrain.runs.text_escaping import escape_line
-from hpctrain.units import UNKNOWN, format_duration, format_size
+from hpctrain.runs.text_escaping import escape_to_single_line
+from hpctrain.units import UNKNOWN, format_bytes, format_duration
 
 
 def format_number(value: float) -> str:
@@ -24,7 +24,7 @@ def format_number(value: float) -> str:
     return f"{value:,.0f}" if value == round(value) and abs(value) < 1e12 else f"{value:,.4g}"
 
 
-def format_measured_value(name: str, value: float) -> str:
+def format_metric_value(name: str, value: float) -> str:
     """Format a metric value for a table, with accuracy as a percentage. Local, pure."""
     is_percent = name == "accuracy" and isfinite(value)
     return format_metric(name, value) if is_percent else format_number(value)
@@ -33,7 +33,7 @@ def format_measured_value(name: str, value: float) -> str:
 def format_name_list(names: Sequence[str], limit: int = 20) -> str:
     """Join the first `limit` names with commas, and append how many more there are. Local."""
     suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(map(escape_line, names[:limit])) + suffix
+    return ", ".join(map(escape_to_single_line, names[:limit])) + suffix
 
 
 def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> str:
@@ -45,7 +45,7 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
     Raises:
         UsageError: No run has the metric `by`; the message lists the available ones.
     """
-    best = {history.keep_best for history in histories}
+    best = {history.best_checkpoint_metric for history in histories}
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
@@ -53,7 +53,9 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
                 f"--by {by}: these runs have {format_name_list(names) or 'no such numbers'}"
             )
         return by
-    if len(best) == 1 and all(h.keep_best.removeprefix("-") in h.metrics for h in histories):
+    if len(best) == 1 and all(
+        h.best_checkpoint_metric.removeprefix("-") in h.metrics for h in histories
+    ):
         return best.pop()
     return "accuracy" if all("accuracy" in h.metrics for h in histories) else "loss"
 
@@ -76,29 +78,29 @@ def build_comparison_table(
     Raises:
         UsageError: No run has the metric `by`.
     """
-    parts = [_result_columns(histories), _totals_columns(histories)]
+    parts = [_best_metric_columns(histories), _run_totals_columns(histories)]
     metric = choose_comparison_metric(histories, by)
-    if isfinite(target := best_common_value(histories, metric)):
-        parts.append(_cost_columns(histories, metric, target))
+    if isfinite(target := best_metric_reached_by_all(histories, metric)):
+        parts.append(_cost_to_target_columns(histories, metric, target))
     if settings:
-        parts.append(differing_settings(histories))
+        parts.append(settings_diff_columns(histories))
     heads = ["run", *(head for part in parts for head in part)]
     columns = [[history.name for history in histories], *(c for p in parts for c in p.values())]
-    rows = [[escape_line(cell) for cell in row] for row in zip(*columns, strict=True)]
-    return [escape_line(head) for head in heads], rows
+    rows = [[escape_to_single_line(cell) for cell in row] for row in zip(*columns, strict=True)]
+    return [escape_to_single_line(head) for head in heads], rows
 
 
 TableColumns = dict[str, list[str]]
 """Table columns: one cell per run, by heading."""
 
 
-def differing_settings(histories: Sequence[RunHistory]) -> TableColumns:
+def settings_diff_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """Return a table column for each setting in which the compared runs differ. Local.
 
     A cell reads "0.1 -> 0.01" if the value changed during that run.
     """
     configs = [list(history.settings.values()) for history in histories]
-    keys = differing_keys([cfg for attempts in configs for cfg in attempts])
+    keys = differing_config_keys([cfg for attempts in configs for cfg in attempts])
     return {
         key: [
             " -> ".join(value for value, _ in groupby(format_setting(cfg.get(key)) for cfg in run))
@@ -109,7 +111,7 @@ def differing_settings(histories: Sequence[RunHistory]) -> TableColumns:
     }
 
 
-def _totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
+def _run_totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
     last = [history.totals for history in histories]
     rates = [totals["samples_per_s"] for totals in last]
     return {
@@ -117,39 +119,46 @@ def _totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
         "samples": [format_number(total["samples"]) for total in last],
         "training": [format_duration(total["seconds"]) for total in last],
         "samples/s": [format_number(round(rate)) if isfinite(rate) else UNKNOWN for rate in rates],
-        "sent": [format_size(1e9 * total["gigabytes"]) for total in last],
+        "sent": [format_bytes(1e9 * total["gigabytes"]) for total in last],
     }
 
 
-def _result_columns(histories: Sequence[RunHistory]) -> TableColumns:
+def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """Return table columns with each run's best validation metrics and last user-defined ones."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
-    ranked = ["-loss", "-rmse", "accuracy", *(history.keep_best for history in histories)]
+    ranked = [
+        "-loss",
+        "-rmse",
+        "accuracy",
+        *(history.best_checkpoint_metric for history in histories),
+    ]
     columns = {}
     for name in metrics:
         smallest = f"-{name}" in ranked
         head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
-        bests = (history.best_value(name, smallest=smallest) for history in histories)
-        columns[head] = [format_measured_value(name, value) for value in bests]
+        bests = (history.best_metric_value(name, smallest=smallest) for history in histories)
+        columns[head] = [format_metric_value(name, value) for value in bests]
     for name in [] if metrics else ["loss", "accuracy"]:  # only without validation metrics
         last = [last_finite(h.steps[name]) for h in histories]
         if any(map(isfinite, last)):
-            columns[f"last {name}"] = [format_measured_value(name, value) for value in last]
+            columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
         last = [last_finite(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
-        columns[f"last {name}"] = [format_measured_value(name, value) for value in last]
+        columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
     return columns
 
 
-def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -> TableColumns:
+def _cost_to_target_columns(
+    histories: Sequence[RunHistory], metric: str, target: float
+) -> TableColumns:
     """Return table columns with the steps, time and bytes each run took to reach a metric value."""
     name = metric.removeprefix("-")
     costs = [history.cost_to_reach(metric, target) or {} for history in histories]
-    to = f"to {name} {format_measured_value(name, target)}"
+    to = f"to {name} {format_metric_value(name, target)}"
     return {
         f"steps {to}": [format_number(cost.get("step", nan)) for cost in costs],
         f"time {to}": [format_duration(cost.get("seconds", nan)) for cost in costs],
-        f"sent {to}": [format_size(1e9 * cost.get("gigabytes", nan)) for cost in costs],
+        f"sent {to}": [format_bytes(1e9 * cost.get("gigabytes", nan)) for cost in costs],
     }
 
 
@@ -162,7 +171,7 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
         width: The line width in characters; None: that of the terminal.
     """
     width = width or shutil.get_terminal_size().columns
-    by_run = _wrap_columns([heads, *rows], width)
+    by_run = _wrap_table_columns([heads, *rows], width)
     if "" not in by_run:
         return "\n".join(by_run)
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
@@ -170,7 +179,9 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
     common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
     titled = [_column_with_heading(h, cells) for h, cells in columns.items() if h not in same]
     height = max(map(len, titled))
-    by_line = _wrap_columns([[""] * (height - len(column)) + column for column in titled], width)
+    by_line = _wrap_table_columns(
+        [[""] * (height - len(column)) + column for column in titled], width
+    )
     if common:
         by_line += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
     return "\n".join(by_run if len(by_run) <= len(by_line) else by_line)
@@ -190,14 +201,14 @@ def _column_with_heading(head: str, cells: Sequence[str]) -> list[str]:
     return [*lines, *cells]
 
 
-def _wrap_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
+def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
     """Lay out columns in blocks that fit `width`, repeating the first column in each block."""
     first, *others = [[c.rjust(max(map(len, column))) for c in column] for column in columns]
     first = [cell.strip().ljust(len(cell)) for cell in first]
     lines: list[str] = []
     while others:
         count = 1
-        while count < len(others) and _total_width([first, *others[: count + 1]]) <= width:
+        while count < len(others) and _table_width([first, *others[: count + 1]]) <= width:
             count += 1
         shown = ["  ".join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
         lines += [*([""] if lines else []), *(line for line in shown if line)]
@@ -205,5 +216,5 @@ def _wrap_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
     return lines
 
 
-def _total_width(columns: Sequence[Sequence[str]]) -> int:
+def _table_width(columns: Sequence[Sequence[str]]) -> int:
     return sum(len(column[0]) + 2 for column in columns) - 2

@@ -16,11 +16,11 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.analysis.report import metrics_reader
-from hpctrain.analysis.report.config_diff import Settings, read_attempt_settings
+from hpctrain.analysis.report.config_diff import Settings, read_settings_per_restart
 from hpctrain.analysis.report.metrics_reader import STEP_FIELDS, Series, float_or_nan
 from hpctrain.errors import UsageError
-from hpctrain.runs.file_formats import check_file_format
-from hpctrain.runs.find_runs import suggest_runs, unique_run_names
+from hpctrain.runs.file_formats import check_file_format_version
+from hpctrain.runs.find_runs import suggest_nearby_runs, unique_run_names
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, read_jsonl
 from hpctrain.runs.metrics.run_totals import SUMMED_FIELDS
 
@@ -65,7 +65,7 @@ class RunHistory:
     plan: list[tuple[int, float]] = field(default_factory=list)
 
     @property
-    def keep_best(self) -> str:
+    def best_checkpoint_metric(self) -> str:
         """The metric that selects the run's best checkpoint (`evaluate.keep_best`); "" if none."""
         last = list(self.settings.values())[-1:]
         return str(last[0].get("evaluate.keep_best", "")) if last else ""
@@ -75,7 +75,7 @@ class RunHistory:
         """The names of the run's validation metrics."""
         return [name for name in self.evaluations if name not in POSITION_COLUMNS]
 
-    def best_value(self, metric: str, *, smallest: bool) -> float:
+    def best_metric_value(self, metric: str, *, smallest: bool) -> float:
         """Return a metric's minimum or maximum over the run; NaN if it has no finite value."""
         values = self._metric_series(metric)[1]
         values = values[np.isfinite(values)]
@@ -108,9 +108,9 @@ class RunHistory:
         name = metric.removeprefix("-")
         if name in self.evaluations:
             return self.evaluations, self.evaluations[name]
-        return self.steps, self.recorded_column(name)
+        return self.steps, self.custom_metric_column(name)
 
-    def recorded_column(self, name: str) -> np.ndarray:
+    def custom_metric_column(self, name: str) -> np.ndarray:
         """Return a user-defined metric's value at each logged step, NaN where it is missing.
 
         Local.
@@ -121,7 +121,7 @@ class RunHistory:
             column[np.searchsorted(self.steps["step"][:-1], at)] = values
         return column
 
-    def planned_batch_sizes(self) -> np.ndarray:
+    def nominal_batch_sizes(self) -> np.ndarray:
         """Return the intended batch size at each logged step, ignoring epochs' short ends. Local.
 
         A user's own training loop does not log intended sizes, so there a smaller batch that ends
@@ -146,7 +146,7 @@ class RunHistory:
         at = [step for step, _ in self.changes]
         return [float(x) for x in np.interp(at, self.steps["step"], self.steps[axis])]
 
-    def time_fractions(self) -> dict[str, float]:
+    def step_time_breakdown(self) -> dict[str, float]:
         """Return the fraction of the training steps' time that was spent in each phase.
 
         The keys are "compute", "exchange" (gradient communication), "sync" (parameter
@@ -159,7 +159,7 @@ class RunHistory:
         return fractions | {"other": max(0.0, 1.0 - sum(fractions.values()))}
 
 
-def load_history(run: Path) -> RunHistory:
+def load_run_history(run: Path) -> RunHistory:
     """Load a run folder's metrics and settings. Local.
 
     Raises:
@@ -168,12 +168,12 @@ def load_history(run: Path) -> RunHistory:
     """
     path = run / "metrics.jsonl"
     if not path.is_file():
-        raise UsageError(f"{run}: no run with a metrics.jsonl; {suggest_runs(run)}")
-    check_file_format(path, path.name)
+        raise UsageError(f"{run}: no run with a metrics.jsonl; {suggest_nearby_runs(run)}")
+    check_file_format_version(path, path.name)
     parsed = metrics_reader.read_metrics_file(path)
     rows = np.concatenate(parsed.steps)
     steps = {name: rows[:, column] for column, name in enumerate(STEP_FIELDS)}
-    sums = _cumulative_sums(steps, parsed.totals)
+    sums = _cumulative_time_and_bytes(steps, parsed.totals)
     steps |= _time_and_traffic_columns(sums)
     return RunHistory(
         run.resolve().name,
@@ -183,20 +183,20 @@ def load_history(run: Path) -> RunHistory:
         _series_to_arrays(parsed.metrics),
         parsed.notes,
         parsed.changes,
-        read_attempt_settings(run, _list_attempts(steps["attempt"])),
-        _compute_totals(steps | sums, parsed.totals),
-        _read_batch_plan(run / "batch_plan.jsonl"),
+        read_settings_per_restart(run, _list_restart_numbers(steps["attempt"])),
+        _compute_run_totals(steps | sums, parsed.totals),
+        _read_batch_size_log(run / "batch_plan.jsonl"),
     )
 
 
-def load_histories(runs: Sequence[Path]) -> list[RunHistory]:
+def load_run_histories(runs: Sequence[Path]) -> list[RunHistory]:
     """Load the metrics of several run folders, and give the runs distinct names. Local.
 
     Raises:
-        UsageError, NewerFormat: as `load_history`.
+        UsageError, NewerFormat: as `load_run_history`.
     """
     named = zip(runs, unique_run_names(runs), strict=True)
-    return [replace(load_history(run), name=name) for run, name in named]
+    return [replace(load_run_history(run), name=name) for run, name in named]
 
 
 def last_finite(values: np.ndarray) -> float:
@@ -209,7 +209,7 @@ def _series_to_arrays(series: Series) -> dict[str, Pair]:
     return {name: (np.array(at), np.array(values)) for name, (at, values) in series.items()}
 
 
-def _read_batch_plan(path: Path) -> list[tuple[int, float]]:
+def _read_batch_size_log(path: Path) -> list[tuple[int, float]]:
     with suppress(OSError):  # a script has none
         rows = read_jsonl(path)
         plan = [(row.get("step", 0), float_or_nan(row.get("batch_global"))) for row in rows]
@@ -217,7 +217,7 @@ def _read_batch_plan(path: Path) -> list[tuple[int, float]]:
     return []
 
 
-def _list_attempts(column: np.ndarray) -> list[int]:
+def _list_restart_numbers(column: np.ndarray) -> list[int]:
     """Return the numbers of the job starts (first start and resumes) that logged steps, or [1]."""
     return [int(number) for number in np.unique(column[np.isfinite(column)])] or [1]
 
@@ -227,7 +227,7 @@ def _steps_per_row(step: np.ndarray) -> np.ndarray:
     return np.diff(step, prepend=0.0).clip(min=0.0)
 
 
-def _cumulative_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
+def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Columns:
     """Return the running totals of time and bytes sent (`SUMMED_FIELDS`) at every logged step.
 
     A row's means lag behind its step, so each attempt's rows are scaled to its exact totals.
@@ -258,7 +258,7 @@ def _time_and_traffic_columns(sums: Columns) -> Columns:
     return {"seconds": sums["step_s"], "intra": intra, "inter": inter, "gigabytes": intra + inter}
 
 
-def _compute_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
+def _compute_run_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
     """Return a run's total steps, samples, time and bytes sent, and its throughput.
 
     They come from the summary that the last job logged at its end, or from later step rows if there
@@ -311,12 +311,12 @@ def lower_is_better(metric: str) -> bool:
     return metric.startswith("-") or metric in ("loss", "rmse")
 
 
-def best_common_value(histories: Sequence[RunHistory], metric: str) -> float:
+def best_metric_reached_by_all(histories: Sequence[RunHistory], metric: str) -> float:
     """Return the best value of a metric that every run reached, as a target to compare them by.
 
     Runs without the metric are ignored; returns NaN if fewer than two have it.
     """
     least = lower_is_better(metric)
-    bests = [history.best_value(metric, smallest=least) for history in histories]
+    bests = [history.best_metric_value(metric, smallest=least) for history in histories]
     known = [best for best in bests if isfinite(best)]
     return (max(known) if least else min(known)) if len(known) > 1 else nan

@@ -19,10 +19,10 @@ from hpctrain.custom_loop.grad_sync import optimizer_step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.custom_loop.reject_ddp_wrapper import install_ddp_guard
+from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.rng import broadcast_new_parameters
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import checksum_tensors
+from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
 
 _MAX_CHECK_INTERVAL = 1024
@@ -49,17 +49,23 @@ class GradSyncHandle(LoopHandle):
         """The parameters that each optimizer had at its last step, by id."""
         self._synced_params = {id(p): p for p in reducer.user_model.parameters()}
         """The model's parameters whose gradients are averaged, by id."""
-        self._finite_guard = optimizer_step_checks.NonFiniteGuard(reducer)
+        self._finite_guard = optimizer_step_checks.NonFiniteGradGuard(reducer)
         self.cleanup = ExitStack()
         """Removes the hooks from the model and its optimizers when closed."""
         for hook in (
             register_optimizer_step_pre_hook(self._register_new_parameters),
-            *(o.register_step_pre_hook(self._step_pre_hook) for o in self._optimizers),
-            *(o.register_step_post_hook(self._finite_guard.after_step) for o in self._optimizers),
+            *(
+                o.register_step_pre_hook(self._check_before_optimizer_step)
+                for o in self._optimizers
+            ),
+            *(
+                o.register_step_post_hook(self._finite_guard.clear_found_inf)
+                for o in self._optimizers
+            ),
             self._optimizers[-1].register_step_post_hook(self._check_params_in_sync),
         ):
             self.cleanup.callback(hook.remove)
-        self.cleanup.enter_context(install_ddp_guard(reducer.user_model, self._optimizers[-1]))
+        self.cleanup.enter_context(forbid_ddp_wrapping(reducer.user_model, self._optimizers[-1]))
 
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
@@ -87,11 +93,11 @@ class GradSyncHandle(LoopHandle):
                 )
             samples = int(allreduce_tensor(shard_comm, torch.tensor(samples, device="cpu")))
             weight *= shard_comm.size  # FSDP averages over these ranks
-        self._coordinator.add_samples(samples)
+        self._coordinator.add_to_sample_count(samples)
         if loss is not None:
             (loss * weight).backward()
         if self._coordinator.num_reductions == reductions and not self._coordinator.accumulating:
-            self._coordinator.rendezvous(SyncPoint.BACKWARD)  # the loss reached no parameter
+            self._coordinator.sync_ranks_at(SyncPoint.BACKWARD)  # the loss reached no parameter
 
     @contextmanager
     def accumulate(self) -> Iterator[None]:
@@ -99,11 +105,11 @@ class GradSyncHandle(LoopHandle):
 
         The next backward pass outside the block, or `step`, averages the accumulated sum.
         """
-        self._coordinator.set_accumulating(True)
+        self._coordinator.set_no_sync(True)
         try:
             yield
         finally:
-            self._coordinator.set_accumulating(False)
+            self._coordinator.set_no_sync(False)
 
     def average_gradients(self) -> None:
         """Average gradients that the loop assigned to `.grad` without `backward()`. Collective.
@@ -115,7 +121,7 @@ class GradSyncHandle(LoopHandle):
                 if parameter.grad is not None:
                     parameter.grad = parameter.grad * factor
         self._reducer.is_accumulating = True
-        self._coordinator.rendezvous(SyncPoint.BACKWARD)
+        self._coordinator.sync_ranks_at(SyncPoint.BACKWARD)
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:
         """Run `optimizer.step()` on the averaged gradients, then clear them. Collective.
@@ -132,7 +138,7 @@ class GradSyncHandle(LoopHandle):
                 skips the update, and the next step raises.
             UsageError: The optimizer needs a closure, or has already applied these gradients.
         """
-        self._coordinator.finish_step()
+        self._coordinator.wait_for_all_ranks_to_step()
         closure_arg = inspect.signature(self._optimizer.step).parameters.get("closure")
         if closure is None and closure_arg and closure_arg.default is inspect.Parameter.empty:
             raise UsageError(
@@ -167,8 +173,8 @@ class GradSyncHandle(LoopHandle):
 
         return all_gather_rows(self._comm, rows, self._coordinator)
 
-    def _rendezvous(self, point: SyncPoint) -> None:
-        self._coordinator.rendezvous(point)
+    def _sync_ranks_at(self, point: SyncPoint) -> None:
+        self._coordinator.sync_ranks_at(point)
 
     def _wait_for_all_ranks(self) -> None:
         """Wait until all ranks have left their training loops. Collective.
@@ -182,10 +188,10 @@ class GradSyncHandle(LoopHandle):
         missed = self._coordinator.join()
         behind = [int(text) for text in self._reducer.comm.allgather_bytes(str(missed).encode())]
         if any(behind):
-            self._reducer.broadcast_from(behind.index(min(behind)))
-        self._finite_guard.check_previous_step()
+            self._reducer.broadcast_model_state(behind.index(min(behind)))
+        self._finite_guard.raise_if_last_step_skipped()
 
-    def _detach_model(self, *, collective: bool) -> None:
+    def _remove_model_hooks(self, *, collective: bool) -> None:
         """Remove the hooks and, with `collective`, make the buffers equal on all ranks.
 
         Floating-point buffers are averaged, and the others are broadcast from rank 0.
@@ -198,24 +204,26 @@ class GradSyncHandle(LoopHandle):
                     buffer.copy_(allreduce_tensor(self._comm, buffer) / self.size)
                 else:  # a count, a table or a mask
                     buffer.copy_(broadcast_object(self._comm, buffer, name))
-        super()._detach_model(collective=collective)
+        super()._remove_model_hooks(collective=collective)
         if not self._coordinator.reducers:
             self._coordinator.close(collective=collective)
 
-    def _step_pre_hook(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def _check_before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Before an optimizer step, raise if the gradients are not averaged or not finite.
 
         If the step has a closure, wrap that instead, so that it returns the same loss on all ranks.
         """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
-            return (args[0],), {"closure": lambda: self._run_closure(optimizer, closure)}
+            return (args[0],), {
+                "closure": lambda: self._run_closure_and_reduce_loss(optimizer, closure)
+            }
         optimizer_step_checks.check_grads_synced(self._reducer, self._coordinator)
         self._finite_guard.before_step(optimizer)
         self._reducer.mark_grads_applied(optimizer)
         return None
 
-    def _run_closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
+    def _run_closure_and_reduce_loss(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
         """Run an optimizer's closure and return the global loss, so that line searches agree."""
         with torch.enable_grad():
             loss = closure()
@@ -231,9 +239,14 @@ class GradSyncHandle(LoopHandle):
         if not periodic and (self._updates > _MAX_CHECK_INTERVAL or self._updates.bit_count() > 1):
             return
         comm = self._reducer.comm
-        if self._coordinator.rendezvous(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK] < comm.size:
+        if (
+            self._coordinator.sync_ranks_at(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK]
+            < comm.size
+        ):
             return  # some have left their loop
-        if not equal_on_all_ranks(comm, checksum_tensors(self._reducer.trainable_tensors())):
+        if not equal_on_all_ranks(
+            comm, combined_tensor_checksum(self._reducer.trainable_tensors())
+        ):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
                 f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "

@@ -23,7 +23,7 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import hash_tensors
 from hpctrain.custom_loop.grad_sync import second_order_gradients
 from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
-from hpctrain.custom_loop.grad_sync.loss_reduction_checks import loss_reduction_warning
+from hpctrain.custom_loop.grad_sync.loss_reduction_checks import detect_unsplittable_loss
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.watchdog import NEXT_BATCH_PHASE
 from hpctrain.data.shared_rng import ACTIVE_RNG
@@ -120,7 +120,7 @@ class BackwardCoordinator:
         _ACTIVE_COORDINATORS.append((world, self))
 
     @staticmethod
-    def find(world: Communicator) -> BackwardCoordinator | None:
+    def for_communicator(world: Communicator) -> BackwardCoordinator | None:
         """Return the object that coordinates gradient averaging on a communicator. Local.
 
         Returns None if no model has been passed to `hpctrain.attach` with that communicator.
@@ -140,12 +140,12 @@ class BackwardCoordinator:
                 self._grad_hash = int.from_bytes(hash_tensors([gradient])[:3], "little")
             self._heartbeat(self.num_reductions, "backward()")
             check_loss = self.checks_loss and is_early
-            if check_loss and (warning := loss_reduction_warning(self._thread, self._comm.size)):
+            if check_loss and (warning := detect_unsplittable_loss(self._thread, self._comm.size)):
                 self.checks_loss = False
                 warn_user(warning)
-            queue_post_backward(self._on_backward_end)
+            queue_post_backward_callback(self._reduce_after_backward)
         if torch.is_grad_enabled():  # only with create_graph=True
-            second_order_gradients.accumulate_graph_grad(
+            second_order_gradients.accumulate_grad_with_graph(
                 self._graph_grads, gradient * self.grad_scale
             )
         return self.grad_scale
@@ -161,7 +161,7 @@ class BackwardCoordinator:
             return self._num_shards if self.loss_weight else 0.0
         return self.loss_weight if self._samples is None else 1.0
 
-    def local_counts(self) -> Counts:
+    def local_rank_sample_counts(self) -> Counts:
         """Return what this rank adds to the divisor of the gradient average. Local.
 
         The pair is (ranks, samples): 1, or 0 if gradients are summed, and its number of samples if
@@ -169,7 +169,7 @@ class BackwardCoordinator:
         """
         return int(not self.sums_grads), self._samples or 0
 
-    def add_samples(self, samples: int) -> None:
+    def add_to_sample_count(self, samples: int) -> None:
         """Add to this rank's count of samples, by which the summed gradients are divided. Local.
 
         The next backward pass must yield gradients that are sums over these `samples` samples.
@@ -184,17 +184,17 @@ class BackwardCoordinator:
             )
         self._samples = samples + (self._samples or 0)
 
-    def set_accumulating(self, enabled: bool) -> None:
+    def set_no_sync(self, enabled: bool) -> None:
         """Turn gradient accumulation without communication on or off, like DDP's `no_sync`.
 
         Local.
         """
         self.accumulating = enabled
         for reducer in self.reducers:
-            reducer.disable_sync() if enabled else reducer.enable_sync()
+            reducer.disable_grad_sync() if enabled else reducer.enable_grad_sync()
 
     @torch.no_grad()
-    def rendezvous(self, point: SyncPoint) -> list[int]:
+    def sync_ranks_at(self, point: SyncPoint) -> list[int]:
         """Wait for all ranks, and average the gradients if any has just run `backward()`.
 
         `point` is the place in the training loop from which this rank calls. Collective.
@@ -214,10 +214,12 @@ class BackwardCoordinator:
         if point is SyncPoint.BACKWARD and self._samples is not None:
             message[_WEIGHTED_SLOT], message[_SAMPLES_SLOT] = 1, self._samples
         if self._shared_rng is not None:
-            message[_RNG_SLOT:_FLAGS_SLOT] = self._shared_rng.checksum_terms()
-        message = np.concatenate([message, *(reducer.grad_flags() for reducer in self.reducers)])
+            message[_RNG_SLOT:_FLAGS_SLOT] = self._shared_rng.checksums_to_allreduce()
+        message = np.concatenate(
+            [message, *(reducer.has_grad_flags() for reducer in self.reducers)]
+        )
         self._comm.allreduce(message)
-        self._check_sync_points(point, message)
+        self._check_ranks_at_same_point(point, message)
         checksums, rng = message[_RNG_SLOT:_FLAGS_SLOT].tolist(), self._shared_rng
         same_shuffle = rng is None or rng.verify_checksums(checksums, self._comm.size)
         if not same_shuffle and not self.data_is_split:
@@ -227,27 +229,27 @@ class BackwardCoordinator:
                 "all do the same, or give that a generator of its own: DataLoader(generator=...)"
             )
         arrivals: list[int] = message[: len(SyncPoint)].tolist()
-        local_counts = self.local_counts() if point is SyncPoint.BACKWARD else (0, 0)
+        local_counts = self.local_rank_sample_counts() if point is SyncPoint.BACKWARD else (0, 0)
         if point is SyncPoint.BACKWARD:
             self.last_weight = self.grad_scale if self._samples is None else float(self._samples)
             self._samples = None
         if arrivals[SyncPoint.BACKWARD]:
             ranks = 1 if self.sums_grads else arrivals[SyncPoint.BACKWARD]
             totals = ranks, int(message[_SAMPLES_SLOT])
-            self._reduce_models(totals, local_counts, message[_FLAGS_SLOT:].tolist())
+            self._reduce_grads_of_all_models(totals, local_counts, message[_FLAGS_SLOT:].tolist())
             self.num_reductions += 1
             self._warn_if_same_batches(int(message[_HASH_SLOT]), int(message[_HASH_SQ_SLOT]))
         self._heartbeat(self.num_reductions, "the loop")
         return arrivals
 
-    def finish_step(self) -> None:
+    def wait_for_all_ranks_to_step(self) -> None:
         """Wait until all ranks are ready for the optimizer step. Collective.
 
         Meanwhile this rank contributes zero gradients to the backward passes that others still run.
         """
         if any(reducer.is_accumulating for reducer in self.reducers):
-            self.rendezvous(SyncPoint.BACKWARD)  # reduce gradients left by accumulate()
-        while self.rendezvous(SyncPoint.STEP)[SyncPoint.BACKWARD]:
+            self.sync_ranks_at(SyncPoint.BACKWARD)  # reduce gradients left by accumulate()
+        while self.sync_ranks_at(SyncPoint.STEP)[SyncPoint.BACKWARD]:
             pass
 
     def join(self) -> int:
@@ -259,7 +261,7 @@ class BackwardCoordinator:
             The number of rendezvous in which other ranks were still training.
         """
         missed = 0
-        while self.rendezvous(SyncPoint.JOIN)[SyncPoint.JOIN] < self._comm.size:
+        while self.sync_ranks_at(SyncPoint.JOIN)[SyncPoint.JOIN] < self._comm.size:
             missed += 1
         return missed
 
@@ -271,12 +273,14 @@ class BackwardCoordinator:
         _ACTIVE_COORDINATORS[:] = [pair for pair in _ACTIVE_COORDINATORS if pair[1] is not self]
         self._restore_rng(collective)
 
-    def _on_backward_end(self) -> None:
+    def _reduce_after_backward(self) -> None:
         """Reduce the gradients when autograd has finished the backward pass. Collective."""
         self.in_backward = False
-        self.rendezvous(SyncPoint.BACKWARD)
+        self.sync_ranks_at(SyncPoint.BACKWARD)
 
-    def _reduce_models(self, totals: Counts, local_counts: Counts, flags: list[int]) -> None:
+    def _reduce_grads_of_all_models(
+        self, totals: Counts, local_counts: Counts, flags: list[int]
+    ) -> None:
         """Average the gradients of every model that the pass reached on any rank. Collective.
 
         `flags` holds the sums over ranks of the reducers' `grad_flags`, concatenated.
@@ -307,7 +311,7 @@ class BackwardCoordinator:
                 "these gradients are the sum of several backward passes, but only the last one can "
                 "be differentiated: put the others inside `with sync.accumulate():`"
             )
-        self.rendezvous(SyncPoint.DOUBLE_BACKWARD)
+        self.sync_ranks_at(SyncPoint.DOUBLE_BACKWARD)
 
     def _warn_if_same_batches(self, hash_sum: int, squares: int) -> None:
         """Warn if the first gradients were equal on all ranks, a sign of unsharded data."""
@@ -321,7 +325,7 @@ class BackwardCoordinator:
                 "read the same batches? loader = hpctrain.share(loader) gives each rank its part"
             )
 
-    def _check_sync_points(self, point: SyncPoint, message: np.ndarray) -> None:
+    def _check_ranks_at_same_point(self, point: SyncPoint, message: np.ndarray) -> None:
         """Raise `UsageError` on all ranks if they came from incompatible points of the loop."""
         size, joined = self._comm.size, int(message[SyncPoint.JOIN])
         in_autograd = SyncPoint.GATHER_BACKWARD, SyncPoint.DOUBLE_BACKWARD
@@ -353,7 +357,7 @@ _ACTIVE_COORDINATORS: list[tuple[Communicator, BackwardCoordinator]] = []
 """This process's coordinators; all models attached on one communicator share one."""
 
 
-def queue_post_backward(callback: Any) -> None:
+def queue_post_backward_callback(callback: Any) -> None:
     """Run `callback` once the outermost running backward pass has accumulated all gradients.
 
     Must be called from an autograd hook.
@@ -369,7 +373,7 @@ def queue_post_backward(callback: Any) -> None:
 
         def requeue(*_: object) -> None:
             handle.remove()
-            queue_post_backward(callback)
+            queue_post_backward_callback(callback)
 
         handle = node.register_hook(requeue)
 

@@ -21,7 +21,10 @@ from torch import Tensor, nn
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
-from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, queue_post_backward
+from hpctrain.custom_loop.grad_sync.backward_hooks import (
+    BackwardCoordinator,
+    queue_post_backward_callback,
+)
 from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
@@ -33,7 +36,7 @@ from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class ShardingLayout:
+class FsdpCommunicators:
     """The two communicators of a sharded model: within one replica, and across the replicas."""
 
     shard_comm: Communicator
@@ -42,7 +45,7 @@ class ShardingLayout:
     """The ranks that hold the same shard as this rank."""
 
 
-def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayout:
+def build_fsdp_communicators(module: nn.Module, comm: Communicator) -> FsdpCommunicators:
     """Split `comm` into the ranks that share one FSDP2 model copy, and those with equal shards.
 
     In an unsharded model every rank is a replica by itself. Collective.
@@ -53,7 +56,7 @@ def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayo
     """
     sharded: list[Any] = list(filter(dtensor.is_dtensor, module.parameters()))
     if not sharded:
-        return ShardingLayout(comm.split_by(range(comm.size)), comm)
+        return FsdpCommunicators(comm.split_by(range(comm.size)), comm)
     if len(sharded) < len(list(module.parameters())):
         raise UsageError(
             "fully_shard has sharded some of the model's parameters and not others; call it on the "
@@ -76,10 +79,10 @@ def build_sharding_layout(module: nn.Module, comm: Communicator) -> ShardingLayo
             f"the ranks hold the model in groups of different sizes (this one in {shard_comm.size} "
             f"parts, of {comm.size} ranks); start as many ranks on every node"
         )
-    return ShardingLayout(shard_comm, replica_comm)
+    return FsdpCommunicators(shard_comm, replica_comm)
 
 
-class LocalShards:
+class LocalShardModule:
     """A plain `nn.Module` with copies of this rank's parameter shards of an FSDP2 model.
 
     This "mirror" lets code that expects ordinary tensors work on DTensor parameters. All methods
@@ -98,33 +101,37 @@ class LocalShards:
         self.module = nn.Module()
         for name, sharded in model.named_parameters():
             mirror = nn.Parameter(dtensor.local_shard(sharded).clone(), sharded.requires_grad)
-            _parent_module(self.module, name).register_parameter(name.rpartition(".")[2], mirror)
+            _get_or_add_parent_module(self.module, name).register_parameter(
+                name.rpartition(".")[2], mirror
+            )
             self.sharded_params[mirror] = sharded
         for name, layer in model.named_modules():  # includes buffers assigned later
-            torch_compat.share_buffers(layer, _parent_module(self.module, f"{name}.".lstrip(".")))
+            torch_compat.share_module_buffers(
+                layer, _get_or_add_parent_module(self.module, f"{name}.".lstrip("."))
+            )
 
     @torch.no_grad()
-    def copy_from_model(self) -> None:
+    def copy_params_from_fsdp(self) -> None:
         """Copy this rank's shards of the FSDP2 parameters into their plain-tensor copies."""
         for mirror, sharded in self.sharded_params.items():
-            mirror.copy_(sharded.to_local())
+            mirror.copy_(sharded.to_local_indices())
 
     @torch.no_grad()
-    def copy_to_model(self) -> None:
+    def copy_params_to_fsdp(self) -> None:
         """Reshard the FSDP2 model, and write the plain-tensor copies back into its shards."""
         if self.sharded_params:
-            dtensor.reshard(self._model)
+            dtensor.reshard_fsdp2_parameters(self._model)
         for mirror, sharded in self.sharded_params.items():
-            sharded.to_local().copy_(mirror)
+            sharded.to_local_indices().copy_(mirror)
 
     @torch.no_grad()
-    def grads_from_model(self) -> None:
+    def take_grads_from_fsdp(self) -> None:
         """Point each plain parameter copy's `.grad` at the local shard of the FSDP2 gradient."""
         for mirror, sharded in self.sharded_params.items():
             mirror.requires_grad_(sharded.requires_grad)  # the loop may freeze and unfreeze
-            mirror.grad = None if sharded.grad is None else sharded.grad.to_local()
+            mirror.grad = None if sharded.grad is None else sharded.grad.to_local_indices()
 
-    def grads_to_model(self) -> None:
+    def assign_grads_to_fsdp(self) -> None:
         """Assign the plain-tensor copies' gradients to the FSDP2 parameters, as DTensors."""
         for mirror, sharded in self.sharded_params.items():
             grad = mirror.grad
@@ -152,30 +159,30 @@ class FsdpGradientReducer(GradientReducer):
     def __init__(
         self,
         module: nn.Module,
-        layout: ShardingLayout,
+        layout: FsdpCommunicators,
         coordinator: BackwardCoordinator,
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         scale: Callable[[], float] | None = None,
     ) -> None:
-        self._shards = LocalShards(module)
+        self._shards = LocalShardModule(module)
         self.shard_comm = layout.shard_comm
         mirror = self._shards.module
         super().__init__(mirror, optimizer, config, layout.replica_comm, coordinator, scale)
         self.user_model = module
-        self._hooks.append(module.register_forward_hook(self._hook_outputs))
+        self._hooks.append(module.register_forward_hook(self._register_output_grad_hooks))
 
     def trainable_tensors(self) -> list[Tensor]:
         """Return the current values of this rank's trainable shards. Local."""
-        self._shards.copy_from_model()
+        self._shards.copy_params_from_fsdp()
         return super().trainable_tensors()
 
     @torch.no_grad()
-    def broadcast_from(self, root: int) -> None:
+    def broadcast_model_state(self, root: int) -> None:
         """Broadcast parameter shards, buffers and optimizer state from rank `root`. Collective."""
-        self._shards.copy_from_model()
+        self._shards.copy_params_from_fsdp()
         self.flat.broadcast(self.comm, root)
-        self._shards.copy_to_model()
+        self._shards.copy_params_to_fsdp()
         text, tensors = serialize(self.optimizer.state_dict(), "the optimizer's state")
         if not equal_on_all_ranks(self.comm, text.encode()):
             raise UsageError(
@@ -185,21 +192,23 @@ class FsdpGradientReducer(GradientReducer):
         for tensor in tensors:
             tensor.copy_(broadcast_object(self.comm, tensor, "the optimizer's state", root))
 
-    def _residual_state(self) -> State:
+    def _error_feedback_state(self) -> State:
         """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
 
         This error-feedback residual is keyed by the index of this rank's FSDP shard.
         """
-        return dtensor.prefix_with_shard(super()._residual_state(), self.shard_comm.rank)
+        return dtensor.prefix_keys_with_shard_id(
+            super()._error_feedback_state(), self.shard_comm.rank
+        )
 
-    def _load_residual_state(self, state: State) -> None:
+    def _load_error_feedback_state(self, state: State) -> None:
         """Restore this FSDP shard's error-feedback residual from a checkpoint. Local.
 
         The residual is the gradient compression error that is still to be sent. It is dropped if
         the sharding has changed.
         """
-        self._shards.copy_from_model()
-        super()._load_residual_state(dtensor.select_shard_state(state, self.shard_comm.rank))
+        self._shards.copy_params_from_fsdp()
+        super()._load_error_feedback_state(dtensor.select_shard_state(state, self.shard_comm.rank))
 
     def add_parameters(self, parameters: list[nn.Parameter], factor: float) -> None:
         """Raise `UsageError`: parameters cannot be added to a sharded model after `attach`.
@@ -217,13 +226,13 @@ class FsdpGradientReducer(GradientReducer):
         Collective.
         """
         super().reduce_gradients(totals, local_counts, grad_ranks)
-        self._shards.grads_to_model()
+        self._shards.assign_grads_to_fsdp()
 
-    def _hook_outputs(self, module: nn.Module, inputs: Any, output: Any) -> Any:
+    def _register_output_grad_hooks(self, module: nn.Module, inputs: Any, output: Any) -> Any:
         """Register backward hooks on the model's outputs, where its backward pass begins."""
         for tensor in iter_leaves(output):
             if isinstance(tensor, Tensor) and tensor.requires_grad:
-                tensor.register_hook(self._on_output_gradient)
+                tensor.register_hook(self._on_backward_start)
         return torch_compat.tree_map_only(Tensor, self._scale_output_grad, output)
 
     def _scale_output_grad(self, output: Tensor) -> Tensor:
@@ -237,19 +246,19 @@ class FsdpGradientReducer(GradientReducer):
         wrapped: Tensor = _ScaleGradient.apply(output, self._coordinator)
         return wrapped
 
-    def _on_output_gradient(self, gradient: Tensor) -> None:
+    def _on_backward_start(self, gradient: Tensor) -> None:
         """Prepare for gradient averaging when the backward pass reaches the model's outputs.
 
         This tensor hook may run before or after FSDP's own hook on the same output.
         """
         if not self._coordinator.in_backward and not self._coordinator.accumulating:
-            queue_post_backward(self._shards.grads_from_model)
+            queue_post_backward_callback(self._shards.take_grads_from_fsdp)
         with torch.no_grad():
             self._accumulate_grad_pre_hook((gradient,))
 
     def _stash_gradients(self) -> None:
         """Stash the sharded model's existing gradients and clear them for the new pass. Local."""
-        self._shards.grads_from_model()
+        self._shards.take_grads_from_fsdp()
         super()._stash_gradients()
         self._shards.clear_model_grads()
 
@@ -270,7 +279,7 @@ class _ScaleGradient(torch.autograd.Function):
         return gradient * ctx.coordinator.grad_scale, None
 
 
-def _parent_module(root: nn.Module, name: str) -> nn.Module:
+def _get_or_add_parent_module(root: nn.Module, name: str) -> nn.Module:
     """Return the submodule that owns a dotted parameter name, creating missing modules."""
     for part in name.split(".")[:-1]:
         if part not in torch_compat.child_dict(root):

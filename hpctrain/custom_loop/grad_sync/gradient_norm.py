@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.grad_sync.backward_hooks import queue_post_backward
+from hpctrain.custom_loop.grad_sync.backward_hooks import queue_post_backward_callback
 from hpctrain.models import vector_ops
 from hpctrain.models.dtensor import local_shard
 
@@ -26,7 +26,9 @@ class GradientNormTracker:
         """Squared norm after the last backward pass since `reset`, on the gradient's device."""
         self._queued_pass_id: int | None = None
         """Autograd's id of the backward pass for which a measurement is queued."""
-        self._hooks = [p.register_post_accumulate_grad_hook(self._on_grad) for p in self._params]
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(self._queue_norm_measurement) for p in self._params
+        ]
 
     def squared_norm(self) -> float:
         """Return the squared gradient norm as measured after the last backward pass.
@@ -48,12 +50,12 @@ class GradientNormTracker:
         for hook in self._hooks:
             hook.remove()
 
-    def _on_grad(self, parameter: Tensor) -> None:
+    def _queue_norm_measurement(self, parameter: Tensor) -> None:
         """Queue one norm measurement at the end of the running backward pass."""
         self._squared_norm = None
         if (task := torch_compat.backward_pass_id()) != self._queued_pass_id:
             self._queued_pass_id = task
-            queue_post_backward(self._measure_norm)
+            queue_post_backward_callback(self._measure_norm)
 
     @torch.no_grad()
     def _measure_norm(self) -> None:

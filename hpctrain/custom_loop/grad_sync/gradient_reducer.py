@@ -14,21 +14,24 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.collectives import broadcast_optimizer_state, stored_values
-from hpctrain.custom_loop.grad_sync.residual_transfer import load_residuals, residuals_by_parameter
+from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
+from hpctrain.custom_loop.grad_sync.residual_transfer import (
+    error_feedback_by_parameter,
+    load_error_feedback,
+)
 from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
-from hpctrain.custom_loop.multi_optimizer import sync_state_memory_format
+from hpctrain.custom_loop.multi_optimizer import match_optim_state_strides
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.checksum import checksum_tensors
+from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.torch_compat import tensor_version
-from hpctrain.transport.communicator import Communicator, Handle, TrafficCounter
-from hpctrain.transport.dense_reducer import make_reducer
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
+from hpctrain.transport.dense_reducer import make_gradient_reducer
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
@@ -38,7 +41,7 @@ Counts = tuple[int, int]
 """The numbers of ranks and of samples over which a mean gradient is taken."""
 
 
-class GradientObserver(Protocol):
+class GradientHookListener(Protocol):
     """Interface that tells a gradient reducer how to weight this rank's gradients in the average.
 
     The reducer calls it from its autograd hooks. `BackwardCoordinator` implements it.
@@ -50,7 +53,7 @@ class GradientObserver(Protocol):
         The caller multiplies the gradient by that weight before it is averaged over the ranks.
         """
 
-    def local_counts(self) -> Counts:
+    def local_rank_sample_counts(self) -> Counts:
         """Return what this rank adds to the rank and sample counts of the gradient average."""
 
 
@@ -93,7 +96,7 @@ class GradientReducer:
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         comm: Communicator,
-        coordinator: GradientObserver,
+        coordinator: GradientHookListener,
         scale: Callable[[], float] | None = None,
     ) -> None:
         if scale is not None and config.steps_late:
@@ -120,7 +123,7 @@ class GradientReducer:
         # A separate counter, because a thread of the exchange polls this communicator.
         self._count_comm.ledger = TrafficCounter()
         self._counts = np.zeros(2, np.int64)
-        self._count_request: Handle | None = None
+        self._count_request: AsyncOpHandle | None = None
         """The in-flight all-reduce of the current pass's rank and sample counts."""
         self._no_sync = False
         """True if the next backward passes accumulate without communication."""
@@ -139,14 +142,14 @@ class GradientReducer:
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
         self.register_grad_hooks(module.parameters())
-        self._build_exchange([p for p in self.parameters if p.requires_grad])
+        self._build_grad_exchange([p for p in self.parameters if p.requires_grad])
         self.clipping: CustomLoopResidualClipping | None = None
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
         if self.has_residual:
             from hpctrain.exchange import residual_clipping
 
             self.clipping = residual_clipping.CustomLoopResidualClipping(self.exchange)
-        self._hooks += sync_state_memory_format(optimizer)
+        self._hooks += match_optim_state_strides(optimizer)
 
     @torch.enable_grad()
     def register_grad_hooks(self, parameters: Iterable[nn.Parameter]) -> None:
@@ -170,7 +173,10 @@ class GradientReducer:
     def has_pending_grads(self) -> bool:
         """True if no optimizer step or manual update has applied the averaged gradients. Local."""
         may_be_applied = self.grads_averaged and self.manual_updates
-        if may_be_applied and checksum_tensors(self.trainable_tensors()) != self._param_checksum:
+        if (
+            may_be_applied
+            and combined_tensor_checksum(self.trainable_tensors()) != self._param_checksum
+        ):
             self.mark_grads_applied()
         return self.grads_averaged
 
@@ -190,7 +196,7 @@ class GradientReducer:
         """
         return [self.flat.params_P, *(p for p in self._unbucketed if p.requires_grad)]
 
-    def broadcast_from(self, root: int) -> None:
+    def broadcast_model_state(self, root: int) -> None:
         """Broadcast parameters, buffers and optimizer state from rank `root`. Collective."""
         self.flat.broadcast(self.comm, root)
         broadcast_optimizer_state(self.comm, self.optimizer, root)
@@ -199,7 +205,7 @@ class GradientReducer:
         """Set all gradients of the model to None. Local."""
         self.user_model.zero_grad()
 
-    def grad_flags(self) -> list[bool]:
+    def has_grad_flags(self) -> list[bool]:
         """Return flags that tell the other ranks which parameters got a gradient on this rank.
 
         The first flag says whether the model has unreduced gradients at all. One for each parameter
@@ -220,16 +226,16 @@ class GradientReducer:
         if not self.is_accumulating:
             self._stash_gradients()
         before, samples = self._samples, totals[1]
-        self._divisor = divisor = self._compute_divisor(*totals)
+        self._divisor = divisor = self._grad_mean_divisor(*totals)
         reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
-        unfrozen = self._allreduce_unbucketed(reached, divisor)
+        unfrozen = self._allreduce_unbucketed_grads(reached, divisor)
         if not self.exchange.starts_early:
             self.flat.adopt_gradients()
             self.flat.grads_P.div_(divisor)
             self.exchange.arm()
         elif self._needs_early_divisor and self._count_request is None:
-            self._start_count_allreduce(local_counts)
+            self._start_divisor_allreduce(local_counts)
         finite = self.exchange.finish()
         without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
         if not finite:
@@ -251,14 +257,14 @@ class GradientReducer:
             self._samples = divisor
         self.is_accumulating, self.grads_averaged = False, True
         if self.manual_updates:
-            self._param_checksum = checksum_tensors(self.trainable_tensors())
+            self._param_checksum = combined_tensor_checksum(self.trainable_tensors())
         if unfrozen:
-            self._rebuild_exchange(unfrozen)
+            self._rebuild_grad_exchange(unfrozen)
         if self.clipping:
-            self.clipping.after_backward(self.flat, self._residual_scale)
+            self.clipping.record_unclipped_norm(self.flat, self._residual_scale)
         self._unbucketed_grads = {p: p.grad for p in self._unbucketed if p.grad is not None}
-        self._grad_version = self._read_grad_version()
-        self.enable_sync()
+        self._grad_version = self._grad_version_counter()
+        self.enable_grad_sync()
 
     def mark_grads_applied(self, optimizer: Any = None) -> None:
         """Record that the averaged gradients are being used to update the parameters. Local.
@@ -267,28 +273,28 @@ class GradientReducer:
         longer be rolled back. `optimizer` is None if the loop updates the parameters itself.
         """
         if self.clipping and optimizer is not None:
-            self.clipping.before_update(self.flat, optimizer)
+            self.clipping.infer_clipping_factor(self.flat, optimizer)
         self.exchange.forget()
         self.grads_averaged, self._samples = False, 0
 
     def grads_are_finite(self) -> bool:
         """Return True if the averaged gradients have no inf or NaN; equal on all ranks. Local."""
-        return all(map(all_finite, self._gradient_values()))
+        return all(map(all_finite, self._all_grad_tensors()))
 
     def non_finite_flag(self) -> Tensor:
         """Return 1 if a gradient has inf or NaN, else 0, without a host sync. Local.
 
         The result is a float32 scalar on the gradients' device.
         """
-        extrema = [torch.stack(torch.aminmax(t)) for t in self._gradient_values() if t.numel()]
+        extrema = [torch.stack(torch.aminmax(t)) for t in self._all_grad_tensors() if t.numel()]
         return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
 
-    def _gradient_values(self) -> list[Tensor]:
+    def _all_grad_tensors(self) -> list[Tensor]:
         """Return dense tensors that together hold all gradient values of the model.
 
         They are the flat gradient vector and the gradients of the parameters outside it.
         """
-        others = [stored_values(p.grad) for p in self._unbucketed if p.grad is not None]
+        others = [grad_as_dense_real(p.grad) for p in self._unbucketed if p.grad is not None]
         return [self.flat.grads_P, *others]
 
     def has_reduced_grads(self) -> bool:
@@ -302,7 +308,7 @@ class GradientReducer:
         """
         return any(p.grad is not None and not self._is_reduced_grad(p) for p in self.parameters)
 
-    def enable_sync(self) -> None:
+    def enable_grad_sync(self) -> None:
         """Turn gradient averaging on for the next backward pass, as on leaving `no_sync`. Local.
 
         The communication overlaps with the pass if the averaging algorithm supports that.
@@ -311,7 +317,7 @@ class GradientReducer:
         if self.exchange.starts_early:
             self.exchange.arm()
 
-    def disable_sync(self) -> None:
+    def disable_grad_sync(self) -> None:
         """Let the next backward passes accumulate gradients without communication. Local."""
         self._no_sync = True
         self.exchange.disarm()
@@ -337,7 +343,7 @@ class GradientReducer:
             if parameter.grad is not None:
                 parameter.grad = parameter.grad * (1.0 if self._samples else factor)
             parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
-        self._rebuild_exchange(parameters)
+        self._rebuild_grad_exchange(parameters)
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the model's state and the gradient compression state, for a checkpoint. Local."""
@@ -345,7 +351,7 @@ class GradientReducer:
 
         model = get_module_state(self.user_model)
         model.counters |= self.flat.layout
-        return {f"model.{name}": model, f"exchange.{name}": self._residual_state()}
+        return {f"model.{name}": model, f"exchange.{name}": self._error_feedback_state()}
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
         """Restore the model and the gradient compression's error feedback from a checkpoint.
@@ -359,8 +365,8 @@ class GradientReducer:
 
         self.flat.take_layout(parts[f"model.{name}"].counters)
         load_module_state(self.user_model, parts[f"model.{name}"])
-        self._load_residual_state(parts[f"exchange.{name}"])
-        self.enable_sync()
+        self._load_error_feedback_state(parts[f"exchange.{name}"])
+        self.enable_grad_sync()
 
     def close(self, *, collective: bool) -> None:
         """Remove the gradient hooks from the model.
@@ -373,7 +379,7 @@ class GradientReducer:
         if collective:
             self.exchange.close()
 
-    def _residual_state(self) -> State:
+    def _error_feedback_state(self) -> State:
         """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
 
         This error-feedback residual excludes backward passes that no optimizer step has applied.
@@ -381,7 +387,7 @@ class GradientReducer:
         state = self.clipping.state() if self.clipping else self.exchange.owed()
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
-    def _load_residual_state(self, state: State) -> None:
+    def _load_error_feedback_state(self, state: State) -> None:
         """Restore the gradient compression's error-feedback residual from a checkpoint. Local.
 
         The GradScaler loss scale in which it is expressed is restored with it.
@@ -390,7 +396,7 @@ class GradientReducer:
         (self.clipping or self.exchange).load_state(state)
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)
 
-    def _build_exchange(self, params: list[nn.Parameter]) -> None:
+    def _build_grad_exchange(self, params: list[nn.Parameter]) -> None:
         """Flatten parameters into one vector, and build the object that averages its gradient.
 
         Complex parameters and those with sparse gradients are left out of the vector. Collective.
@@ -407,14 +413,18 @@ class GradientReducer:
         for parameter in self.flat.parameters:
             parameter.grad = None
         device, warn_s = self.flat.params_P.device, WatchdogConfig().warn_s
-        reducers = partial(make_reducer, comm=self.comm, device=device, stall_check_s=warn_s)
+        reducers = partial(
+            make_gradient_reducer, comm=self.comm, device=device, stall_check_s=warn_s
+        )
         with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
             if not config.exact:  # only compression has kernels
-                from hpctrain.compress.numba_fallback import report_fallbacks
+                from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 
                 prints = self.shard_comm is None or self.shard_comm.rank == 0
-                stack.enter_context(report_fallbacks(self._aux_comm, prints=prints))
-            context = ExchangeContext(self.flat, self.comm, reducers, divisor=self._await_divisor)
+                stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
+            context = ExchangeContext(
+                self.flat, self.comm, reducers, divisor=self._await_grad_mean_divisor
+            )
             self.exchange: Exchange = config.build(context)
         self._bucketed = set(self.flat.parameters)
         self._unbucketed = [p for p in self.parameters if p not in self._bucketed]
@@ -422,10 +432,10 @@ class GradientReducer:
         """True if the exchange carries a residual from one pass to the next."""
         self._needs_early_divisor = self.has_residual and self.exchange.starts_early
         """True if the exchange needs the mean's divisor during the pass, for its residual."""
-        self._grad_version = self._read_grad_version()
-        self.enable_sync()
+        self._grad_version = self._grad_version_counter()
+        self.enable_grad_sync()
 
-    def _rebuild_exchange(self, new: list[nn.Parameter]) -> None:
+    def _rebuild_grad_exchange(self, new: list[nn.Parameter]) -> None:
         """Rebuild the flat parameter vector and its gradient averaging with more parameters.
 
         The current gradients and the error-feedback residual of gradient compression are kept.
@@ -434,17 +444,17 @@ class GradientReducer:
         self.exchange.forget()
         residuals = {}
         if self.has_residual:
-            residuals = residuals_by_parameter(self.exchange, self.flat, self._aux_comm)
+            residuals = error_feedback_by_parameter(self.exchange, self.flat, self._aux_comm)
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
         self.exchange.close()
-        self._build_exchange([*self.flat.parameters, *new])
+        self._build_grad_exchange([*self.flat.parameters, *new])
         if self.clipping:
             self.clipping.replace_exchange(self.exchange)
         if self.has_residual:
-            load_residuals(self.exchange, self.flat, residuals)
+            load_error_feedback(self.exchange, self.flat, residuals)
         for parameter in self._bucketed & grads.keys():
             self._set_grad(parameter, grads[parameter])
-        self._grad_version = self._read_grad_version()
+        self._grad_version = self._grad_version_counter()
 
     def _accumulate_grad_pre_hook(self, gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...] | None:
         """Multiply a gradient by this rank's weight before autograd adds it to `.grad`.
@@ -455,7 +465,7 @@ class GradientReducer:
             self.is_accumulating = True
             self._stash_gradients()
         if self._needs_early_divisor and self._count_request is None and not self._no_sync:
-            self._start_count_allreduce(self._coordinator.local_counts())
+            self._start_divisor_allreduce(self._coordinator.local_rank_sample_counts())
         factor = self._coordinator.on_gradient(gradients[0])
         return None if factor == 1.0 else tuple(gradient * factor for gradient in gradients)
 
@@ -467,12 +477,14 @@ class GradientReducer:
         """
         with torch.no_grad():
             grads = {p: p.grad for p in self.parameters if p.grad is not None}
-            modified = self._read_grad_version() != self._grad_version
+            modified = self._grad_version_counter() != self._grad_version
             if grads:  # zero_grad() misses layers that were removed from the module
                 present = set(self.module.parameters())
                 grads = {p: gradient for p, gradient in grads.items() if p in present}
             # zero_grad(set_to_none=False) leaves zero tensors in place of None.
-            cleared = modified and not any(bool(stored_values(g).any()) for g in grads.values())
+            cleared = modified and not any(
+                bool(grad_as_dense_real(g).any()) for g in grads.values()
+            )
             self.adds_to_grads = bool(grads) and not cleared
             self._stash = {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
             for parameter in self.parameters:
@@ -482,7 +494,7 @@ class GradientReducer:
             if self.has_pending_grads:  # the loop discarded them: roll their residual back
                 self.exchange.undo()
         if self.clipping:
-            self.clipping.scale_if_outlier()
+            self.clipping.scale_residual_if_outlier()
         if self.has_residual:
             scale = self._get_loss_scale() if self._get_loss_scale else 1.0
             if scale != self._residual_scale:
@@ -490,7 +502,7 @@ class GradientReducer:
                 self._residual_scale = scale
             self.exchange.remember()
 
-    def _start_count_allreduce(self, local_counts: Counts) -> None:
+    def _start_divisor_allreduce(self, local_counts: Counts) -> None:
         """Start a non-blocking all-reduce of the numbers of ranks and samples with gradients.
 
         The totals give the divisor that turns the gradient sum into a mean. Collective.
@@ -498,7 +510,7 @@ class GradientReducer:
         self._counts[:] = local_counts
         self._count_request = self._count_comm.iallreduce(self._counts)
 
-    def _await_divisor(self) -> Generator[Handle, None, int]:
+    def _await_grad_mean_divisor(self) -> Generator[AsyncOpHandle, None, int]:
         """Wait for the number by which the summed gradients are divided to get their mean.
 
         This generator yields the handle of the all-reduce of rank and sample counts for the caller
@@ -506,9 +518,9 @@ class GradientReducer:
         """
         assert self._count_request is not None
         yield self._count_request
-        return self._compute_divisor(*map(int, self._counts))
+        return self._grad_mean_divisor(*map(int, self._counts))
 
-    def _compute_divisor(self, ranks: int, samples: int) -> int:
+    def _grad_mean_divisor(self, ranks: int, samples: int) -> int:
         """Return the number by which the gradients summed over ranks are divided for a mean.
 
         If losses are weighted by samples, it counts all samples since the last optimizer step.
@@ -538,7 +550,9 @@ class GradientReducer:
         if parameter in self._bucketed:
             self.flat.adopt_gradient(parameter)
 
-    def _allreduce_unbucketed(self, reached: set[nn.Parameter], divisor: int) -> list[nn.Parameter]:
+    def _allreduce_unbucketed_grads(
+        self, reached: set[nn.Parameter], divisor: int
+    ) -> list[nn.Parameter]:
         """All-reduce, one by one, the gradients that are not part of the flat gradient vector.
 
         They belong to complex, sparse or newly unfrozen parameters. Collective.
@@ -556,7 +570,7 @@ class GradientReducer:
                 unfrozen.append(parameter)
         return unfrozen
 
-    def _read_grad_version(self) -> int:
+    def _grad_version_counter(self) -> int:
         """Return a counter that grows with every in-place write to the reduced gradients. Local."""
         return sum(map(tensor_version, (self.flat.grads_P, *self._unbucketed_grads.values())))
 

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain import torch_compat
-from hpctrain.transport.thread_stacks import thread_stacks
+from hpctrain.transport.thread_stacks import get_all_thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
 """Operations after which a sum is still a sum."""
@@ -24,22 +24,22 @@ _TRANSPOSE_OR_SCALE_OPS = _TRANSPOSE_OPS | {"MulBackward0", "DivBackward0", "ToC
 _MAX_NODES = 100
 
 
-def loss_reduction_warning(thread: int, ranks: int) -> str | None:
+def detect_unsplittable_loss(thread: int, ranks: int) -> str | None:
     """Return a warning if the loss would change when the batch is split across ranks. Local.
 
     That is the case if it looks like a sum over the batch, or like a contrastive loss. Otherwise
     the result is None. This is a heuristic. `thread` identifies the thread that has called
     `backward()` on the loss.
     """
-    losses = [loss.grad_fn for loss in _find_backward_roots(thread)]
-    if any(map(_is_sum_node, _walk_graph(losses, _SUM_PRESERVING_OPS))):
+    losses = [loss.grad_fn for loss in _find_losses_in_backward(thread)]
+    if any(map(_is_batch_sum_node, _walk_autograd_graph(losses, _SUM_PRESERVING_OPS))):
         return (
             "the loss seems to be a sum over the batch, and gradients are averaged: they are "
             f'1/{ranks} of what one process has. hpctrain.attach(..., loss="sum") adds them up; or '
             "divide the loss by the number of samples"
         )
     through = _SUM_PRESERVING_OPS | _COMBINING_OPS | {"NllLossBackward0"}
-    if any(map(_is_contrastive_node, _walk_graph(losses, through))):
+    if any(map(_is_contrastive_loss_node, _walk_autograd_graph(losses, through))):
         return (
             "the loss seems to compare the samples of a batch with each other, and each rank sees "
             "only its own samples. x = sync.gather(x) gives it the rows of all ranks"
@@ -50,11 +50,13 @@ def loss_reduction_warning(thread: int, ranks: int) -> str | None:
 def is_sum_over_batch(loss: Tensor) -> bool:
     """Return True if every term of the loss appears to be a sum over the batch. Local."""
     through = _SUM_PRESERVING_OPS | {"MulBackward0"}  # multiplication by a scalar
-    terms = [node for node in _walk_graph([loss.grad_fn], through) if node.name() not in through]
-    return bool(terms) and all(map(_is_sum_node, terms))
+    terms = [
+        node for node in _walk_autograd_graph([loss.grad_fn], through) if node.name() not in through
+    ]
+    return bool(terms) and all(map(_is_batch_sum_node, terms))
 
 
-def _walk_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
+def _walk_autograd_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
     """Yield the autograd nodes and their inputs, descending only through the named operations."""
     nodes = list(nodes)
     for _ in range(_MAX_NODES):
@@ -66,28 +68,31 @@ def _walk_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[Any]:
                 nodes += [parent for parent, _ in node.next_functions]
 
 
-def _is_sum_node(node: Any) -> bool:
+def _is_batch_sum_node(node: Any) -> bool:
     """Return True if the autograd node appears to sum a per-sample value over the batch."""
     adds = node.name() == "SumBackward0" and node.next_functions[0][0].name() not in _COMBINING_OPS
     return adds or torch_compat.is_sum_reduction(node)
 
 
-def _is_contrastive_node(node: Any) -> bool:
+def _is_contrastive_loss_node(node: Any) -> bool:
     """Return True if an autograd node looks like part of a contrastive loss.
 
     The pattern is a log-softmax over a square matrix product of two activations.
     """
-    if node.name() != "LogSoftmaxBackward0" or len(set(torch_compat.node_output_shape(node))) != 1:
+    if (
+        node.name() != "LogSoftmaxBackward0"
+        or len(set(torch_compat.autograd_node_output_shape(node))) != 1
+    ):
         return False
-    product = _skip_ops(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
+    product = _skip_autograd_nodes(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
     if product is None or product.name() != "MmBackward0":
         return False
-    factors = [_skip_ops(factor, _TRANSPOSE_OPS) for factor, _ in product.next_functions]
+    factors = [_skip_autograd_nodes(factor, _TRANSPOSE_OPS) for factor, _ in product.next_functions]
     # Both factors must be activations, not parameters or constants.
     return all(factor is not None and factor.next_functions for factor in factors)
 
 
-def _skip_ops(node: Any, names: frozenset[str]) -> Any:
+def _skip_autograd_nodes(node: Any, names: frozenset[str]) -> Any:
     """Walk back from an autograd node past the named operations, and return the node reached.
 
     At each node it follows the first input.
@@ -97,12 +102,12 @@ def _skip_ops(node: Any, names: frozenset[str]) -> Any:
     return node
 
 
-def _find_backward_roots(thread: int) -> Iterator[Tensor]:
+def _find_losses_in_backward(thread: int) -> Iterator[Tensor]:
     """Yield the tensors on which `thread` has called `backward()`, found on its stack.
 
     On a GPU, hooks run in autograd's own threads while the loop's thread waits in torch.autograd.
     """
-    for frame in thread_stacks().get(thread, ()):
-        if (roots := torch_compat.backward_roots(frame)) is not None:
+    for frame in get_all_thread_stacks().get(thread, ()):
+        if (roots := torch_compat.backward_root_tensors(frame)) is not None:
             yield from roots
             return

@@ -12,7 +12,7 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.custom_loop.reject_ddp_wrapper import check_no_ddp
+from hpctrain.custom_loop.reject_ddp_wrapper import check_no_ddp_wrapper
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
@@ -47,7 +47,7 @@ def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinato
         )
 
 
-class NonFiniteGuard:
+class NonFiniteGradGuard:
     """Prevents optimizer steps with inf or NaN in the averaged gradients. All methods are local.
 
     On a GPU, fused optimizers skip such a step on the device. The host reads the flag only before
@@ -73,7 +73,7 @@ class NonFiniteGuard:
             NonFinite: A gradient of this step or of the previous one is inf or NaN.
         """
         if self._reducer.grads_averaged:  # else an earlier optimizer of this step has checked them
-            self.check_previous_step()
+            self.raise_if_last_step_skipped()
             self._found_inf = None
             if called_from_grad_scaler():
                 return
@@ -87,15 +87,15 @@ class NonFiniteGuard:
         if self._found_inf is not None:
             optimizer.found_inf = self._found_inf  # the attribute that a GradScaler sets
 
-    def after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def clear_found_inf(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Remove the `found_inf` flag from the optimizer after its step."""
         if self._found_inf is not None:
             vars(optimizer).pop("found_inf", None)
 
-    def check_previous_step(self) -> None:
+    def raise_if_last_step_skipped(self) -> None:
         """Raise `NonFinite` if the GPU skipped the previous update because of inf or NaN."""
         host_flag, self._host_flag = self._host_flag, None
-        if host_flag is not None and host_flag.read():
+        if host_flag is not None and host_flag.wait_and_get_tensor():
             raise NonFinite(
                 "a gradient of the last update was inf or NaN; the GPU has skipped that update. "
                 "Lower the learning rate or clip"
@@ -122,7 +122,7 @@ def check_model_and_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer
     Raises:
         UsageError: The message says what to pass instead.
     """
-    check_no_ddp(model)
+    check_no_ddp_wrapper(model)
     model_ids = {id(parameter) for parameter in model.parameters()}
     foreign = [p for p in optimizer_params(optimizer) if id(p) not in model_ids]
     if foreign:

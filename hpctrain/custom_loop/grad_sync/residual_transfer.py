@@ -20,7 +20,9 @@ Residuals = dict[nn.Parameter, Tensor]
 """The error-feedback residual of each parameter, in the parameter's shape."""
 
 
-def residuals_by_parameter(exchange: Exchange, flat: FlatModel, comm: Communicator) -> Residuals:
+def error_feedback_by_parameter(
+    exchange: Exchange, flat: FlatModel, comm: Communicator
+) -> Residuals:
     """Return each parameter's unsent gradient compression error, summed over all ranks.
 
     This error-feedback residual must survive a rebuild of the gradient buckets. Collective.
@@ -28,12 +30,12 @@ def residuals_by_parameter(exchange: Exchange, flat: FlatModel, comm: Communicat
     total_P = torch.zeros(flat.n_params, device="cpu")
     for placed in exchange.state().tensors.values():
         if placed.pieces:
-            total_P.index_add_(0, _span_indices(placed.pieces.spans), placed.tensor.cpu())
+            total_P.index_add_(0, _strided_range_indices(placed.pieces.spans), placed.tensor.cpu())
     comm.allreduce(total_P.numpy())
     return dict(zip(flat.parameters, flat.views(total_P), strict=True))
 
 
-def load_residuals(exchange: Exchange, flat: FlatModel, residuals: Residuals) -> None:
+def load_error_feedback(exchange: Exchange, flat: FlatModel, residuals: Residuals) -> None:
     """Load each parameter's error-feedback residual into a new gradient compression object. Local.
 
     The residual is the compression error that is still to be sent. It is split equally among the
@@ -47,14 +49,14 @@ def load_residuals(exchange: Exchange, flat: FlatModel, residuals: Residuals) ->
         if placed.pieces:
             spans = placed.pieces.spans
             values = torch.zeros(placed.tensor.shape, device="cpu")
-            share = total_P[_span_indices(spans[: len(spans) - placed.pieces.spare])]
+            share = total_P[_strided_range_indices(spans[: len(spans) - placed.pieces.spare])]
             share /= placed.pieces.parties
             values[: len(share)] = share
             state.tensors[name] = replace(placed, tensor=values)
     exchange.load_state(state)
 
 
-def _span_indices(spans: Sequence[StridedRange]) -> Tensor:
+def _strided_range_indices(spans: Sequence[StridedRange]) -> Tensor:
     """Return all indices into the flat parameter vector that some strided ranges cover. Local.
 
     The result is (N,) int64. It is empty on a rank that sends no gradients itself and only reads

@@ -21,14 +21,14 @@ from torch.autograd.function import once_differentiable
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import allreduce_tensor, equal_on_all_ranks
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import checksum_tensors
+from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
 
 _PerParameter = Sequence[Tensor | None]
 """One gradient or direction for each parameter; None stands for zero."""
 
 
-def accumulate_graph_grad(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
+def accumulate_grad_with_graph(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
     """Add a gradient from `backward(create_graph=True)` to its parameter's sum in `local_grads`.
 
     The sum keeps its autograd graph, so that it can be differentiated again. Must be called from a
@@ -60,7 +60,9 @@ def make_grads_differentiable(
 
     def averaged_hvp(directions: _PerParameter) -> list[Tensor]:
         rendezvous()
-        if not equal_on_all_ranks(comm, checksum_tensors(v for v in directions if v is not None)):
+        if not equal_on_all_ranks(
+            comm, combined_tensor_checksum(v for v in directions if v is not None)
+        ):
             raise UsageError(
                 "the ranks differentiate their gradients in different directions, which gives "
                 "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.collectives import as_real
+from hpctrain.custom_loop.collectives import view_as_real_if_complex
 from hpctrain.transport.communicator import Communicator
 
 
@@ -15,10 +15,10 @@ def average_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: int
 
     A gradient of None counts as zero.
     """
-    total = torch.zeros(parameter.shape, dtype=_reduction_dtype(parameter), device="cpu")
+    total = torch.zeros(parameter.shape, dtype=_allreduce_dtype(parameter), device="cpu")
     if parameter.grad is not None:
         total.copy_(parameter.grad.detach())
-    comm.allreduce(as_real(total).view(-1).numpy())
+    comm.allreduce(view_as_real_if_complex(total).view(-1).numpy())
     return total.div_(divisor).to(parameter)
 
 
@@ -28,7 +28,7 @@ def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: in
     The rows are all-gathered, so the result has the union of all ranks' rows.
     """
     rows = torch.empty(0, dtype=torch.int64, device="cpu")
-    values = torch.empty(0, *parameter.shape[1:], dtype=_reduction_dtype(parameter), device="cpu")
+    values = torch.empty(0, *parameter.shape[1:], dtype=_allreduce_dtype(parameter), device="cpu")
     if parameter.grad is not None:
         local = parameter.grad.detach().coalesce().cpu()
         rows, values = local.indices()[0], local.values().to(values.dtype)
@@ -41,7 +41,7 @@ def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: in
     return mean.coalesce().to(parameter)
 
 
-def _reduction_dtype(parameter: nn.Parameter) -> torch.dtype:
+def _allreduce_dtype(parameter: nn.Parameter) -> torch.dtype:
     """Return the dtype in which a parameter's gradient is all-reduced: at least float32.
 
     NumPy has no bfloat16, and MPI can sum neither float16 nor bfloat16.

@@ -13,12 +13,12 @@ from typing import Any
 
 import torch
 
-from hpctrain.custom_loop.loader.fingerprint import LoaderFingerprint
+from hpctrain.custom_loop.loader.fingerprint import LoaderChangeDetector
 from hpctrain.custom_loop.loader.set_epoch_tracking import SamplerEpochTracker
-from hpctrain.custom_loop.resume.non_resumable_loop_check import LoaderLoopChecker
+from hpctrain.custom_loop.resume.non_resumable_loop_check import NonResumableLoopChecker
 
 
-class TrackedLoader(ABC):
+class PositionTrackingLoader(ABC):
     """Tracks a loop's position in a data loader, so that a resumed run continues at the next batch.
 
     A pass is one iteration over the loader, usually an epoch. A resumed script runs from its first
@@ -69,22 +69,24 @@ class TrackedLoader(ABC):
         self._endless = False
         """True if an endless iterator, which outlives the loop's iterations, reads the passes."""
         # A reference cycle would keep the loader's worker processes alive.
-        self._warn = partial(TrackedLoader._warn_with_name, weakref.proxy(self))
-        self._loop_source = LoaderLoopChecker(self._warn)
+        self._warn = partial(PositionTrackingLoader._warn_about_loader, weakref.proxy(self))
+        self._loop_source = NonResumableLoopChecker(self._warn)
 
     def _init_resume_checks(self, loader: Any, ranks: int) -> None:
         """Set up the checks that the loader's sizes, order and epoch are unchanged on resume.
 
         Subclasses call it in `__init__`.
         """
-        self._fingerprint = LoaderFingerprint(loader, self._wrapped_length(), ranks, self._warn)
+        self._fingerprint = LoaderChangeDetector(
+            loader, self._wrapped_loader_length(), ranks, self._warn
+        )
         self._epochs = SamplerEpochTracker(loader, self._warn)
 
-    def _wrapped_length(self) -> int | None:
+    def _wrapped_loader_length(self) -> int | None:
         """Return the length of the wrapped `DataLoader`, or None if it has none."""
         return self.length
 
-    def _warn_with_name(self, category: str, text: str) -> None:
+    def _warn_about_loader(self, category: str, text: str) -> None:
         """Warn that this data loader will not resume exactly, prefixing the text with its name."""
         self.warn(category, f"{self._name} {text}")
 
@@ -135,7 +137,7 @@ class TrackedLoader(ABC):
         """True while a training loop is in the middle of a pass over the loader. Local."""
         return self._active_reader is not None
 
-    def on_loop_iteration(self) -> None:
+    def detect_endless_iterator(self) -> None:
         """Detect whether the script reads this loader through an endless iterator. Local.
 
         It is called when a loop over `sync.epochs` or `sync.steps` starts its next iteration. An
@@ -144,7 +146,7 @@ class TrackedLoader(ABC):
         if not self._is_resuming:
             self._endless = self.is_iterating
 
-    def _on_iter_called(self, loader: object) -> None:
+    def _inspect_iter_call_site(self, loader: object) -> None:
         """Check how the script calls `iter(loader)`, for patterns that affect a resume.
 
         It warns about `itertools.cycle`, and detects a restart after `StopIteration`. It must be
@@ -152,7 +154,7 @@ class TrackedLoader(ABC):
         """
         if self.on_batch_boundary is None or not torch.is_grad_enabled():
             return
-        self._loop_source.warn_on_cycle(sys._getframe(2), loader)
+        self._loop_source.warn_on_itertools_cycle(sys._getframe(2), loader)
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
             self._endless, self.passes_to_skip = True, 0
@@ -167,15 +169,15 @@ class TrackedLoader(ABC):
             if was_peek:  # the script needs that batch again; the restore undoes its effects
                 yield from self._peek_batch()
             return
-        self.abandon_pass()
+        self.end_epoch_early()
         if self._is_resuming:
-            self._epochs.resume_pass(endless=self._endless)
+            self._epochs.resume_interrupted_epoch(endless=self._endless)
         else:
-            self._epochs.begin_pass(endless=self._endless)
+            self._epochs.on_epoch_start(endless=self._endless)
         self._is_resuming = False
         reader = self._active_reader = object()
         try:
-            yield from self._iter_and_count()
+            yield from self._iter_and_count_batches()
         finally:
             if self._active_reader is reader:
                 self._active_reader = None
@@ -191,12 +193,12 @@ class TrackedLoader(ABC):
         """Yield only the first batch of an epoch, without advancing the checkpointed position."""
         return (batch for batch, _ in islice(self._iter_batches(0), 1))
 
-    def abandon_pass(self) -> None:
+    def end_epoch_early(self) -> None:
         """Count the current epoch as finished, even though its iterator may still exist. Local."""
         self._active_reader = None
-        self.end_abandoned_pass()
+        self.end_epoch_if_abandoned()
 
-    def end_abandoned_pass(self) -> None:
+    def end_epoch_if_abandoned(self) -> None:
         """Count an epoch as finished if the training loop has left it with `break`. Local.
 
         The next iteration over the loader then starts from the beginning.
@@ -208,9 +210,9 @@ class TrackedLoader(ABC):
                 else:
                     self._peek_ranges.append(self.num_passes)
                 self._peek_ranges.append(self.num_passes + 1)
-            self._end_pass()
+            self._advance_epoch_counter()
 
-    def _iter_and_count(self) -> Iterator[Any]:
+    def _iter_and_count_batches(self) -> Iterator[Any]:
         """Yield the remaining batches of this epoch, counting the batches and their samples.
 
         The batch callback, which may take a checkpoint, runs before each of them.
@@ -230,15 +232,15 @@ class TrackedLoader(ABC):
             self.batches += 1
             self.samples += samples
             yield batch
-        self._end_pass()
+        self._advance_epoch_counter()
 
-    def _end_pass(self) -> None:
+    def _advance_epoch_counter(self) -> None:
         """Count the current epoch as completed, and reset the batch position to 0."""
         self.num_passes, self._consumed = self.num_passes + 1, 0
         self.passes_in_iteration += self.counts_in_iteration
         self._endless |= not self.counts_in_iteration
         self.counts_in_iteration, self._pass_start = True, None
-        self._fingerprint.end_pass()
+        self._fingerprint.reset_sample_order()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
@@ -262,12 +264,14 @@ class TrackedLoader(ABC):
         self.batches, self.samples = state["batches"], state["samples"]
         self._consumed, self._is_resuming = state["taken"], True
         self._endless = state.get("endless", False)
-        self._epochs.load(state.get("epochs", {}))
+        self._epochs.restore_saved_epochs(state.get("epochs", {}))
 
-    def _compare_with_checkpoint(self, state: dict[str, Any]) -> None:
+    def _adapt_to_changed_sizes(self, state: dict[str, Any]) -> None:
         """Warn if the batch size or data set length differs from the checkpoint's.
 
         If the batch size has changed, the saved position in the epoch is converted to the new one.
         """
         if "fingerprint" in state:  # older checkpoints have none
-            self._consumed = self._fingerprint.compare_sizes(state["fingerprint"], self._consumed)
+            self._consumed = self._fingerprint.batches_to_skip_on_resume(
+                state["fingerprint"], self._consumed
+            )

@@ -30,20 +30,20 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.loader import per_rank_loader
-from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
-from hpctrain.custom_loop.loader.sampler_state import draw_in_seeded_blocks
-from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
+from hpctrain.custom_loop.loader.sampler_state import draw_batches_in_seeded_chunks
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.worker_sockets import check_tmpdir_length
+from hpctrain.transport.worker_sockets import check_tmpdir_path_length
 
 _UPDATE_BN_CODE = inspect.unwrap(update_bn).__code__
 
 
 @dataclass
-class BatchNormWeights:
+class SyncBatchNormRankWeight:
     """This rank's weight in synchronized batch normalization during `update_bn`."""
 
     loss_weight: float = 0.0
@@ -65,7 +65,7 @@ _BatchInfo = tuple[int, int, tuple[int, list[Any]]]
 """A batch's local and global sample counts, and its entry for the loader fingerprint."""
 
 
-class DistributedLoader(TrackedLoader):
+class DistributedLoader(PositionTrackingLoader):
     """A `DataLoader` wrapper that yields this rank's part of every batch; returned by `share`.
 
     Attributes that it does not have, such as `dataset` or `sampler`, come from the wrapped loader.
@@ -90,22 +90,24 @@ class DistributedLoader(TrackedLoader):
         per_rank: bool,
     ) -> None:
         super().__init__()
-        _check_splittable(loader)
+        _check_batches_splittable(loader)
         if loader.num_workers:
-            check_tmpdir_length()
+            check_tmpdir_path_length()
         _check_same_subset(loader.dataset, comm)
         self._wrapped, self._comm, self._set_weight = loader, comm.duplicate(), set_weight
         self._on_start, self._loss_weight = on_start, 1.0
         self._batches_per_step = comm.size if per_rank else 1
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rank_sampler = per_rank_loader.RankBatchSampler()
-        self._overrides_iter = per_rank_loader.overrides_iteration(loader)
+        self._overrides_iter = per_rank_loader.has_custom_iter_method(loader)
         if self._overrides_iter and self.length is None:
             raise UsageError(
                 f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = per_rank_loader.make_rank_loader(loader, self._rank_sampler, self._seed)
+        self._loader = per_rank_loader.make_per_rank_dataloader(
+            loader, self._rank_sampler, self._seed
+        )
         self._init_resume_checks(loader, comm.size)
 
     def __len__(self) -> int:
@@ -113,7 +115,7 @@ class DistributedLoader(TrackedLoader):
         assert self._wrapped.batch_sampler is not None
         return -(-len(self._wrapped.batch_sampler) // self._batches_per_step)  # type: ignore[arg-type]
 
-    def _wrapped_length(self) -> int | None:
+    def _wrapped_loader_length(self) -> int | None:
         return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
@@ -126,10 +128,10 @@ class DistributedLoader(TrackedLoader):
         may get different numbers of batches. Such a pass does not advance the loader's position,
         even inside a training pass.
         """
-        self._on_iter_called(self)
-        return self._iter_pass(training=torch.is_grad_enabled())
+        self._inspect_iter_call_site(self)
+        return self._iter_epoch(training=torch.is_grad_enabled())
 
-    def _iter_pass(self, *, training: bool) -> Iterator[Any]:
+    def _iter_epoch(self, *, training: bool) -> Iterator[Any]:
         """Yield this rank's batches for one epoch of training, validation or SWA's `update_bn`."""
         if self._comm.size > 1 and (model := find_update_bn_model()) is not None:
             yield from self._iter_for_update_bn(model)
@@ -146,7 +148,7 @@ class DistributedLoader(TrackedLoader):
         """
         from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
-        before, weights = self._loss_weight, BatchNormWeights()
+        before, weights = self._loss_weight, SyncBatchNormRankWeight()
         undo = convert_to_sync_batchnorm(model, self._comm, weights)
         try:
             for batch, _ in self._iter_batches(0):  # also updates layers that were synced before
@@ -154,9 +156,9 @@ class DistributedLoader(TrackedLoader):
                 yield batch
         finally:
             undo()
-            self._publish_loss_weight(before)
+            self._set_batch_loss_weight(before)
 
-    def _publish_loss_weight(self, weight: float) -> None:
+    def _set_batch_loss_weight(self, weight: float) -> None:
         """Set the weight of this rank's loss in the gradient average, for the next batch.
 
         The weight is stored, and passed to the `set_weight` callback.
@@ -176,17 +178,17 @@ class DistributedLoader(TrackedLoader):
             requests = list(requests)  # broadcast now: the loader may fetch in another thread
         self._rank_sampler.batches = requests
         self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
-        for batch in per_rank_loader.iter_loader(self._loader):
+        for batch in per_rank_loader.iter_with_signal_safe_workers(self._loader):
             self._check_subclass_batches(bool(infos))
             num_local, num_global, last = infos.popleft()
             if is_tracked:
                 self._fingerprint.last_batch = last
             if training:
-                self._publish_loss_weight(num_local * self._comm.size / num_global)
+                self._set_batch_loss_weight(num_local * self._comm.size / num_global)
             yield batch, num_global
         self._check_subclass_batches(not infos)
         if training:
-            self._publish_loss_weight(1.0)
+            self._set_batch_loss_weight(1.0)
 
     def _check_subclass_batches(self, counts_match: bool) -> None:
         """Check that a `DataLoader` subclass has yielded exactly the requested batches. Local.
@@ -225,7 +227,7 @@ class DistributedLoader(TrackedLoader):
         peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
         super().load_state_dict(older | state | {"looks": peeks})
         self._seed, self._pass_start = state["seed"], state["sampler"]
-        self._compare_with_checkpoint(state)
+        self._adapt_to_changed_sizes(state)
 
     def _iter_local_indices(
         self, consumed: int, training: bool, infos: deque[_BatchInfo]
@@ -234,9 +236,9 @@ class DistributedLoader(TrackedLoader):
 
         Also appends each batch's `_BatchInfo` to `infos`.
         """
-        batches = self._broadcast_batches(training)
+        batches = self._broadcast_batch_indices(training)
         if consumed:
-            batches = self._fingerprint.verify_order(batches)
+            batches = self._fingerprint.verify_sample_order(batches)
         offset = sum(len(batch) for batch in islice(batches, consumed))
         while group := list(islice(batches, self._batches_per_step)):
             batch = [index for indices in group for index in indices]
@@ -249,10 +251,10 @@ class DistributedLoader(TrackedLoader):
             infos.append((stop - start, len(batch), (consumed, group[-1][:FINGERPRINT_INDICES])))
             # A rank without samples gets one padding sample of weight 0, to join all collectives.
             local = slice(start, stop) if start < stop else slice(0, 1)
-            bits = per_sample_seeds(RngStream.AUGMENT, self._seed, self.num_passes, places[local])
+            bits = per_sample_seeds(RngPurpose.AUGMENT, self._seed, self.num_passes, places[local])
             yield list(zip(batch[local], bits.tolist(), strict=True))
 
-    def _broadcast_batches(self, training: bool) -> Iterator[list[Any]]:
+    def _broadcast_batch_indices(self, training: bool) -> Iterator[list[Any]]:
         """Yield the index batches that rank 0's sampler draws, on all ranks. Collective.
 
         A validation pass is broadcast all at once: ranks consume different numbers of its batches,
@@ -260,14 +262,16 @@ class DistributedLoader(TrackedLoader):
         """
         steps = _BROADCAST_BATCHES if training else max(_BROADCAST_BATCHES, (self.length or 0) + 1)
         size, is_last = steps * self._batches_per_step, False
-        blocks = draw_in_seeded_blocks(self._draw_batches(), size, self._seed, self.num_passes)
+        blocks = draw_batches_in_seeded_chunks(
+            self._draw_batch_indices(), size, self._seed, self.num_passes
+        )
         while not is_last:
             block = [] if self._comm.rank else next(blocks)
             message = [len(block) < size, block]
             is_last, block = broadcast_object(self._comm, message, "a sampler's index")
             yield from block
 
-    def _draw_batches(self) -> Iterator[list[Any]]:
+    def _draw_batch_indices(self) -> Iterator[list[Any]]:
         """Yield the sample indices of each batch from the loader's batch sampler, on rank 0.
 
         The sampler's generator is first set to its state at the start of the epoch, so that a
@@ -289,7 +293,7 @@ class DistributedLoader(TrackedLoader):
         return None
 
 
-def _check_splittable(loader: DataLoader[Any]) -> None:
+def _check_batches_splittable(loader: DataLoader[Any]) -> None:
     """Check that the loader's batches can be split across ranks. Local.
 
     Raises:

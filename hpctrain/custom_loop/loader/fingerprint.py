@@ -18,7 +18,7 @@ FINGERPRINT_INDICES = 8
 _LABELS = {"batch size": "batch size", "samples": "data set length", "batches": "number of batches"}
 
 
-class LoaderFingerprint:
+class LoaderChangeDetector:
     """Warns if a data loader's sizes or sample order have changed since the checkpoint. Local.
 
     The sizes are recorded when `track` is called, so a script may change them during training.
@@ -53,11 +53,11 @@ class LoaderFingerprint:
         first batch.
         """
         last = None
-        if self.last_batch is not None and (indices := _leading_indices(self.last_batch[1])):
+        if self.last_batch is not None and (indices := _first_sample_indices(self.last_batch[1])):
             last = [self.last_batch[0], indices]
         return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first_batch_hash}
 
-    def compare_sizes(self, saved: dict[str, Any], consumed: int) -> int:
+    def batches_to_skip_on_resume(self, saved: dict[str, Any], consumed: int) -> int:
         """Return the number of batches to skip in the epoch that resumes from a checkpoint.
 
         Warns if the batch size, the data set length or the number of batches has changed since.
@@ -92,23 +92,27 @@ class LoaderFingerprint:
             self._warn("changed", f"has changed since the checkpoint: {changes}. {action}")
         return consumed
 
-    def verify_order(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def verify_sample_order(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Wrap a sampler's iterator so that it warns if the sample order differs after a resume.
 
         The last batch consumed before the checkpoint is compared with its saved sample indices.
         """
         last = self.last_batch
-        return batches if last is None else self._check_order(batches, *last)
+        return batches if last is None else self._iter_and_compare_indices(batches, *last)
 
-    def _check_order(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
+    def _iter_and_compare_indices(
+        self, batches: Iterator[Any], at: int, saved: Sequence[Any]
+    ) -> Iterator[Any]:
         """Yield a sampler's batches, and warn if the sample order has changed after a resume.
 
         Batch number `at` must start with the sample indices `saved` from the checkpoint.
         """
         for number, batch in enumerate(batches, 1):
             if number == at:
-                indices = _leading_indices(batch if isinstance(batch, (list, tuple)) else [batch])
-                if indices != (expected := _leading_indices(saved)):
+                indices = _first_sample_indices(
+                    batch if isinstance(batch, (list, tuple)) else [batch]
+                )
+                if indices != (expected := _first_sample_indices(saved)):
                     self._warn_order_changed(
                         f"batch {at} of the epoch began with the samples {expected} and "
                         f"now begins with {indices}"
@@ -123,7 +127,7 @@ class LoaderFingerprint:
             self._warn_order_changed("the stream begins with another batch than before the stop")
         self._first_batch_hash = digest
 
-    def end_pass(self) -> None:
+    def reset_sample_order(self) -> None:
         """Forget the recorded sample indices and batch hash at the end of an epoch."""
         self.last_batch = self._first_batch_hash = None
 
@@ -136,7 +140,7 @@ class LoaderFingerprint:
         )
 
 
-def _leading_indices(indices: Sequence[Any]) -> list[int]:
+def _first_sample_indices(indices: Sequence[Any]) -> list[int]:
     """Return a batch's first sample indices as integers; empty if the keys are not integers."""
     try:
         return [operator.index(index) for index in indices[:FINGERPRINT_INDICES]]

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset, StackDataset, Subset, TensorDa
 
 from hpctrain import torch_compat
 from hpctrain.data.per_sample_seeding import temporary_seed
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
+from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 
 _END = object()
 _STANDARD_PACKAGES = frozenset({"torch", "torchdata"})
@@ -38,9 +38,9 @@ class RankBatchSampler:
             yield from self.batches
 
 
-def iter_loader(loader: DataLoader[Any]) -> Iterator[Any]:
+def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
     """Yield a loader's batches, from worker processes that ignore the job's stop signals. Local."""
-    with shield_new_workers():
+    with shield_workers_from_signals():
         iterator = iter(loader)
         # A generator starts the workers only when its first batch is requested.
         first = [next(iterator, _END)] if isinstance(iterator, Generator) else []
@@ -48,13 +48,13 @@ def iter_loader(loader: DataLoader[Any]) -> Iterator[Any]:
         yield batch
 
 
-def overrides_iteration(loader: DataLoader[Any]) -> bool:
+def has_custom_iter_method(loader: DataLoader[Any]) -> bool:
     """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`. Local."""
     methods = [getattr(type(loader), n, None) for n in ("__iter__", torch_compat.GET_ITERATOR)]
     return any(m and m.__module__.partition(".")[0] not in _STANDARD_PACKAGES for m in methods)
 
 
-def make_rank_loader(
+def make_per_rank_dataloader(
     loader: DataLoader[Any], sampler: RankBatchSampler, seed: int
 ) -> DataLoader[Any]:
     """Return a copy of a `DataLoader` that loads only this rank's part of each batch. Local.

@@ -14,12 +14,15 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.per_rank_loader import overrides_iteration
-from hpctrain.custom_loop.loader.sampler_state import SamplerAttributeState, SamplerPass
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.loader.per_rank_loader import has_custom_iter_method
+from hpctrain.custom_loop.loader.sampler_state import (
+    ResumableSamplerIterator,
+    SamplerAttributeState,
+)
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.data.shared_rng import ACTIVE_RNG
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
+from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 from hpctrain.errors import warn_user
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
@@ -30,7 +33,7 @@ _SET_CLASS = object.__dict__["__class__"].__set__
 """Sets an object's class directly, because Accelerate's loaders override `__class__`."""
 
 
-class ResumableLoader(TrackedLoader):
+class ResumableLoader(PositionTrackingLoader):
     """Tracks the position in a script's `DataLoader` and restores it after a resume.
 
     The sample order and the loop's random numbers are those of the script without `track`. With
@@ -54,7 +57,7 @@ class ResumableLoader(TrackedLoader):
         self._source: Any = vars(loader).get("base_dataloader", loader)  # Accelerate wraps it
         self._stateful = hasattr(self._source, "load_state_dict")
         self._is_stream = isinstance(self._source.dataset, IterableDataset)
-        self._overrides_iter = overrides_iteration(loader)
+        self._overrides_iter = has_custom_iter_method(loader)
         self._attributes: Any = SamplerAttributeState(loader)
         self._saved_state: dict[str, Any] | None = None
         """A `StatefulDataLoader` state to load at the next pass, if it includes the data set's."""
@@ -95,20 +98,22 @@ class ResumableLoader(TrackedLoader):
             self._source._initial_iter_for_state_dict = False
         get_iter = getattr(type(self._source), torch_compat.GET_ITERATOR)
         iter_members: dict[str, Any] = {
-            "__iter__": partialmethod(_tracked_iter, self),
+            "__iter__": partialmethod(_patched_dataloader_iter, self),
             "first_batch": property(lambda _: self.first_batch),
         }
         if not hasattr(self._loader, "batch"):
             iter_members["batch"] = property(lambda _: self.batch)
         fetch_members = {
             torch_compat.INDEX_SAMPLER: property(lambda _: self._sampler_proxy),
-            torch_compat.GET_ITERATOR: lambda obj: self._create_iterator(partial(get_iter, obj)),
+            torch_compat.GET_ITERATOR: lambda obj: self._create_dataloader_iterator(
+                partial(get_iter, obj)
+            ),
         }
         if self._loader is self._source:
-            self._undo = [_swap_in_subclass(self._loader, iter_members | fetch_members)]
+            self._undo = [_patch_instance_class(self._loader, iter_members | fetch_members)]
         else:
-            self._undo = [_swap_in_subclass(self._loader, iter_members)]
-            self._undo.append(_swap_in_subclass(self._source, fetch_members))
+            self._undo = [_patch_instance_class(self._loader, iter_members)]
+            self._undo.append(_patch_instance_class(self._source, fetch_members))
 
     def _peek_batch(self) -> Iterator[Any]:
         """Yield only the loader's first batch, then restore its samplers' previous state."""
@@ -128,10 +133,10 @@ class ResumableLoader(TrackedLoader):
             tensors = {name: Placed(tensor) for name, tensor in self._pass_start["random"].items()}
             self._random.restore(State(tensors), self.samples)
         else:
-            self._pass_start = self._capture_pass_start()
+            self._pass_start = self._capture_epoch_start_state()
         replayed = start if self._must_replay else 0
         self._recreates_iterator = self._source.persistent_workers and self.num_passes > 0
-        sampler_pass = SamplerPass(
+        sampler_pass = ResumableSamplerIterator(
             self._pass_start["bits"],
             self._pass_start["order bits"],
             start,
@@ -139,7 +144,7 @@ class ResumableLoader(TrackedLoader):
             has_workers=self._source.num_workers > 0,
             seed_in_process=self._overrides_iter or self._is_stream,
             lazy=self._recreates_iterator,
-            check=self._fingerprint.verify_order if self._saved_state is None else iter,
+            check=self._fingerprint.verify_sample_order if self._saved_state is None else iter,
         )
         if self._saved_state is not None:
             self._recreates_iterator |= not resuming
@@ -151,7 +156,7 @@ class ResumableLoader(TrackedLoader):
         self._sampler_proxy.active_pass = sampler_pass
         batches = self._original_iter()
         if replayed:
-            self._print_notice(f"reads {replayed} batches once more, to find its place")
+            self._print_on_rank_zero(f"reads {replayed} batches once more, to find its place")
             for index in range(replayed):
                 batch = self._fetch_batch(batches, sampler_pass)
                 if self._is_stream and not index:
@@ -166,12 +171,12 @@ class ResumableLoader(TrackedLoader):
                 self._yields_all &= sampler_pass.num_requested - number == prefetched
             if self._is_stream and number == 1:
                 self._fingerprint.check_first_batch(batch)
-            samples = sampler_pass.pop_batch_size(batch)
+            samples = sampler_pass.pop_next_batch_size(batch)
             self._fingerprint.last_batch = sampler_pass.last_batch
             yield batch, samples * self._size
         self._yields_all, self._yields_all_known = sampler_pass.num_requested == number, True
 
-    def _fetch_batch(self, batches: Iterator[Any], sampler_pass: SamplerPass) -> Any:
+    def _fetch_batch(self, batches: Iterator[Any], sampler_pass: ResumableSamplerIterator) -> Any:
         """Return the `DataLoader`'s next batch, or the sentinel `_END` after the last one.
 
         During the call the loader takes its sample indices from `sampler_pass`.
@@ -183,7 +188,7 @@ class ResumableLoader(TrackedLoader):
             self._sampler_proxy.active_pass = None
             sampler_pass.restore_rng.close()
 
-    def _capture_pass_start(self) -> dict[str, Any]:
+    def _capture_epoch_start_state(self) -> dict[str, Any]:
         """Return what is needed to repeat this epoch's sample order after a resume.
 
         These are the epoch's seeds, the samplers' attributes and the RNG state. The seeds are the
@@ -197,7 +202,7 @@ class ResumableLoader(TrackedLoader):
             "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
 
-    def _create_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    def _create_dataloader_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Create torch's `DataLoader` iterator, with workers that ignore the job's stop signals.
 
         `start` is the function that creates it.
@@ -209,7 +214,7 @@ class ResumableLoader(TrackedLoader):
             source.generator = torch.Generator()  # or it would draw from the loop's RNG
             self._recreates_iterator = False
         try:
-            with shield_new_workers():
+            with shield_workers_from_signals():
                 return start()
         finally:
             source.worker_init_fn, source.generator = init_fn, generator
@@ -240,7 +245,7 @@ class ResumableLoader(TrackedLoader):
         if state["ranks"] != self._size:
             self._resume_at_new_world_size(state)
             return
-        self._compare_with_checkpoint(state)
+        self._adapt_to_changed_sizes(state)
         began = state["began"]
         self._pass_start = began if "bits" in began else None
         self._attributes.load(began["numbers"])
@@ -266,12 +271,12 @@ class ResumableLoader(TrackedLoader):
                 else "with a DistributedSampler the samples of up to two batches come twice; "
                 "orders that are drawn begin anew"
             )
-            self._print_notice(
+            self._print_on_rank_zero(
                 f"{state['ranks']} ranks saved it after {state['taken']} batches of an epoch, and "
                 f"{self._size} go on after {self._consumed}: {effect}"
             )
 
-    def _print_notice(self, text: str) -> None:
+    def _print_on_rank_zero(self, text: str) -> None:
         """Print a message about this loader on rank 0."""
         if self._rank == 0:
             warn_user(f"{self._name}: {text}")
@@ -283,7 +288,7 @@ class _SamplerProxy:
     It holds no reference that would keep the loader alive.
     """
 
-    active_pass: SamplerPass | None = None
+    active_pass: ResumableSamplerIterator | None = None
     """The sampler pass to iterate over while the training loop is fetching a batch."""
 
     def __init__(self, sampler: Any) -> None:
@@ -294,32 +299,36 @@ class _SamplerProxy:
 
     def __iter__(self) -> Iterator[Any]:
         active = self.active_pass
-        return iter(self._sampler) if active is None else active.start(self._sampler)
+        return (
+            iter(self._sampler)
+            if active is None
+            else active.start_at_resume_position(self._sampler)
+        )
 
 
-def _tracked_iter(loader: DataLoader[Any], tracked: ResumableLoader) -> Iterator[Any]:
+def _patched_dataloader_iter(loader: DataLoader[Any], tracked: ResumableLoader) -> Iterator[Any]:
     """Replacement for `DataLoader.__iter__` that counts batches, so that an epoch can resume.
 
     An iteration with gradients disabled, such as a validation, is not counted.
     """
-    tracked._on_iter_called(loader)
+    tracked._inspect_iter_call_site(loader)
     return tracked._iter_training_batches() if torch.is_grad_enabled() else tracked._original_iter()
 
 
-def _swap_in_subclass(obj: Any, members: dict[str, Any]) -> Callable[[], None]:
+def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], None]:
     """Change an object's class to a subclass with `members`; return a function that undoes it."""
     base = type(obj)
     names = {name: getattr(base, name) for name in ("__module__", "__qualname__", "__doc__")}
 
     def reduce_untracked(self: Any, protocol: Any) -> tuple[Any, ...]:
-        return _rebuild_untracked, (base, vars(self).copy())
+        return _unpickle_plain_loader, (base, vars(self).copy())
 
     namespace = {**names, "__reduce_ex__": reduce_untracked, **members}
     _SET_CLASS(obj, type(base.__name__, (base,), namespace))
     return partial(_SET_CLASS, obj, base)
 
 
-def _rebuild_untracked(kind: Any, members: dict[str, Any]) -> Any:
+def _unpickle_plain_loader(kind: Any, members: dict[str, Any]) -> Any:
     """Rebuild a copied or pickled `DataLoader` with its original, unpatched class."""
     loader = kind.__new__(kind)
     vars(loader).update(members)

@@ -1,7 +1,7 @@
 """Saves and replays the sampler of a script's `DataLoader`, to resume in the middle of an epoch.
 
 `SamplerAttributeState` checkpoints what the loader and its samplers change in themselves, such as
-generators and epoch counters. `SamplerPass` iterates over the sampler in the order that the script
+generators and epoch counters. `ResumableSamplerIterator` iterates over the sampler in the order that the script
 has without hpctrain, and skips the consumed batches. It seeds worker processes for each batch by
 its position in the epoch, so random transforms do not depend on what a worker has loaded before.
 """
@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, Sampler
 
 from hpctrain.custom_loop.collectives import hash_tensors
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
-from hpctrain.data.per_sample_seeding import SeedingIndex, temporary_seed
-from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
+from hpctrain.data.per_sample_seeding import WorkerSeedingIndex, temporary_seed
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.models.state_serialization import serialize
 
@@ -47,25 +47,28 @@ class SamplerAttributeState:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._owners: dict[str, Any] = {}
         self._collect_samplers("loader", loader)
-        self._initial = self._snapshot()
+        self._initial = self._snapshot_attributes()
 
     def changed_attributes(self) -> dict[str, Any]:
         """Return the loader's and samplers' attributes that have changed since their creation.
 
         They are keyed by dotted path, and are scalars, lists, arrays and RNG states.
         """
-        return _diff_snapshots(self._snapshot(), self._initial)
+        return _diff_attribute_snapshots(self._snapshot_attributes(), self._initial)
 
-    def load(self, changed: dict[str, Any]) -> None:
+    def restore_attributes(self, changed: dict[str, Any]) -> None:
         """Set the loader's and samplers' attributes to saved values, and reset all the others."""
         initial = {key: value for key, (value, _) in self._initial.items()}
-        unsaved = _diff_snapshots(self._snapshot(), self._initial).keys() - changed.keys()
+        unsaved = (
+            _diff_attribute_snapshots(self._snapshot_attributes(), self._initial).keys()
+            - changed.keys()
+        )
         for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
             path, _, name = key.rpartition(".")
             owner = self._owners[path]
             if isinstance(value, dict):
                 ((kind, state),) = value.items()
-                value = _restore_generator(kind, state, getattr(owner, name, None))
+                value = _restore_rng_state(kind, state, getattr(owner, name, None))
             setattr(owner, name, value)
 
     def _collect_samplers(self, path: str, obj: Any) -> None:
@@ -76,7 +79,7 @@ class SamplerAttributeState:
                 if name in _NESTED_ATTRS or isinstance(value, Sampler):
                     self._collect_samplers(f"{path}.{name}", value)
 
-    def _snapshot(self) -> _Snapshot:
+    def _snapshot_attributes(self) -> _Snapshot:
         """Return a copy and a hash of each serializable attribute of the loader and its samplers.
 
         They are keyed by dotted path.
@@ -94,7 +97,7 @@ class SamplerAttributeState:
         return snapshot
 
 
-def _diff_snapshots(values: _Snapshot, others: _Snapshot) -> dict[str, Any]:
+def _diff_attribute_snapshots(values: _Snapshot, others: _Snapshot) -> dict[str, Any]:
     """Return the sampler attributes in the first snapshot that differ from those in the second.
 
     Attributes are compared by hash; those that the second snapshot lacks count as different.
@@ -120,7 +123,7 @@ def _copy_attribute(value: Any) -> Any:
     return value if isinstance(value, (type(None), bool, int, float, str)) else ...
 
 
-def _restore_generator(kind: str, state: Any, rng: Any) -> Any:
+def _restore_rng_state(kind: str, state: Any, rng: Any) -> Any:
     """Load a saved state into a torch, Python or NumPy random generator, and return it.
 
     A new generator is created if `rng` is None.
@@ -148,7 +151,7 @@ _EAGER_SAMPLER_PACKAGES = frozenset({"torch", "torchdata", "accelerate", "builti
 """Packages whose samplers draw all random numbers of an epoch with its first batch."""
 
 
-class SamplerPass(Iterator[Any]):
+class ResumableSamplerIterator(Iterator[Any]):
     """Iterates over a `DataLoader`'s sampler for one epoch, which may be resumed in the middle.
 
     It skips the batches that were consumed before the checkpoint, and seeds the random transforms
@@ -191,12 +194,12 @@ class SamplerPass(Iterator[Any]):
         self._has_workers, self._seed_in_process = has_workers, seed_in_process
         self._lazy, self._check, self._thread = lazy, check, get_ident()
 
-    def start(self, sampler: Any) -> SamplerPass:
+    def start_at_resume_position(self, sampler: Any) -> ResumableSamplerIterator:
         """Start iterating over `sampler` at the resume position, and return this iterator."""
         batches = chain(sampler) if self._lazy else iter(sampler)
-        if not _is_eager_sampler(sampler):
+        if not _shuffles_at_epoch_start(sampler):
             # The first batch is drawn from the loop's RNG, as it is without hpctrain.
-            rest = draw_in_seeded_blocks(batches, _SAMPLER_BLOCK_SIZE, self._order_seed)
+            rest = draw_batches_in_seeded_chunks(batches, _SAMPLER_BLOCK_SIZE, self._order_seed)
             batches = chain(islice(batches, 1), chain.from_iterable(rest))
         self.num_requested = self._start
         self._indices = islice(self._check(batches), self._start, None)
@@ -214,13 +217,13 @@ class SamplerPass(Iterator[Any]):
             fingerprint = self.num_requested, samples[:FINGERPRINT_INDICES]
             self._in_flight.append((len(samples), fingerprint))
         if self._has_workers:
-            return SeedingIndex(seed, index)
+            return WorkerSeedingIndex(seed, index)
         # Seeding from another thread would disturb the loop's RNG.
         if self._seed_in_process and get_ident() == self._thread:
             self.restore_rng.enter_context(temporary_seed(seed))
         return index
 
-    def pop_batch_size(self, batch: Any) -> int:
+    def pop_next_batch_size(self, batch: Any) -> int:
         """Return the number of samples in the batch that the loader yields next."""
         if self._in_flight:
             size, self.last_batch = self._in_flight.popleft()
@@ -230,14 +233,14 @@ class SamplerPass(Iterator[Any]):
         return len(batch) if isinstance(batch, Tensor) and batch.ndim else 1
 
 
-def _is_eager_sampler(sampler: Any) -> bool:
+def _shuffles_at_epoch_start(sampler: Any) -> bool:
     """Return True if a sampler and all nested ones draw an epoch's order with its first batch."""
     nested = [a for a in getattr(sampler, "__dict__", {}).values() if isinstance(a, Sampler)]
     package = type(sampler).__module__.partition(".")[0]
-    return package in _EAGER_SAMPLER_PACKAGES and all(map(_is_eager_sampler, nested))
+    return package in _EAGER_SAMPLER_PACKAGES and all(map(_shuffles_at_epoch_start, nested))
 
 
-def draw_in_seeded_blocks(
+def draw_batches_in_seeded_chunks(
     batches: Iterator[Any], size: int, seed: int, epoch: int = 0
 ) -> Iterator[list[Any]]:
     """Yield a sampler's batches in lists of `size`, each drawn under its own seed.
@@ -245,7 +248,7 @@ def draw_in_seeded_blocks(
     A sampler that draws lazily then neither depends on the loop's RNG nor disturbs it.
     """
     for block in count():
-        bits = per_sample_seeds(RngStream.ORDER, seed, epoch, np.array([block]))[0]
+        bits = per_sample_seeds(RngPurpose.ORDER, seed, epoch, np.array([block]))[0]
         with temporary_seed(int(bits)):
             items = list(islice(batches, size))
         yield items
@@ -257,4 +260,4 @@ def _iter_batch_seeds(seed: int, first: int) -> Iterator[int]:
     """Yield the augmentation seed of each batch of an epoch, starting at batch `first`."""
     for start in count(first, _SEED_BLOCK_SIZE):
         positions = np.arange(start, start + _SEED_BLOCK_SIZE)
-        yield from per_sample_seeds(RngStream.AUGMENT, seed, 0, positions).tolist()
+        yield from per_sample_seeds(RngPurpose.AUGMENT, seed, 0, positions).tolist()

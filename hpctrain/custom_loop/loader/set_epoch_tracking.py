@@ -28,20 +28,20 @@ class SamplerEpochTracker:
         }
         self._owners = {name: obj for name, obj in candidates.items() if hasattr(obj, "set_epoch")}
         self._warn = warn
-        self._initial = self._read_epochs()
+        self._initial = self._read_epoch_attributes()
         self.current_epochs: dict[str, int] = {}
         """The epoch of the current pass, for each object that has `set_epoch`."""
         self._script_epochs: dict[str, int] = {}
         """The script's own epoch count, for objects where it lags behind the true epoch."""
 
-    def load(self, saved: dict[str, int]) -> None:
+    def restore_saved_epochs(self, saved: dict[str, int]) -> None:
         """Call `set_epoch` with the values from a checkpoint, before the script sets its own."""
         self.current_epochs = saved
-        for name, epoch in self._read_epochs().items():
+        for name, epoch in self._read_epoch_attributes().items():
             if saved.get(name, epoch) != epoch:
                 self._owners[name].set_epoch(saved[name])
 
-    def begin_pass(self, *, endless: bool) -> None:
+    def on_epoch_start(self, *, endless: bool) -> None:
         """Record the values that the script passed to `set_epoch` for the epoch that now starts.
 
         If the script's own epoch counter restarted at the resume, the true epoch is set instead.
@@ -49,7 +49,7 @@ class SamplerEpochTracker:
         Args:
             endless: Whether an endless iterator begins this pass after the previous one.
         """
-        epochs = self._read_epochs()
+        epochs = self._read_epoch_attributes()
         for name, counted in list(self._script_epochs.items()):
             if endless and epochs.get(name) == counted + 1:
                 self._script_epochs[name] += 1
@@ -59,9 +59,9 @@ class SamplerEpochTracker:
                 del self._script_epochs[name]
         self.current_epochs = epochs
 
-    def resume_pass(self, *, endless: bool) -> None:
+    def resume_interrupted_epoch(self, *, endless: bool) -> None:
         """Call `set_epoch` with the checkpoint's values, so the resumed epoch keeps its order."""
-        epochs = self._read_epochs()
+        epochs = self._read_epoch_attributes()
         restored = {name: epoch for name, epoch in self.current_epochs.items() if name in epochs}
         self.current_epochs = epochs | restored
         for name, saved in self.current_epochs.items():
@@ -79,7 +79,7 @@ class SamplerEpochTracker:
             if epochs[name] != saved:
                 self._owners[name].set_epoch(saved)
 
-    def _read_epochs(self) -> dict[str, int]:
+    def _read_epoch_attributes(self) -> dict[str, int]:
         """Return the `epoch` or `_epoch` attribute of each object that has `set_epoch`."""
         owners = self._owners.items()
         epochs = {name: getattr(o, "epoch", getattr(o, "_epoch", None)) for name, o in owners}

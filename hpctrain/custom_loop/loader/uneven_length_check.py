@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 
@@ -14,7 +14,7 @@ _FIX = (
 )
 
 
-class LoaderLengthCheck:
+class UnevenLoaderLengthCheck:
     """Detects data loaders that have more batches on some ranks than on others.
 
     Such a loader would make the ranks hang. Collective to create. Unequal lengths are a warning at
@@ -26,8 +26,8 @@ class LoaderLengthCheck:
         comm: The ranks.
     """
 
-    def __init__(self, loaders: Mapping[str, TrackedLoader], comm: Communicator) -> None:
-        self._uneven: dict[TrackedLoader, tuple[int | None, int, str]] = {}
+    def __init__(self, loaders: Mapping[str, PositionTrackingLoader], comm: Communicator) -> None:
+        self._uneven: dict[PositionTrackingLoader, tuple[int | None, int, str]] = {}
         """Maps an uneven loader to its local length, the shortest length, and a description.
         """
         all_lengths = comm.allgather_json({name: loader.length for name, loader in loaders.items()})
@@ -43,7 +43,7 @@ class LoaderLengthCheck:
             if comm.rank == 0:
                 warn_user(f"warning: {text}. Training ends with an error after {shortest}. {_FIX}")
 
-    def check_next_batch(self, loader: TrackedLoader) -> None:
+    def check_all_ranks_have_batch(self, loader: PositionTrackingLoader) -> None:
         """Check that all ranks have a next batch in this loader. Local.
 
         Raises:

@@ -14,7 +14,7 @@ from torch import distributed as dist
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
-from hpctrain.state import strip_wrappers
+from hpctrain.state import strip_wrapper_prefixes
 
 
 def comm_hook_states(ddp: Any) -> list[Any]:
@@ -34,15 +34,17 @@ def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
     if is_local_sgd or ddp.process_group.size() != world_size:
         return []
     named = ddp.module.named_parameters()
-    return [f"param.{strip_wrappers(n)}" for n, _ in named if n not in ddp.parameters_to_ignore]
+    return [
+        f"param.{strip_wrapper_prefixes(n)}" for n, _ in named if n not in ddp.parameters_to_ignore
+    ]
 
 
-def bucket_order(ddp: Any) -> list[int]:
+def gradient_bucket_order(ddp: Any) -> list[int]:
     """Return parameter indices in DDP's bucket order; [] before its bucket rebuild. Local.
 
     DDP rebuilds its buckets after the first step, in the order in which gradients arrived.
     """
-    if ddp.static_graph or (buckets := torch_compat.rebuilt_ddp_buckets(ddp)) is None:
+    if ddp.static_graph or (buckets := torch_compat.get_ddp_buckets_if_rebuilt(ddp)) is None:
         return []
     indices = {id(parameter): index for index, parameter in enumerate(ddp.module.parameters())}
     return [indices[id(parameter)] for bucket in buckets for parameter in bucket.parameters()]
@@ -57,7 +59,7 @@ def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
     """
     parameters = dict(enumerate(ddp.module.parameters()))
     reduced = {index for index, parameter in parameters.items() if _is_reduced_by_ddp(parameter)}
-    if torch_compat.rebuilt_ddp_buckets(ddp) is not None or reduced != set(order):
+    if torch_compat.get_ddp_buckets_if_rebuilt(ddp) is not None or reduced != set(order):
         return
     ddp.reducer.prepare_for_forward()
     ddp.reducer.prepare_for_backward([])

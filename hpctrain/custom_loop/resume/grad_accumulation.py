@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.model_registration import TrackedModel, sample_parameters
-from hpctrain.models.checksum import checksum_each
+from hpctrain.custom_loop.model_registration import CheckpointedModel, evenly_spaced_parameters
+from hpctrain.models.checksum import checksum_each_tensor
 from hpctrain.models.dtensor import local_shard
 from hpctrain.trainer import stop_request
 
@@ -28,7 +28,7 @@ class GradAccumulationMonitor:
         models: The script's models.
     """
 
-    def __init__(self, models: Sequence[TrackedModel | GradientReducer]) -> None:
+    def __init__(self, models: Sequence[CheckpointedModel | GradientReducer]) -> None:
         self._models = models
         self._updated_at_step, self._updated_at_s = -1, time.monotonic()
         self._intervals_s = (0.0, 0.0)
@@ -40,7 +40,7 @@ class GradAccumulationMonitor:
         self._stop_since_s: float | None = None
 
     @property
-    def update_interval_s(self) -> float:
+    def optimizer_step_interval_s(self) -> float:
         """The duration of one gradient accumulation, in seconds.
 
         It is the shorter of the last two, since one of them may include an evaluation.
@@ -48,7 +48,7 @@ class GradAccumulationMonitor:
         return min(self._intervals_s)
 
     @property
-    def has_waited_too_long(self) -> bool:
+    def checkpoint_wait_expired(self) -> bool:
         """True if a checkpoint has waited many optimizer steps for gradient accumulation to end.
 
         Unapplied gradients were left after each of these steps.
@@ -76,15 +76,17 @@ class GradAccumulationMonitor:
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
         if not self._models or not all([model.has_pending_grads for model in self._models]):
             return False
-        sample = [p for model in self._models for p in sample_parameters(model.optimizer)]
-        self._checksums = checksum_each(map(local_shard, sample))
+        sample = [p for model in self._models for p in evenly_spaced_parameters(model.optimizer)]
+        self._checksums = checksum_each_tensor(map(local_shard, sample))
         changed = sum(old != new for old, new in zip(previous, self._checksums, strict=False))
         if previous and not has_updated and 2 * changed > len(previous):
             return False  # the loop updates the parameters by hand
         self._waited_updates += has_updated and bool(previous)
         return True
 
-    def must_save_now(self, reason: int, request: stop_request.StopRequest, save_s: float) -> bool:
+    def must_checkpoint_now(
+        self, reason: int, request: stop_request.StopRequestWatcher, save_s: float
+    ) -> bool:
         """Return True if a checkpoint can no longer wait for gradient accumulation to end.
 
         Args:
@@ -95,9 +97,9 @@ class GradAccumulationMonitor:
         if reason and self._stop_since_s is None:
             self._stop_since_s = time.monotonic()
         waited_s = 0.0 if self._stop_since_s is None else time.monotonic() - self._stop_since_s
-        is_late = reason and request.is_last_chance(save_s)
+        is_late = reason and request.must_checkpoint_now(save_s)
         timed_out = reason in SIGNAL_TIMEOUT_S and waited_s >= SIGNAL_TIMEOUT_S[reason]
-        return bool(is_late or timed_out or self.has_waited_too_long)
+        return bool(is_late or timed_out or self.checkpoint_wait_expired)
 
     def reset_after_checkpoint(self) -> None:
         """After a checkpoint, reset the count of optimizer steps for which it was delayed."""

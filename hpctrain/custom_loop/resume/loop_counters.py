@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.state import State
 
 
-class LoopCounters:
+class ResumableLoopCounters:
     """The positions of a script's epoch and step loops, saved so that a resume continues them.
 
     The loops are numbered in the order in which they start. A nested loop restarts with each
@@ -22,7 +22,7 @@ class LoopCounters:
         loaders: The tracked loaders that these loops iterate over.
     """
 
-    def __init__(self, loaders: Collection[TrackedLoader]) -> None:
+    def __init__(self, loaders: Collection[PositionTrackingLoader]) -> None:
         self._loaders = loaders
         self._indices: list[int] = []
         """The current iteration index of each loop."""
@@ -53,14 +53,14 @@ class LoopCounters:
         self.depth += 1
         try:
             for index in range(start, end):
-                self._enter_iteration(loop, index)
+                self._set_loop_index(loop, index)
                 self.has_yielded = True
                 try:
                     yield index
                 finally:
                     self.n_iterations += self._next_loop == loop + 1
         finally:
-            self._enter_iteration(loop, max(start, end))
+            self._set_loop_index(loop, max(start, end))
             self.depth -= 1
 
     def state(self) -> State:
@@ -91,7 +91,7 @@ class LoopCounters:
         for loader in self._loaders:
             loader.passes_to_skip = loader.num_passes if indices else loader.passes_in_iteration
 
-    def _enter_iteration(self, loop: int, index: int) -> None:
+    def _set_loop_index(self, loop: int, index: int) -> None:
         """Record the index of an epoch or step loop, and tell the data loaders what to skip.
 
         After a resume, each loader skips the epochs that it had completed before the checkpoint.
@@ -100,10 +100,10 @@ class LoopCounters:
         if loop > self._resume_loop or self._indices[loop] != index:
             self._indices[loop:], self._resume_loop = [index], -1
             for loader in self._loaders:
-                loader.end_abandoned_pass()
+                loader.end_epoch_if_abandoned()
                 loader.passes_in_iteration = loader.passes_to_skip = 0
                 loader.counts_in_iteration = not loader.is_iterating
-                loader.on_loop_iteration()
+                loader.detect_endless_iterator()
         elif loop == self._resume_loop:
             self._resume_loop = -1
             for loader in self._loaders:

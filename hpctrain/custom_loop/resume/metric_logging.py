@@ -24,7 +24,7 @@ from hpctrain.clock import IntervalTrigger, ProgressSnapshot, TrainingProgress
 from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _TOP_LEVEL_METRICS = ("loss", "accuracy")
@@ -47,7 +47,7 @@ class _StepMetrics:
 
 
 @dataclass
-class _LoggingWindow:
+class _MetricsWindow:
     """Consecutive steps whose metrics are all-reduced in one message."""
 
     rows: dict[int, _StepMetrics]
@@ -102,8 +102,8 @@ class MetricLogger:
         """Values recorded since the end of the previous step."""
         self._rows: dict[int, _StepMetrics] = {}
         self._epoch: object = None
-        self._closed_window: _LoggingWindow | None = None
-        self._in_flight: tuple[_LoggingWindow, np.ndarray, Handle] | None = None
+        self._closed_window: _MetricsWindow | None = None
+        self._in_flight: tuple[_MetricsWindow, np.ndarray, AsyncOpHandle] | None = None
         self._last_row: tuple[int, dict[str, float]] = -1, {}
         self._first_step = progress.step + 1
         self._window_start = progress.step, progress.samples, time.monotonic()
@@ -123,15 +123,15 @@ class MetricLogger:
                     f"record({name}=...) takes a number or a tensor of one element; got "
                     f"{value!r:.60}. Give each number a name of its own"
                 )
-            if (admitted := self._local_names.accept_name(name)) is not None:
+            if (admitted := self._local_names.sanitize_or_reject(name)) is not None:
                 sums[admitted] = number * samples, samples
         _add_weighted_sums(self._pending, sums)
 
-    def discard_pending(self) -> None:
+    def discard_current_step_values(self) -> None:
         """Drop the metric values that were logged since the last training step ended. Local."""
         self._pending = {}
 
-    def end_step(
+    def finish_step_metrics(
         self, progress: TrainingProgress, lr: float | None, epoch: object, *, complete: bool
     ) -> None:
         """Close the metrics of the training step that has just ended. Collective.
@@ -145,18 +145,18 @@ class MetricLogger:
             epoch: Any value that changes when a new epoch begins.
             complete: False if more values may follow for this step, as after an epoch's last batch.
         """
-        self._assign_pending_to_step(progress, lr).ends_epoch |= epoch != self._epoch
+        self._store_step_metrics(progress, lr).ends_epoch |= epoch != self._epoch
         self._epoch = epoch
         is_first = progress.step == self._first_step > self._window_start[0]
         if complete and (self._trigger.should_fire(progress.step) or is_first):
             self._start_allreduce()
-            self._closed_window = self._close_logging_window(progress)
+            self._closed_window = self._close_metrics_window(progress)
         elif self._synchronous:
             self._finish_allreduce()  # all ranks have started it, so this does not wait long
         elif self._in_flight and self._comm.rank == 0:
             window, message, handle = self._in_flight
             if handle.test() and not message[0, 0]:
-                self._write_window(window, message, [])
+                self._write_reduced_metrics(window, message, [])
         if self._closed_window:
             self._closed_window.lag_steps -= 1
             if self._closed_window.lag_steps < 0:
@@ -164,16 +164,16 @@ class MetricLogger:
 
     def flush(self, progress: TrainingProgress, lr: float | None) -> None:
         """All-reduce and write all metrics recorded so far. Collective."""
-        self._assign_pending_to_step(progress, lr)
+        self._store_step_metrics(progress, lr)
         self._start_allreduce()
         has_steps = progress.step > self._window_start[0]
         has_data = has_steps or any(row.sums for row in self._rows.values())
         if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
-            self._closed_window = self._close_logging_window(progress)
+            self._closed_window = self._close_metrics_window(progress)
             self._start_allreduce()
         self._finish_allreduce()
 
-    def _assign_pending_to_step(self, progress: TrainingProgress, lr: float | None) -> _StepMetrics:
+    def _store_step_metrics(self, progress: TrainingProgress, lr: float | None) -> _StepMetrics:
         """Store the metric values logged since the previous step under the given step.
 
         Returns all metrics of that step.
@@ -189,7 +189,7 @@ class MetricLogger:
         self._pending = {}
         return row
 
-    def _close_logging_window(self, progress: TrainingProgress) -> _LoggingWindow:
+    def _close_metrics_window(self, progress: TrainingProgress) -> _MetricsWindow:
         """Close the current group of steps whose metrics are all-reduced together, and return it.
 
         This computes their throughput, and starts copying metric sums from the GPU to the host.
@@ -205,7 +205,7 @@ class MetricLogger:
             **self._extra_fields(),
         }
         bytes_before, self._bytes = self._bytes, self._bytes_sent()
-        window = _LoggingWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
+        window = _MetricsWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
         self._rows, self._batch, self._window_start = {}, 0, (step, samples, now_s)
         totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
         if tensors := [total for total in totals if isinstance(total, Tensor)]:
@@ -225,7 +225,7 @@ class MetricLogger:
         if window is None:
             return
         self._finish_allreduce()
-        copied = iter(window.gpu_totals.read().tolist() if window.gpu_totals else ())
+        copied = iter(window.gpu_totals.wait_and_get_tensor().tolist() if window.gpu_totals else ())
         columns = {name: column for column, name in enumerate(self._names)}
         table = np.zeros((self._every + 1, len(columns), 2))
         for index, row in window.rows.items():
@@ -249,10 +249,10 @@ class MetricLogger:
         handle.wait()
         new = self._allgather_new_metrics(window) if message[0, 0] else []
         if self._comm.rank == 0:
-            self._write_window(window, message, new)
+            self._write_reduced_metrics(window, message, new)
         self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
 
-    def _allgather_new_metrics(self, window: _LoggingWindow) -> list[tuple[int, WeightedSums]]:
+    def _allgather_new_metrics(self, window: _MetricsWindow) -> list[tuple[int, WeightedSums]]:
         """All-gather the metrics logged under names that not all ranks know yet. Collective.
 
         They have no slot in the all-reduce message. It also warns about names that exceed the
@@ -260,7 +260,7 @@ class MetricLogger:
         """
         local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
         gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
-        admit = self._all_names.accept_name
+        admit = self._all_names.sanitize_or_reject
         new = [
             (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
             for rows, _ in gathered
@@ -272,8 +272,8 @@ class MetricLogger:
                 self._logger.warn(window.rows[min(window.rows)].progress, warnings[limit])
         return new
 
-    def _write_window(
-        self, window: _LoggingWindow, message: np.ndarray, new: list[tuple[int, WeightedSums]]
+    def _write_reduced_metrics(
+        self, window: _MetricsWindow, message: np.ndarray, new: list[tuple[int, WeightedSums]]
     ) -> None:
         """Write the all-reduced metrics of a few steps to the metrics file, at most once.
 
@@ -307,7 +307,7 @@ class MetricLogger:
             means = self._last_row[1] | means
         self._last_row = row.progress.step, dict(means)
         columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS} | dict(fields)
-        self._logger.log_custom_step(row.progress, **columns, lr=row.lr, metrics=means or None)
+        self._logger.log_custom_loop_step(row.progress, **columns, lr=row.lr, metrics=means or None)
 
     def _bytes_sent(self) -> np.ndarray:
         """Return the bytes sent so far inside nodes and between nodes, shape (2,). Local."""

@@ -39,7 +39,7 @@ _TRAINING_TARGETS = re.compile(r"param_group|\['(lr|momentum|weight_decay)'\]|re
 _JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
-class LoaderLoopChecker:
+class NonResumableLoopChecker:
     """Inspects the script's source for data loops that would behave differently after a resume.
 
     An example is `enumerate(loader)`, which counts from 0 again in the middle of an epoch. Each
@@ -53,7 +53,7 @@ class LoaderLoopChecker:
         self._warn = warn
         self._checked_lines: set[tuple[str, CodeType, int]] = set()
 
-    def warn_on_cycle(self, frame: FrameType, loader: object) -> None:
+    def warn_on_itertools_cycle(self, frame: FrameType, loader: object) -> None:
         """Warn if the script wraps the data loader in `itertools.cycle`, which cannot resume."""
         if (tree := self._parse_source_once("iter", frame)) is None:
             return
@@ -63,7 +63,7 @@ class LoaderLoopChecker:
                 and node.lineno == frame.f_lineno
                 and _callee_name(node) == "cycle"
                 and node.args
-                and _lookup_variable(node.args[0], frame, loader) is loader
+                and _lookup_variable_in_frame(node.args[0], frame, loader) is loader
             ):
                 self._warn(
                     "data",
@@ -115,7 +115,7 @@ def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
         return None
     scope = next((node for node in reversed(enclosing) if isinstance(node, ast.FunctionDef)), tree)
     calls = [node for stmt in loop.body for node in ast.walk(stmt) if isinstance(node, ast.Call)]
-    header = list(_iterator_calls(loop.target, loop.iter, scope, loop.lineno))
+    header = list(_loop_iterator_calls(loop.target, loop.iter, scope, loop.lineno))
     if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
         fetches = any(_callee_name(call) == "next" and call.lineno == line for call in calls)
         updates = any(_callee_name(call) == "step" for call in calls)
@@ -127,11 +127,13 @@ def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
         return None
     if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    problems = (_describe_counter_problem(target, call, loop) for target, call in header)
+    problems = (_describe_restarting_counter(target, call, loop) for target, call in header)
     return next(filter(None, problems), None)
 
 
-def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
+def _describe_restarting_counter(
+    target: ast.expr | None, call: ast.Call, loop: ast.For
+) -> str | None:
     """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
     name, text = _callee_name(call), ast.unparse(call)
     if name == "enumerate" and isinstance(target, ast.Tuple):
@@ -142,12 +144,12 @@ def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {_loader_name(call)}.first_batch{offset})"
+                f"enumerate({ast.unparse(call.args[0])}, {_loader_variable_name(call)}.first_batch{offset})"
             )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {_loader_name(call)}.first_batch from that number"
+            f"Subtract {_loader_variable_name(call)}.first_batch from that number"
         )
     per_batch = text.startswith("range(len(")
     is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
@@ -159,7 +161,7 @@ def _describe_counter_problem(target: ast.expr | None, call: ast.Call, loop: ast
     return None
 
 
-def _iterator_calls(
+def _loop_iterator_calls(
     target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
     """Yield the AST calls, such as `enumerate` or `range`, that build a `for` loop's iterator.
@@ -167,9 +169,9 @@ def _iterator_calls(
     Each comes with the loop variable that is bound to its items.
     """
     if isinstance(source, ast.Name):
-        if earlier := [v for v in _assigned_values(scope, source.id) if v.lineno < line]:
+        if earlier := [v for v in _values_assigned_to(scope, source.id) if v.lineno < line]:
             last = max(earlier, key=lambda value: value.lineno)
-            yield from _iterator_calls(target, last, scope, last.lineno)
+            yield from _loop_iterator_calls(target, last, scope, last.lineno)
     elif isinstance(source, ast.Call) and source.args:
         name = _callee_name(source)
         targets = target.elts if isinstance(target, ast.Tuple) else []
@@ -178,15 +180,15 @@ def _iterator_calls(
         if name == "zip":
             for index, arg in enumerate(source.args):
                 inner_target = targets[index] if index < len(targets) else None
-                yield from _iterator_calls(inner_target, arg, scope, line)
+                yield from _loop_iterator_calls(inner_target, arg, scope, line)
         elif name == "enumerate":
             item = targets[-1] if targets else None
-            yield from _iterator_calls(item, source.args[0], scope, line)
+            yield from _loop_iterator_calls(item, source.args[0], scope, line)
         elif name not in ("range", "trange", "steps", "epochs"):  # a wrapper such as tqdm
-            yield from _iterator_calls(target, source.args[0], scope, line)
+            yield from _loop_iterator_calls(target, source.args[0], scope, line)
 
 
-def _assigned_values(scope: ast.AST, name: str) -> Iterator[ast.expr]:
+def _values_assigned_to(scope: ast.AST, name: str) -> Iterator[ast.expr]:
     """Yield the expressions that `=` and `with` statements assign to a variable."""
     for node in ast.walk(scope):
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == name:
@@ -277,7 +279,7 @@ def _callee_name(call: ast.Call) -> str:
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
-def _loader_name(call: ast.Call) -> str:
+def _loader_variable_name(call: ast.Call) -> str:
     """Return the data loader's variable name in a call such as `enumerate(tqdm(loader))`.
 
     It is used in warnings, and defaults to "loader".
@@ -289,12 +291,14 @@ def _loader_name(call: ast.Call) -> str:
     return text if re.search("loader|dl|data", text, re.IGNORECASE) else "loader"
 
 
-def _lookup_variable(node: ast.expr, frame: FrameType, default: object) -> object:
+def _lookup_variable_in_frame(node: ast.expr, frame: FrameType, default: object) -> object:
     """Look up a variable or attribute expression in a frame; else return `default`."""
     if isinstance(node, ast.Name):
         return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
     if isinstance(node, ast.Attribute):
-        return inspect.getattr_static(_lookup_variable(node.value, frame, None), node.attr, default)
+        return inspect.getattr_static(
+            _lookup_variable_in_frame(node.value, frame, None), node.attr, default
+        )
     return default
 
 

@@ -11,23 +11,23 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, unwrap_optimizers
-from hpctrain.custom_loop.resume.state_adapters import StateDictAdapter
+from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError
 from hpctrain.models.dtensor import is_dtensor
-from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.state import EXTRA, Placed, State
 
 _ADDED_GROUPS_KEY = "added_groups"
 
 
-class OptimizerAdapter(StateDictAdapter):
+class OptimizerCheckpointer(StateDictCheckpointer):
     """Saves and restores an optimizer, or a model's list of optimizers. Every method is local.
 
     In addition to `state_dict()` it saves the parameters that belong to no saved module, such as a
     learned temperature, and the names of the parameters in groups that the loop has added.
 
     Args:
-        name, obj, sharded, gpu: See `StateDictAdapter`.
+        name, obj, sharded, gpu: See `StateDictCheckpointer`.
         named_parameters: Returns the parameters of all saved modules by name.
     """
 
@@ -45,14 +45,14 @@ class OptimizerAdapter(StateDictAdapter):
         self._n_initial_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
 
     def state_dict(self) -> Any:
-        states = [_local_state_dict(optimizer) for optimizer in self.optimizers]
+        states = [_local_optim_state_dict(optimizer) for optimizer in self.optimizers]
         is_list = isinstance(self.obj, MultiOptimizer)
         return {str(index): state for index, state in enumerate(states)} if is_list else states[0]
 
     def load_state_dict(self, state: Any) -> None:
         is_list = isinstance(self.obj, MultiOptimizer)
         for index, optimizer in enumerate(self.optimizers):
-            _load_local_state_dict(optimizer, state[str(index)] if is_list else state)
+            _load_local_optim_state_dict(optimizer, state[str(index)] if is_list else state)
 
     def state(self) -> State:
         """Return the optimizer's state for a checkpoint.
@@ -62,7 +62,7 @@ class OptimizerAdapter(StateDictAdapter):
         """
         state = super().state()
         names = {id(parameter): name for name, parameter in self._named_parameters().items()}
-        if standalone := self._standalone_parameters(names):
+        if standalone := self._params_outside_modules(names):
             state.tensors |= {f"param.{i}": Placed(p.detach()) for i, p in standalone.items()}
             state.counters[EXTRA] = len(standalone)
         added = []
@@ -99,7 +99,7 @@ class OptimizerAdapter(StateDictAdapter):
                         f"the stored state lacks {', '.join(missing)}, so it is not that of "
                         f"{type(optimizer).__name__}"
                     )
-        for index, parameter in self._standalone_parameters(set(map(id, named.values()))).items():
+        for index, parameter in self._params_outside_modules(set(map(id, named.values()))).items():
             if stored := state.tensors.get(f"param.{index}"):
                 parameter.detach().copy_(stored.tensor)
 
@@ -113,7 +113,7 @@ class OptimizerAdapter(StateDictAdapter):
             if int(index) >= len(optimizer.param_groups)
         ]
 
-    def _standalone_parameters(self, saved: Container[int]) -> dict[int, Tensor]:
+    def _params_outside_modules(self, saved: Container[int]) -> dict[int, Tensor]:
         """Return the optimizer's parameters that belong to no checkpointed module, by index.
 
         A learned temperature is an example.
@@ -146,7 +146,7 @@ def _is_zero_redundancy_optimizer(optimizer: Any) -> bool:
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
-def _local_state_dict(optimizer: Any) -> Any:
+def _local_optim_state_dict(optimizer: Any) -> Any:
     """Return the optimizer's `state_dict()`; for ZeRO only this rank's shard, without a gather."""
     if not _is_zero_redundancy_optimizer(optimizer):
         return optimizer.state_dict()
@@ -154,7 +154,7 @@ def _local_state_dict(optimizer: Any) -> Any:
     return {"share": optimizer.optim.state_dict(), "param_groups": groups}
 
 
-def _load_local_state_dict(optimizer: Any, state: Any) -> None:
+def _load_local_optim_state_dict(optimizer: Any, state: Any) -> None:
     """Load an optimizer's state, or this rank's ZeRO shard, after checking its group sizes."""
     groups = state.get("param_groups") if isinstance(state, dict) else None
     if groups and all("params" in group for group in groups):
@@ -171,7 +171,7 @@ def _load_local_state_dict(optimizer: Any, state: Any) -> None:
         optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer):
         _restore_state_dtypes(optimizer, state)
-        match_state_strides(optimizer)
+        match_optimizer_state_strides(optimizer)
 
 
 def _restore_state_dtypes(optimizer: torch.optim.Optimizer, state: Any) -> None:

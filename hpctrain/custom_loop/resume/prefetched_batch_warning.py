@@ -26,7 +26,7 @@ _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 
-def warn_on_carried_tensors(
+def warn_on_prefetched_batches(
     steps: Iterator[int], frame: FrameType, warn: Callable[[str, str], None]
 ) -> Iterator[int]:
     """Yield the step indices, and warn if the loop keeps tensors from one step for the next.
@@ -72,13 +72,13 @@ def _loop_carried_variables(frame: FrameType) -> list[str]:
     line = frame.f_lineno
     for node in ast.walk(parse_frame_source(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
-            flow = _DataFlowAnalysis()
-            flow.visit_block(node.body, set())
+            flow = _ReadBeforeWriteAnalysis()
+            flow.analyze_statements(node.body, set())
             return sorted(flow.read_before_assignment & flow.assigned)
     return []
 
 
-class _DataFlowAnalysis:
+class _ReadBeforeWriteAnalysis:
     """Static analysis that finds the variables which a loop body reads before assigning them.
 
     It assumes that inner loops run at least once.
@@ -88,7 +88,7 @@ class _DataFlowAnalysis:
         self.read_before_assignment: set[str] = set()
         self.assigned: set[str] = set()
 
-    def visit_block(self, body: list[Any], defined: set[str]) -> set[str]:
+    def analyze_statements(self, body: list[Any], defined: set[str]) -> set[str]:
         """Record which variables a list of AST statements reads before assigning them.
 
         Returns the variables that are certainly assigned after these statements.
@@ -105,11 +105,11 @@ class _DataFlowAnalysis:
             self.assigned |= assigned
             defined = defined | assigned
             if isinstance(statement, ast.If):
-                in_body = self.visit_block(statement.body, defined)
-                defined = in_body & self.visit_block(statement.orelse, defined)
+                in_body = self.analyze_statements(statement.body, defined)
+                defined = in_body & self.analyze_statements(statement.orelse, defined)
                 continue
             for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
-                defined = self.visit_block(getattr(statement, inner, []), defined)
+                defined = self.analyze_statements(getattr(statement, inner, []), defined)
         return defined
 
 

@@ -25,16 +25,16 @@ from hpctrain.custom_loop import exit_code_tracking
 from hpctrain.custom_loop.collectives import broadcast_object
 from hpctrain.custom_loop.env_vars import WALLTIME_VAR
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.loader.base import TrackedLoader
-from hpctrain.custom_loop.loader.uneven_length_check import LoaderLengthCheck
-from hpctrain.custom_loop.model_registration import TrackedModel
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.loader.uneven_length_check import UnevenLoaderLengthCheck
+from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.resume.grad_accumulation import GradAccumulationMonitor
-from hpctrain.custom_loop.resume.loop_counters import LoopCounters
+from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.custom_loop.resume.metric_logging import MetricLogger
-from hpctrain.custom_loop.resume.run_lock import RunLock
-from hpctrain.custom_loop.resume.script_state import ScriptState
-from hpctrain.custom_loop.resume.setup_change_detection import SetupSnapshot
-from hpctrain.custom_loop.resume.untracked_state_check import UntrackedStateChecker
+from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
+from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
+from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
+from hpctrain.custom_loop.resume.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
 from hpctrain.runs import environment_info
@@ -45,10 +45,10 @@ from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.status import read_status
 from hpctrain.state import State
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StopPoller
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StopRequestAllreducer
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import ControlMessage, MaxStats
+from hpctrain.transport.control_allreduce import MaxReducedFlags, StepStatsAllreduce
 from hpctrain.transport.watchdog import Watchdog
 from hpctrain.units import parse_duration_arg
 
@@ -85,12 +85,12 @@ class ResumeManager:
     def __init__(
         self,
         comm: Communicator,
-        models: Sequence[TrackedModel | GradientReducer],
+        models: Sequence[CheckpointedModel | GradientReducer],
         objects: dict[str, Any],
         rendezvous: Callable[[], object],
         watchdog: Watchdog,
         *,
-        out: str | os.PathLike[str] | RunLock | None,
+        out: str | os.PathLike[str] | RunDirectoryLock | None,
         every: str | float,
         keep: int,
         walltime: str | float | None,
@@ -105,22 +105,24 @@ class ResumeManager:
         limits_s = [parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits]
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rng = LoopRngState(seed, comm)
-        self._state = state = ScriptState(comm, models, objects, self._rng, self.warnings)
-        self._setup = SetupSnapshot(state, self.warnings)
+        self._state = state = ScriptCheckpointState(comm, models, objects, self._rng, self.warnings)
+        self._setup = InitialSettingsSnapshot(state, self.warnings)
         self._accumulation = GradAccumulationMonitor(models)
         self._comm, self._models, self._rendezvous = comm.duplicate(), models, rendezvous
         self._watchdog = watchdog
         self._replicas, self._optimizers = state.replicas, state.optimizers
-        self._control_message = ControlMessage(comm.duplicate())
-        self._poller = StopPoller(self._control_message, synchronous=self._replicas is None)
+        self._control_message = StepStatsAllreduce(comm.duplicate())
+        self._poller = StopRequestAllreducer(
+            self._control_message, synchronous=self._replicas is None
+        )
         self._n_boundaries, self._start_s = 0, time.monotonic()
         self._stop_reason = stop_request.NONE
         self.loaders = state.loaders
-        self._loops = LoopCounters(self.loaders.values())
+        self._loops = ResumableLoopCounters(self.loaders.values())
         self._restored: dict[str, State] | None = None
         """The loaded checkpoint, kept until the second restore just before the first batch."""
         self._has_warmed_up = False
-        self._active_loaders: list[TrackedLoader] = []
+        self._active_loaders: list[PositionTrackingLoader] = []
         """Loaders that are being iterated at the same time; the first one is the lead loader."""
         self._batches_since_lead = 0
         """Number of batches that other loaders have yielded since the lead loader's last batch."""
@@ -133,17 +135,17 @@ class ResumeManager:
         self._updated = False
         """True if an optimizer has stepped since the last checkpoint."""
         self._ended = False
-        self._length_check = LoaderLengthCheck(self.loaders, self._comm)
-        lock = out if isinstance(out, RunLock) else RunLock(comm, out)
+        self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
+        lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out)
         self._exit_stack = lock.exit_stack
         try:
-            self._open_run(lock, config, min(limits_s, default=None))
+            self._open_run_dir_and_resume(lock, config, min(limits_s, default=None))
         except BaseException:
             self._exit_stack.close()
             raise
         others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
         self._tracked_optimizers = WeakSet([*self._optimizers, *others])
-        self.untracked_check = UntrackedStateChecker(state, self.warnings)
+        self.untracked_check = UnsavedStateChecker(state, self.warnings)
         self._exit_stack.callback(self.untracked_check.close)
         self._exit_stack.callback(register_optimizer_step_post_hook(self._on_optimizer_step).remove)
         for loader in self.loaders.values():
@@ -169,19 +171,19 @@ class ResumeManager:
                 exit_code_tracking.record_system_exit()
                 raise
             if self.loaders and not stops:
-                self._end_epoch(idle=n_boundaries == self._n_boundaries)
+                self._record_epoch_end(idle=n_boundaries == self._n_boundaries)
         if not self._loops.depth:
             self._rendezvous()
-            self.finish_loop()
+            self.checkpoint_at_loop_end()
 
-    def _end_epoch(self, *, idle: bool) -> None:
+    def _record_epoch_end(self, *, idle: bool) -> None:
         """Record at the end of an epoch whether it read any checkpointed data loader. Local.
 
         An epoch that read none (`idle`) counts as one step, and the first such epoch prints a
         notice.
         """
         if idle and not self._loops.n_idle_epochs:
-            self._notify_user(
+            self._print_on_rank_zero(
                 "an epoch has not read the tracked loader, so the script saves and stops only "
                 "between epochs. To stop inside an epoch, keep the DataLoader that was given to "
                 "track instead of creating a new one"
@@ -191,7 +193,7 @@ class ResumeManager:
         self._loops.n_idle_epochs += idle
         self._loops.last_epoch_was_idle = idle
 
-    def on_batch_boundary(self, loader: TrackedLoader | None = None) -> None:
+    def on_batch_boundary(self, loader: PositionTrackingLoader | None = None) -> None:
         """Between batches, log metrics, checkpoint if due and stop if requested. Collective.
 
         Args:
@@ -205,21 +207,24 @@ class ResumeManager:
             UsageError: Other ranks have no batch left, or have left their loop.
         """
         if loader is not None:
-            self._length_check.check_next_batch(loader)
+            self._length_check.check_all_ranks_have_batch(loader)
         self._rendezvous()
         if self._restored is not None:
-            self._restore_state(self._restored, at_batch=True)
+            self._restore_from_checkpoint(self._restored, at_batch=True)
             self._restored = None
-            self.metrics.discard_pending()  # the earlier attempt has recorded it
+            self.metrics.discard_current_step_values()  # the earlier attempt has recorded it
         if self._updated and not self._has_warmed_up:
-            self._after_first_update()
-        begins_step = loader is None or self._loader_begins_step(loader)
+            self._after_first_optimizer_step()
+        begins_step = loader is None or self._next_batch_begins_step(loader)
         self._n_boundaries += 1
-        delay_steps, update_s = self._poller.delay_steps, self._accumulation.update_interval_s
-        code, saves = self._run_manager.poll_control_values(delay_steps, update_s)
-        local = MaxStats(code, saves, time.monotonic() - self._start_s)
-        reduced = self._poller.poll(self._n_boundaries, local)
-        self._watchdog.enter_phase("the loop")
+        delay_steps, update_s = (
+            self._poller.steps_until_all_ranks_know,
+            self._accumulation.optimizer_step_interval_s,
+        )
+        code, saves = self._run_manager.poll_stop_and_save_status(delay_steps, update_s)
+        local = MaxReducedFlags(code, saves, time.monotonic() - self._start_s)
+        reduced = self._poller.allreduce_if_due(self._n_boundaries, local)
+        self._watchdog.mark_step_phase("the loop")
         if reduced and reduced.stop_code == _LOOP_ENDED_CODE:
             raise UsageError(
                 f"this rank asks for a batch after step {self.step}, and another rank has left its "
@@ -227,12 +232,12 @@ class ResumeManager:
                 "track.mean(x) or track.broadcast(x)"
             )
         if reduced:
-            self._run_manager.advance_checkpoint(self, reduced.saves)
+            self._run_manager.advance_async_checkpoint(self, reduced.saves)
             self._stop_reason = int(reduced.stop_code)
         passes = next((first.num_passes for first in self.loaders.values()), 0)
         epoch = self._loops.first_loop_index * self._counts_epochs, passes
         complete = loader is None or not loader.is_exhausted
-        self.metrics.end_step(self, self._last_lr, epoch, complete=complete)
+        self.metrics.finish_step_metrics(self, self._last_lr, epoch, complete=complete)
         due = self._stop_reason or self._run_manager.checkpointer.should_save(self.step)
         if due and self._can_checkpoint_now(begins_step):
             if self._stop_reason:
@@ -247,14 +252,14 @@ class ResumeManager:
         on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda
         return None if on_gpu or self._lr is None else float(self._lr)
 
-    def _model_metrics(self) -> dict[str, Any]:
+    def _communication_metrics(self) -> dict[str, Any]:
         """Return the models' communication statistics for a row of the metrics file. Local."""
         fields: dict[str, Any] = {}
         for model in reversed(self._models):
             fields |= model.step_metrics()
         return fields
 
-    def excuse_error_after_completion(self, error: BaseException) -> bool:
+    def is_harmless_rerun_error(self, error: BaseException) -> bool:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
 
         The loops of a finished run yield nothing, so code after them may miss variables that only
@@ -263,7 +268,7 @@ class ResumeManager:
         is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
         if not self._was_complete or self._loops.has_yielded or is_unrelated:
             return False
-        self._notify_user(
+        self._print_on_rank_zero(
             f"the run was complete before, so its loop was skipped, and the code after the loop "
             f"failed without its results: {type(error).__name__}: {error}"
         )
@@ -279,22 +284,24 @@ class ResumeManager:
         self._save_final_checkpoint()
         reason = stop_request.describe_stop_reason(self._stop_reason)
         advice = "its checkpoint is good: the same command resumes from there"
-        self._notify_user(f"stopped after step {self.step} by {reason}; {advice}")
-        self.end(EXIT_STOPPED)
+        self._print_on_rank_zero(f"stopped after step {self.step} by {reason}; {advice}")
+        self.log_exit_and_unlock(EXIT_STOPPED)
         self._comm.barrier()  # launchers kill the others when the first rank has left
         self._watchdog.close()
         raise SystemExit(EXIT_STOPPED)
 
-    def _after_first_update(self) -> None:
+    def _after_first_optimizer_step(self) -> None:
         """Do the one-time work that has to wait for the first optimizer step. Local.
 
         It warns about schedulers and DDP hooks that checkpoints would miss, and preallocates the
         host memory into which checkpoints are copied.
         """
         self._has_warmed_up = True
-        self.untracked_check.check_schedulers_and_hooks()
+        self.untracked_check.warn_of_unsaved_lr_and_hooks()
         if self._run_manager.checkpointer.phase == "idle":
-            self._run_manager.checkpointer.preallocate(self._state.module_and_optimizer_states())
+            self._run_manager.checkpointer.preallocate_host_buffers(
+                self._state.module_and_optimizer_states()
+            )
 
     def _can_checkpoint_now(self, begins_step: bool) -> bool:
         """Return True if all ranks are at a point where a checkpoint can be taken. Collective.
@@ -307,12 +314,14 @@ class ResumeManager:
         """
         accumulation, stop, reason = self._accumulation, self._run_manager.stop, self._stop_reason
         accumulates = begins_step and accumulation.is_accumulating()
-        is_urgent = accumulation.must_save_now(reason, stop, self._run_manager.checkpointer.save_s)
+        is_urgent = accumulation.must_checkpoint_now(
+            reason, stop, self._run_manager.checkpointer.save_s
+        )
         by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
         begins, waits, urgent = zip(*by_rank, strict=True)
         if not all(begins) or (any(waits) and not any(urgent)):
             return False
-        if any(waits) and self._stop_reason and not accumulation.has_waited_too_long:
+        if any(waits) and self._stop_reason and not accumulation.checkpoint_wait_expired:
             self.warnings.warn(
                 "gradients",
                 f"the stop after step {self.step} could not wait for the next update. The "
@@ -329,7 +338,7 @@ class ResumeManager:
         accumulation.reset_after_checkpoint()
         return True
 
-    def _loader_begins_step(self, loader: TrackedLoader) -> bool:
+    def _next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
         """Return True if this loader's next batch begins a new training step. Local.
 
         Of several loaders that are zipped or nested, the one that was read first (the lead loader)
@@ -346,7 +355,7 @@ class ResumeManager:
         self._active_loaders = active
         return active[0] is loader and not loader.is_exhausted
 
-    def end(self, code: int) -> None:
+    def log_exit_and_unlock(self, code: int) -> None:
         """Write the job's exit status to the output directory, and release its lock. Local.
 
         Later calls do nothing.
@@ -360,7 +369,7 @@ class ResumeManager:
     def record_abort(self, code: int) -> None:
         """Record in the run directory that all ranks are aborting with this exit code. Local."""
         self._run_manager.logger.log_abort(self, code)
-        self.end(code)
+        self.log_exit_and_unlock(code)
 
     def _on_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Record an optimizer step and its learning rate; torch calls it for every optimizer.
@@ -369,10 +378,10 @@ class ResumeManager:
         loses.
         """
         if optimizer not in self._tracked_optimizers:
-            self.untracked_check.on_untracked_optimizer_step(optimizer, self.step)
+            self.untracked_check.on_unsaved_optimizer_step(optimizer, self.step)
             return
         self._updated = True
-        self._watchdog.enter_phase("the loop")
+        self._watchdog.mark_step_phase("the loop")
         self._accumulation.record_optimizer_step(self.step)
         if optimizer in self._optimizers[:1]:
             self._lr = optimizer.param_groups[0].get("lr")
@@ -388,7 +397,7 @@ class ResumeManager:
         return sum(loader.batches for loader in self.loaders.values()) + self._loops.n_idle_epochs
 
     @property
-    def _loop_position(self) -> object:
+    def _training_position(self) -> object:
         """The epoch, step and data loader counters at which training would resume from here."""
         loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
         return self._loops.state(), loaders
@@ -409,64 +418,78 @@ class ResumeManager:
             return float(self._loops.first_loop_index) if self._counts_epochs else 0.0
         return loader.num_passes + (loader.batch / loader.length if loader.length else 0.0)
 
-    def _open_run(self, lock: RunLock, config: CheckpointConfig, walltime_s: float | None) -> None:
+    def _open_run_dir_and_resume(
+        self, lock: RunDirectoryLock, config: CheckpointConfig, walltime_s: float | None
+    ) -> None:
         """Open the run directory, restore its checkpoint if any, and start logging. Collective."""
         comm, stack, run, watchdog = self._comm, self._exit_stack, lock.run, self._watchdog
         status = read_status(run.folder.path) if comm.rank == 0 else None
         is_complete = status is not None and status.state == "complete"
         self._was_complete = bool(comm.broadcast_json(is_complete))
         self._run_manager = manager = RunManager(comm, run, config, walltime_s, stack, watchdog)
-        self.warnings.load_previous(run.folder.path)
+        self.warnings.load_earlier_warnings(run.folder.path)
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
-        current = self._checkpoint_state()  # also refuses at once what could not be saved later
+        current = (
+            self._collect_checkpoint_state()
+        )  # also refuses at once what could not be saved later
         may_recover = any(model.may_recover for model in self._models)
-        manager.enable_finite_check(current, self._state.trained_names, may_recover=may_recover)
+        manager.reject_non_finite_checkpoints(
+            current, self._state.model_and_optim_names, may_recover=may_recover
+        )
         if checkpoint := manager.resume_checkpoint:
-            stored = restore.load_counters(checkpoint.path)
-            template = self._state.restore_template(checkpoint.path, stored, current)
+            stored = restore.load_checkpoint_scalars(checkpoint.path)
+            template = self._state.checkpoint_parts_to_load(checkpoint.path, stored, current)
             large = {*self._state.modules, *self._state.adapters} - self.loaders.keys()
             self._restored = manager.load_checkpoint(template, lazy=large)
             self._setup.restore_from_checkpoint(stored["loop"].counters)
-            self._restore_state(self._restored, at_batch=False)
+            self._restore_from_checkpoint(self._restored, at_batch=False)
             self._loops.load_state(self._restored["loop"])
-            self._saved_position = self._loop_position
+            self._saved_position = self._training_position
             for optimizer in self._optimizers:
                 # Otherwise schedulers warn if the resumed epoch has no batch before their step.
-                torch_compat.mark_stepped(optimizer)
+                torch_compat.mark_optimizer_stepped(optimizer)
         if comm.rank == 0:
             display = ProgressDisplay(None, "none")
-            manager.open_metrics(RecordConfig(), display, self.step, plans=False)
+            manager.start_metrics_logger(RecordConfig(), display, self.step, plans=False)
             facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
-            run.folder.start_attempt(None, environment_info.collect_info(comm.topology, facts))
+            run.folder.write_startup_files(
+                None, environment_info.collect_environment_info(comm.topology, facts)
+            )
             if checkpoint:
                 manager.logger.log_resume(self, checkpoint, "", ())
         synchronous, logger = self._replicas is None, manager.logger
         every = RecordConfig().every_steps if synchronous else REDUCE_EVERY_STEPS
         on_gpu = any(comm.allgather_json(self._state.gpu is not None))
         self.metrics = MetricLogger(
-            comm, logger, every, self._model_metrics, self, synchronous=synchronous, on_gpu=on_gpu
+            comm,
+            logger,
+            every,
+            self._communication_metrics,
+            self,
+            synchronous=synchronous,
+            on_gpu=on_gpu,
         )
-        self._notify_user(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
+        self._print_on_rank_zero(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
 
-    def _checkpoint_state(self) -> dict[str, State]:
+    def _collect_checkpoint_state(self) -> dict[str, State]:
         """Collect everything that a checkpoint holds, by name. Collective.
 
         These are the models, the script's other registered objects, the RNG state and the loop
         counters.
         """
         for loader in self.loaders.values():
-            loader.end_abandoned_pass()
+            loader.end_epoch_if_abandoned()
             loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
         loop = self._loops.state()
         parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
         loop.counters |= self._setup.checkpoint_entries()
         return parts
 
-    def _restore_state(self, parts: dict[str, State], *, at_batch: bool) -> None:
+    def _restore_from_checkpoint(self, parts: dict[str, State], *, at_batch: bool) -> None:
         """Restore the models, other registered objects and RNG state from a checkpoint.
 
-        See `ScriptState.restore_objects` for `at_batch`. Collective.
+        See `ScriptCheckpointState.restore_objects` for `at_batch`. Collective.
         """
         checkpoint, counters = self._run_manager.resume_checkpoint, parts["loop"].counters
         assert checkpoint is not None
@@ -477,12 +500,16 @@ class ResumeManager:
 
     def _start_checkpoint(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = self._checkpoint_state()  # first: it ends the epochs that the loop broke out of
+        parts = (
+            self._collect_checkpoint_state()
+        )  # first: it ends the epochs that the loop broke out of
         parts["loop"].counters["after_loop"] = after_loop
-        self._saved_position, self._updated = self._loop_position, False
-        self._run_manager.start_checkpoint(progress, parts, self._state.consistency_specs(parts))
+        self._saved_position, self._updated = self._training_position, False
+        self._run_manager.start_checkpoint(
+            progress, parts, self._state.cross_rank_equality_specs(parts)
+        )
 
-    def finish_loop(self) -> None:
+    def checkpoint_at_loop_end(self) -> None:
         """Write a final checkpoint when the training loop or the script ends. Collective.
 
         Does nothing if training has already been stopped.
@@ -493,28 +520,28 @@ class ResumeManager:
         """
         if self._ended:
             return
-        self._watchdog.enter_phase("the end of the loop")
+        self._watchdog.mark_step_phase("the end of the loop")
         if self._replicas is None:  # a rank that asks for another batch would wait forever
-            self._poller.poll(self._n_boundaries, MaxStats(_LOOP_ENDED_CODE))
+            self._poller.allreduce_if_due(self._n_boundaries, MaxReducedFlags(_LOOP_ENDED_CODE))
         self._save_final_checkpoint(after_loop=True)
 
     def _save_final_checkpoint(self, *, after_loop: bool = False) -> None:
         """Checkpoint the current state if it changed, and wait until it is on disk. Collective."""
-        self._watchdog.enter_phase("checkpoint")
-        if reduced := self._control_message.wait_maxima():
+        self._watchdog.mark_step_phase("checkpoint")
+        if reduced := self._control_message.wait_max_allreduce():
             self._stop_reason = max(self._stop_reason, int(reduced.stop_code))  # for the next loop
         self.metrics.flush(self, self._last_lr)
         # Updates outside the tracked loops count too, but a complete run that is started again
         # would apply them a second time.
         repeats = self._was_complete and self.step > 0
-        moved = self._saved_position != self._loop_position or (self._updated and not repeats)
+        moved = self._saved_position != self._training_position or (self._updated and not repeats)
         steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
         # Replicas may differ by some steps.
         progress = ProgressSnapshot(max(steps), self.samples, self.epoch)
         save = partial(self._start_checkpoint, progress, after_loop=after_loop)
-        self._run_manager.save_final(progress, save, stopped=True, moved=any(moves))
+        self._run_manager.save_final_checkpoint(progress, save, stopped=True, moved=any(moves))
 
-    def _notify_user(self, text: str) -> None:
+    def _print_on_rank_zero(self, text: str) -> None:
         """Print and log a message on rank 0."""
         if self._comm.rank == 0:
             warn_user(text)

@@ -8,9 +8,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_start_folder
+from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
-from hpctrain.runs.lock.open_run import open_locked_run
+from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
@@ -20,7 +20,7 @@ _USED_FOLDERS: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDiction
 """Run directories that this process has used, per communicator; None stands for the default one."""
 
 
-class RunLock:
+class RunDirectoryLock:
     """Selects a script's run directory and locks it against other jobs. Collective to create.
 
     Args:
@@ -49,18 +49,18 @@ class RunLock:
             )
         self.script_name = Path(sys.argv[0]).stem or "python"
         self.exit_stack = ExitStack()
-        start = get_start_folder(interactive=interactive)
+        start = get_initial_working_dir(interactive=interactive)
         name = make_run_name(self.script_name, start / RUNS_DIR)
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
-            folder = _find_legacy_run(name, folder, start) or folder
+            folder = _find_legacy_run_dir(name, folder, start) or folder
         folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
-        locked_run = open_locked_run(name, folder, "auto", comm, runs_dir)
+        locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir)
         self.run = self.exit_stack.enter_context(locked_run)
         used.add(requested)
 
 
-def _find_legacy_run(name: str, folder: Path | None, start: Path) -> Path | None:
+def _find_legacy_run_dir(name: str, folder: Path | None, start: Path) -> Path | None:
     """Return an output directory to resume from in the place that release 0.2.0 used, or None.
 
     If the script had changed its working directory, that release created it below the new directory

@@ -14,29 +14,29 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
-from hpctrain.custom_loop.model_registration import TrackedModel, unwrap_model
+from hpctrain.custom_loop.model_registration import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.resume import ddp_state, state_adapters
-from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
-from hpctrain.custom_loop.resume.state_adapters import ModuleAdapter, StateDictAdapter
+from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
+from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.models import stateful_objects
-from hpctrain.models.dtensor import is_dtensor, reshard, shard_coordinates
-from hpctrain.models.memory_format import match_state_strides
+from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates
+from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.models.module_state import UNSAVED_KEY, get_module_state
-from hpctrain.runs.checkpoint.rank_consistency_check import ConsistencySpec
+from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.resume_warnings import ResumeWarnings
-from hpctrain.state import State, strip_wrappers
+from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.transport.communicator import Communicator
 
 _RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
 
 
-class ScriptState:
+class ScriptCheckpointState:
     """Collects and restores the state of everything that a training script checkpoints.
 
     These are its models, its optimizers and the other objects that it passed to `track`. Each
@@ -57,18 +57,18 @@ class ScriptState:
     def __init__(
         self,
         comm: Communicator,
-        models: Sequence[TrackedModel | GradientReducer],
+        models: Sequence[CheckpointedModel | GradientReducer],
         objects: Mapping[str, Any],
         rng: LoopRngState,
         warnings: ResumeWarnings,
     ) -> None:
         if reserved := sorted(_RESERVED_NAMES & objects.keys()):
             raise UsageError(f"sync.track({reserved[0]}=...): this name is reserved; use another")
-        _check_same_names_on_all_ranks(comm, sorted(objects))
+        _check_ranks_save_same_objects(comm, sorted(objects))
         self.models, self._world_size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
-        wrappers = (model.ddp for model in models if isinstance(model, TrackedModel))
+        wrappers = (model.ddp for model in models if isinstance(model, CheckpointedModel))
         self.ddp_wrappers = [ddp for ddp in wrappers if ddp is not None]
         self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
         known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
@@ -76,23 +76,29 @@ class ScriptState:
         """The objects given to `track`, other than the handles' models and optimizers."""
         self.modules |= {n: obj for n, obj in self.objects.items() if isinstance(obj, nn.Module)}
         for module in self.modules.values():
-            reshard(module)
+            reshard_fsdp2_parameters(module)
         parameters = self.named_parameters().values()
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
-        saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
+        saved = {
+            n: self._wrap_with_state_dict(n, obj, comm, rng) for n, obj in self.objects.items()
+        }
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
-        self.loaders = {name: obj for name, obj in saved.items() if isinstance(obj, TrackedLoader)}
-        self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
+        self.loaders = {
+            name: obj for name, obj in saved.items() if isinstance(obj, PositionTrackingLoader)
+        }
+        self.adapters = {n: self._build_checkpointer(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
-            name: a for name, a in self.adapters.items() if isinstance(a, OptimizerAdapter)
+            name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
 
-    def _as_stateful(self, name: str, value: Any, comm: Communicator, rng: LoopRngState) -> Any:
+    def _wrap_with_state_dict(
+        self, name: str, value: Any, comm: Communicator, rng: LoopRngState
+    ) -> Any:
         """Return the object itself if it has `state_dict()`, or else a wrapper that adds one."""
         if isinstance(value, dict):
-            return state_adapters.DictState(value)
+            return state_adapters.DictAsStateful(value)
         if isinstance(value, DataLoader):
             return ResumableLoader(name, value, comm, rng)
         if hasattr(value, "load_state_dict"):
@@ -100,17 +106,19 @@ class ScriptState:
         is_immutable = isinstance(value, (tuple, type))
         is_mutable = not is_immutable and stateful_objects.get_object_state(value) is not None
         if is_mutable or any(value is state for state in self.comm_hook_states()):
-            return state_adapters.AttributeState(value)
+            return state_adapters.AttributesAsStateful(value)
         raise UsageError(
             f"{name}: no state_dict() and load_state_dict(); put numbers, tensors and lists of "
             "your own into a dictionary, and a loader into a DataLoader of torch"
         )
 
-    def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictAdapter:
+    def _build_checkpointer(
+        self, name: str, value: Any, sharded: list[Any]
+    ) -> StateDictCheckpointer:
         """Return the helper that saves and restores an optimizer, a module or another object."""
         if hasattr(value, "param_groups"):
-            return OptimizerAdapter(name, value, sharded, self.gpu, self.named_parameters)
-        adapter = ModuleAdapter if isinstance(value, nn.Module) else StateDictAdapter
+            return OptimizerCheckpointer(name, value, sharded, self.gpu, self.named_parameters)
+        adapter = ModuleCheckpointer if isinstance(value, nn.Module) else StateDictCheckpointer
         return adapter(name, value, sharded, self.gpu)
 
     def comm_hook_states(self) -> list[Any]:
@@ -123,13 +131,13 @@ class ScriptState:
         MODULE is the module's name in the checkpoint, such as "model.0".
         """
         return {
-            f"{part}/{strip_wrappers(name)}": parameter
+            f"{part}/{strip_wrapper_prefixes(name)}": parameter
             for part, module in self.modules.items()
             for name, parameter in module.named_parameters()
         }
 
     @property
-    def trained_names(self) -> list[str]:
+    def model_and_optim_names(self) -> list[str]:
         """The names under which models and optimizers are stored in a checkpoint.
 
         Their values must not be inf or NaN.
@@ -148,7 +156,7 @@ class ScriptState:
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
-        parts = self._tag_with_replica(parts)
+        parts = self._tag_tensors_with_replica(parts)
         if self.replicas is not None:
             replica_of_rank = " ".join(map(str, self.replicas.replica_of_rank))
             parts["replicas"] = State(counters={"of_rank": replica_of_rank})
@@ -161,17 +169,19 @@ class ScriptState:
         """
         parts = {name: get_module_state(module) for name, module in self.modules.items()}
         parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
-        return self._tag_with_replica(parts)
+        return self._tag_tensors_with_replica(parts)
 
-    def consistency_specs(self, parts: Mapping[str, State]) -> dict[str, ConsistencySpec]:
+    def cross_rank_equality_specs(
+        self, parts: Mapping[str, State]
+    ) -> dict[str, RankConsistencySpec]:
         """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
         optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
         trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
-        sharded = set(self.trained_names)
+        sharded = set(self.model_and_optim_names)
         sharded |= {n for n, m in self.modules.items() if trained & set(map(id, m.parameters()))}
         expectations = {
-            name: ConsistencySpec(sharded=name in sharded)
+            name: RankConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
             if name not in self.loaders or isinstance(adapter.obj, ResumableLoader)
         }
@@ -181,10 +191,10 @@ class ScriptState:
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
                 equal = ddp_state.replicated_parameter_names(model.ddp, self._world_size)
-            expectations[f"model.{number}"] = ConsistencySpec(equal, sharded=True)
+            expectations[f"model.{number}"] = RankConsistencySpec(equal, sharded=True)
         return expectations
 
-    def restore_template(
+    def checkpoint_parts_to_load(
         self, checkpoint: Path, stored: Mapping[str, State], current: dict[str, State]
     ) -> dict[str, State]:
         """Return which parts of a checkpoint, and which tensor shards, this rank must read. Local.
@@ -213,8 +223,10 @@ class ScriptState:
         current = {name: part for name, part in current.items() if name in stored}
         if self._shard_replica:
             adapters = ((name, a) for name, a in self.adapters.items() if name in stored)
-            shards = {name: adapter.expected_shards(stored[name]) for name, adapter in adapters}
-            current |= self._tag_with_replica(shards)
+            shards = {
+                name: adapter.local_shards_to_load(stored[name]) for name, adapter in adapters
+            }
+            current |= self._tag_tensors_with_replica(shards)
         return current
 
     def restore_objects(self, checkpoint: Path, parts: dict[str, State], *, at_batch: bool) -> None:
@@ -245,7 +257,7 @@ class ScriptState:
                 with _wrap_restore_errors(checkpoint, "the optimizer" if "." in name else name):
                     optimizer.load_state(parts[name])
         for opt in self.optimizers:
-            match_state_strides(opt)
+            match_optimizer_state_strides(opt)
 
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in DDP's gradient buckets as JSON, for a checkpoint.
@@ -253,7 +265,10 @@ class ScriptState:
         There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
         communication hook is checkpointed.
         """
-        orders = [self._is_hook_saved(w) and ddp_state.bucket_order(w) for w in self.ddp_wrappers]
+        orders = [
+            self._is_comm_hook_saved(w) and ddp_state.gradient_bucket_order(w)
+            for w in self.ddp_wrappers
+        ]
         return json.dumps(orders)
 
     def restore_ddp_buckets(self, orders: str) -> None:
@@ -262,11 +277,11 @@ class ScriptState:
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
-    def _is_hook_saved(self, wrapper: Any) -> bool:
+    def _is_comm_hook_saved(self, wrapper: Any) -> bool:
         tracked = {id(obj) for obj in self.objects.values()}
         return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 
-    def _tag_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
+    def _tag_tensors_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
         """Label checkpoint tensors with the index of the model replica that they belong to.
 
         This applies to independently trained replicas, and to the copies of a sharded model.
@@ -279,11 +294,13 @@ class ScriptState:
                         pieces = replace(placed.pieces, party=index, parties=count)
                         part.tensors[name] = replace(placed, pieces=pieces)
         if self.replicas is not None:
-            parts = {name: self.replicas.as_per_replica(part) for name, part in parts.items()}
+            parts = {
+                name: self.replicas.mark_state_per_replica(part) for name, part in parts.items()
+            }
         return parts
 
 
-def _check_same_names_on_all_ranks(comm: Communicator, names: list[str]) -> None:
+def _check_ranks_save_same_objects(comm: Communicator, names: list[str]) -> None:
     """Raise unless all ranks register the same object names for checkpointing. Collective.
 
     Otherwise the checkpoint could not be resumed.
@@ -322,5 +339,5 @@ def _sharded_replica_index(comm: Communicator, parameter: Any) -> tuple[int, int
 
     Collective.
     """
-    slots = comm.allgather_json(shard_coordinates(parameter))
+    slots = comm.allgather_json(shard_mesh_coordinates(parameter))
     return slots[: comm.rank].count(slots[comm.rank]), max(map(slots.count, slots))

@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.custom_loop.resume import ddp_state
-from hpctrain.custom_loop.resume.optimizer_state import OptimizerAdapter
-from hpctrain.custom_loop.resume.script_state import ScriptState
+from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
+from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import Counter
 
@@ -22,7 +22,7 @@ Hyperparameters = dict[str, dict[str, Any]]
 """Maps an object's name to its hyperparameters, which are keyed by their dotted path."""
 
 
-class SetupSnapshot:
+class InitialSettingsSnapshot:
     """Records initial optimizer and scheduler hyperparameters and `requires_grad` flags.
 
     Create it before anything is restored. Every method is local.
@@ -32,7 +32,7 @@ class SetupSnapshot:
         warnings: Receives the differences from the run's first job.
     """
 
-    def __init__(self, state: ScriptState, warnings: ResumeWarnings) -> None:
+    def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
         self._state, self._warnings = state, warnings
         self._hyperparameters = _collect_hyperparameters(state)
         self._trainable = {name: p.requires_grad for name, p in state.named_parameters().items()}
@@ -99,15 +99,15 @@ class SetupSnapshot:
         return unfrozen
 
 
-def _collect_hyperparameters(state: ScriptState) -> Hyperparameters:
+def _collect_hyperparameters(state: ScriptCheckpointState) -> Hyperparameters:
     """Return the hyperparameters of the tracked optimizers and learning rate schedulers."""
     by_object: Hyperparameters = {}
     for name, adapter in state.adapters.items():
         values: Any = None
-        if isinstance(adapter, OptimizerAdapter):
+        if isinstance(adapter, OptimizerCheckpointer):
             name = name if name in state.objects else name.removesuffix(".0")
             kinds = ", ".join(type(member).__name__ for member in adapter.optimizers)
-            groups = [_initial_group_settings(group) for group in adapter.obj.param_groups]
+            groups = [_initial_param_group_settings(group) for group in adapter.obj.param_groups]
             values = {"class": kinds, "param_groups": groups}
         elif any(hasattr(adapter.obj, link) for link in ("optimizer", "optimizers")):
             name, values = f"{name} ({type(adapter.obj).__name__})", adapter.state_dict()
@@ -116,7 +116,7 @@ def _collect_hyperparameters(state: ScriptState) -> Hyperparameters:
     return by_object
 
 
-def _initial_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
+def _initial_param_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the hyperparameters of an optimizer's parameter group as the script set them.
 
     `lr` is left out if a scheduler has already changed it.

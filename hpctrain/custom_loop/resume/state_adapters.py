@@ -8,15 +8,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.custom_loop.collectives import apply_state_dict
+from hpctrain.custom_loop.collectives import load_received_state_dict
 from hpctrain.models import state_serialization, stateful_objects
-from hpctrain.models.dtensor import dtensor_like, is_dtensor, shard_to_placed
+from hpctrain.models.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
 from hpctrain.models.module_state import UNSAVED_KEY, get_module_state, load_module_state
-from hpctrain.models.state_serialization import deserialize, dtensor_shapes, serialize
+from hpctrain.models.state_serialization import deserialize, serialize, serialized_dtensor_shapes
 from hpctrain.state import CONTENT, Placed, State
 
 
-class DictState:
+class DictAsStateful:
     """Wraps a plain dictionary in `state_dict()` and `load_state_dict()`, to checkpoint it.
 
     Local.
@@ -35,7 +35,7 @@ class DictState:
         self._entries.update(state)
 
 
-class AttributeState:
+class AttributesAsStateful:
     """Wraps an object that has no `state_dict()`, so that it can be checkpointed. Local.
 
     The object is a random generator, a dataclass or the state of a DDP communication hook.
@@ -54,7 +54,7 @@ class AttributeState:
         stateful_objects.restore_object_state(self.value, state)
 
 
-class StateDictAdapter:
+class StateDictCheckpointer:
     """Checkpoints any object with `state_dict()` and `load_state_dict()`.
 
     Every method is local.
@@ -80,11 +80,11 @@ class StateDictAdapter:
         """Serialize the object's `state_dict()` into a JSON string and a list of tensors."""
         label = f"{self.name}.state_dict()"
         text, tensors = serialize(self.state_dict(), label, keep_dtensors=True, objects=True)
-        placed = [shard_to_placed(t) if is_dtensor(t) else Placed(t) for t in tensors]
+        placed = [shard_for_checkpoint(t) if is_dtensor(t) else Placed(t) for t in tensors]
         state = State({str(index): entry for index, entry in enumerate(placed)}, {CONTENT: text})
         if on_gpu := [str(index) for index, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
-        objects = state_serialization.count_objects(text)
+        objects = state_serialization.count_serialized_objects(text)
         if self._n_initial_objects is None:
             self._n_initial_objects = objects
         if objects > self._n_initial_objects:
@@ -100,22 +100,25 @@ class StateDictAdapter:
 
     def load_state_dict(self, state: Any) -> None:
         """Load a `state_dict()` into the wrapped object."""
-        apply_state_dict(self.obj, state)
+        load_received_state_dict(self.obj, state)
 
-    def expected_shards(self, stored: State) -> State:
+    def local_shards_to_load(self, stored: State) -> State:
         """Return the DTensor shards that this rank must read from a checkpoint for this object.
 
         They are derived from the shapes that the checkpoint stores. The object itself may have no
         tensors yet, like an optimizer before its first step.
         """
-        shapes = dtensor_shapes(str(stored.counters[CONTENT])).items()
-        return State({str(i): shard_to_placed(self._sharded_by_shape[s]) for i, s in shapes})
+        shapes = serialized_dtensor_shapes(str(stored.counters[CONTENT])).items()
+        return State({str(i): shard_for_checkpoint(self._sharded_by_shape[s]) for i, s in shapes})
 
     def load_state(self, state: State) -> None:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""
         current, text = self.state_dict(), str(state.counters[CONTENT])
         _, live = serialize(current, self.name, objects=True)
-        count, shapes = sum(name.isdigit() for name in state.tensors), dtensor_shapes(text)
+        count, shapes = (
+            sum(name.isdigit() for name in state.tensors),
+            serialized_dtensor_shapes(text),
+        )
         on_gpu = str(state.counters.get("on_gpu", "")).split()
         tensors: list[Tensor] = []
         for index in range(count):
@@ -125,12 +128,14 @@ class StateDictAdapter:
             device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
             if (like := old if sharded is None else sharded) is not None and not like.is_cpu:
                 device = like.device
-            tensor = _materialize_tensor(stored, device, old if self._restore_in_place else None)
+            tensor = _copy_checkpoint_tensor(
+                stored, device, old if self._restore_in_place else None
+            )
             tensors.append(tensor if sharded is None else dtensor_like(sharded, tensor))
         self.load_state_dict(deserialize(text, tensors, current))
 
 
-class ModuleAdapter(StateDictAdapter):
+class ModuleCheckpointer(StateDictCheckpointer):
     """Checkpoints an `nn.Module` other than the trained model, such as an EMA copy.
 
     It uses the same format as for the model.
@@ -139,8 +144,8 @@ class ModuleAdapter(StateDictAdapter):
     def state(self) -> State:
         return get_module_state(self.obj)
 
-    def expected_shards(self, stored: State) -> State:
-        return super().expected_shards(stored) if CONTENT in stored.counters else self.state()
+    def local_shards_to_load(self, stored: State) -> State:
+        return super().local_shards_to_load(stored) if CONTENT in stored.counters else self.state()
 
     def load_state(self, state: State) -> None:
         if CONTENT in state.counters:  # as releases up to 0.2.0 wrote it
@@ -149,7 +154,7 @@ class ModuleAdapter(StateDictAdapter):
             load_module_state(self.obj, state)
 
 
-def _materialize_tensor(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
+def _copy_checkpoint_tensor(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
     """Return a tensor from a checkpoint on `device`, in memory that the caller may keep.
 
     The values are copied into the existing tensor `old` if its dtype and shape match.

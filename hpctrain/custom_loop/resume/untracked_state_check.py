@@ -18,19 +18,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler, swa_utils
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.resume.script_state import ScriptState
-from hpctrain.custom_loop.resume.state_adapters import ModuleAdapter
+from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
+from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
 from hpctrain.models.dtensor import local_shard
 from hpctrain.models.state_serialization import serialize
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
 _MAX_SEARCH_DEPTH = 4
 """Nesting depth to which tracked objects are searched, as for a scheduler inside a wrapper."""
-_ACTIVE_CHECKERS: WeakSet[UntrackedStateChecker] = WeakSet()
+_ACTIVE_CHECKERS: WeakSet[UnsavedStateChecker] = WeakSet()
 _LOCK = threading.Lock()
 
 
-class UntrackedStateChecker:
+class UnsavedStateChecker:
     """Warns about schedulers, scalers, optimizers and EMA models missing from checkpoints.
 
     Each warning names the argument to add to `track`. Every method is local.
@@ -40,7 +40,7 @@ class UntrackedStateChecker:
         warnings: Receives the warnings.
     """
 
-    def __init__(self, state: ScriptState, warnings: ResumeWarnings) -> None:
+    def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
         self._state, self._warn = state, warnings.warn
         self._thread = threading.get_ident()
         self._checked: WeakSet[Any] = WeakSet()
@@ -58,26 +58,28 @@ class UntrackedStateChecker:
         with _LOCK:
             _ACTIVE_CHECKERS.discard(self)
 
-    def check_schedulers_and_hooks(self) -> None:
+    def warn_of_unsaved_lr_and_hooks(self) -> None:
         """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
 
         It is called after the first optimizer step, and also finds schedulers that step once per
         epoch.
         """
-        reachable = _reachable_objects(self._state.objects.values())
+        reachable = _nested_stateful_objects(self._state.objects.values())
         schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
         for optimizer in self._state.optimizers:
             # Scripts that compute the learning rate themselves set initial_lr too.
             has_initial_lr = any("initial_lr" in group for group in optimizer.param_groups)
             has_scheduler = torch_compat.has_lr_scheduler(optimizer) and has_initial_lr
-            is_tracked = any(id(optimizer) in _reachable_objects([s.optimizer]) for s in schedulers)
+            is_tracked = any(
+                id(optimizer) in _nested_stateful_objects([s.optimizer]) for s in schedulers
+            )
             if has_scheduler and not is_tracked and optimizer not in self._scheduler_checked:
                 self._warn_untracked_scheduler("a learning rate scheduler", optimizer)
         for state in self._state.comm_hook_states():
             if id(state) not in reachable:
                 subject = f"the {type(state).__name__} of DDP's communication hook"
                 text = f"{subject} is not saved, so it starts afresh after a resume"
-                self._warn_untracked("hook", text, "hook=state")
+                self._warn_not_checkpointed("hook", text, "hook=state")
 
     def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Warn if the learning rate scheduler that is about to step is not checkpointed."""
@@ -87,22 +89,22 @@ class UntrackedStateChecker:
             return
         if (args or kwargs.get("epoch") is not None) and not is_plateau:
             self._scheduler_checked.add(optimizer)  # step(epoch) computes the learning rate afresh
-        elif self._is_newly_found_untracked(scheduler):
+        elif self._is_new_unsaved_object(scheduler):
             self._warn_untracked_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
 
     def on_grad_scaler_step(self, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> None:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
-        if scaler.is_enabled() and self._is_newly_found_untracked(scaler):
+        if scaler.is_enabled() and self._is_new_unsaved_object(scaler):
             text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
-            self._warn_untracked("scaler", text, "scaler=scaler")
+            self._warn_not_checkpointed("scaler", text, "scaler=scaler")
 
     def on_averaged_model_update(self, averaged: Any, *_: Any, **__: Any) -> None:
         """Warn if the `AveragedModel` that is about to be updated is not checkpointed."""
-        if self._is_newly_found_untracked(averaged):
+        if self._is_new_unsaved_object(averaged):
             text = "the AveragedModel is not saved, so the average starts afresh after a resume"
-            self._warn_untracked("average", text, "ema=averaged_model")
+            self._warn_not_checkpointed("average", text, "ema=averaged_model")
 
-    def on_untracked_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
+    def on_unsaved_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
         """Warn if an optimizer that is not checkpointed has state that a resume would lose.
 
         Args:
@@ -121,34 +123,38 @@ class UntrackedStateChecker:
         kind = type(optimizer).__name__
         if any(id(p) not in saved for group in optimizer.param_groups for p in group["params"]):
             text = f"an optimizer, {kind}, and the parameters that it trains are not saved"
-            self._warn_untracked("optimizer", text, "other_model=module, other_optimizer=optimizer")
+            self._warn_not_checkpointed(
+                "optimizer", text, "other_model=module, other_optimizer=optimizer"
+            )
         elif optimizer.state and not self._is_optimizer_state_saved(optimizer):
             text = f"an optimizer of the model, {kind}, is not saved, so a resume loses its state"
-            self._warn_untracked("optimizer", text, "another=optimizer")
+            self._warn_not_checkpointed("optimizer", text, "another=optimizer")
 
     def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
         """Return True if a checkpointed object, such as a wrapper, holds this optimizer's state."""
         _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
-        others = [a for a in self._state.adapters.values() if not isinstance(a, ModuleAdapter)]
+        others = [a for a in self._state.adapters.values() if not isinstance(a, ModuleCheckpointer)]
         states = [a.state_dict() for a in others if a.name not in self._state.loaders]
         _, saved = serialize(states, "", objects=True, skipped=[])
         return _data_pointers(tensors) <= _data_pointers(saved)
 
-    def _is_newly_found_untracked(self, value: Any) -> bool:
+    def _is_new_unsaved_object(self, value: Any) -> bool:
         """Return True if an object is missing from checkpoints and has not been checked before."""
         if value in self._checked:
             return False
-        self._checked |= [obj for obj in _reachable_objects([value]).values() if _is_scheduler(obj)]
+        self._checked |= [
+            obj for obj in _nested_stateful_objects([value]).values() if _is_scheduler(obj)
+        ]
         self._checked.add(value)
         roots = [*self._state.objects.values(), *self._state.modules.values()]
-        return id(value) not in _reachable_objects(roots)
+        return id(value) not in _nested_stateful_objects(roots)
 
     def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
         self._scheduler_checked.add(optimizer)
         text = f"{description} is not saved, so the schedule starts afresh after a resume"
-        self._warn_untracked("scheduler", text, "schedule=scheduler")
+        self._warn_not_checkpointed("scheduler", text, "schedule=scheduler")
 
-    def _warn_untracked(self, category: str, problem: str, argument: str) -> None:
+    def _warn_not_checkpointed(self, category: str, problem: str, argument: str) -> None:
         if category not in self.ignored_categories:
             self._warn(category, f"{problem}. Give it to track: track(..., {argument})")
 
@@ -161,7 +167,7 @@ def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:
     return {local_shard(tensor).data_ptr() for tensor in tensors}
 
 
-def _reachable_objects(roots: Iterable[Any]) -> dict[int, Any]:
+def _nested_stateful_objects(roots: Iterable[Any]) -> dict[int, Any]:
     """Return the given objects and all stateful objects nested in them, keyed by `id()`.
 
     It tells whether a scheduler, for example, is saved as part of another object. Data sets are not
@@ -192,13 +198,13 @@ def _patch_torch_step_methods() -> None:
     for kind in vars(lr_scheduler).values():
         is_scheduler = isinstance(kind, type) and issubclass(kind, lr_scheduler.LRScheduler)
         if is_scheduler and "step" in vars(kind):
-            _patch_method(kind, "step", UntrackedStateChecker.on_scheduler_step)
-    _patch_method(torch.amp.GradScaler, "step", UntrackedStateChecker.on_grad_scaler_step)
-    on_update = UntrackedStateChecker.on_averaged_model_update
-    _patch_method(swa_utils.AveragedModel, "update_parameters", on_update)
+            _patch_method_to_notify(kind, "step", UnsavedStateChecker.on_scheduler_step)
+    _patch_method_to_notify(torch.amp.GradScaler, "step", UnsavedStateChecker.on_grad_scaler_step)
+    on_update = UnsavedStateChecker.on_averaged_model_update
+    _patch_method_to_notify(swa_utils.AveragedModel, "update_parameters", on_update)
 
 
-def _patch_method(cls: type, name: str, notify: Callable[..., None]) -> None:
+def _patch_method_to_notify(cls: type, name: str, notify: Callable[..., None]) -> None:
     """Monkey-patch a torch method so that each call is checked for state missing from checkpoints.
 
     The wrapper calls `notify` on the calling thread's active checkers, and then the original

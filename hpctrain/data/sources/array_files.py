@@ -7,16 +7,16 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import DataRoot, check_regular_file
-from hpctrain.data.sources.array_row_reader import ArrayPairDataset
+from hpctrain.data.file_io import DataSearchPath, check_regular_file
+from hpctrain.data.sources.array_row_reader import OnDiskArrayDataset
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
 
 
-def open_arrays(
+def open_array_datasets(
     root: str, inputs: str, targets: str, test_inputs: str, test_targets: str
-) -> tuple[ArrayPairDataset, ArrayPairDataset | None]:
+) -> tuple[OnDiskArrayDataset, OnDiskArrayDataset | None]:
     """Open the array files and return (training set, validation set or None). Local.
 
     Raises:
@@ -25,13 +25,17 @@ def open_arrays(
     """
     if bool(test_inputs) != bool(test_targets):
         raise DataError("data.test_inputs and data.test_targets: give both or neither")
-    train = _open_split(root, inputs, targets, "")
+    train = _open_inputs_and_targets(root, inputs, targets, "")
     if (test_inputs, test_targets) == (inputs, targets):
         return train, train
-    return train, _open_split(root, test_inputs, test_targets, "test_") if test_inputs else None
+    return train, _open_inputs_and_targets(
+        root, test_inputs, test_targets, "test_"
+    ) if test_inputs else None
 
 
-def _open_split(root: str, inputs: str, targets: str, prefix: str) -> ArrayPairDataset:
+def _open_inputs_and_targets(
+    root: str, inputs: str, targets: str, prefix: str
+) -> OnDiskArrayDataset:
     """Open and validate the input and target arrays of the training or the validation set."""
     names = ((inputs, "inputs"), (targets, "targets"))
     arrays = [_open_array(root, name, prefix + key) for name, key in names]
@@ -50,7 +54,7 @@ def _open_split(root: str, inputs: str, targets: str, prefix: str) -> ArrayPairD
             f"{inputs} has {len(arrays[0]):,} rows and {targets} {len(arrays[1]):,}: they must be "
             "of the same samples"
         )
-    return ArrayPairDataset(*arrays)
+    return OnDiskArrayDataset(*arrays)
 
 
 def _open_array(root: str, name: str, key: str) -> Any:
@@ -59,10 +63,10 @@ def _open_array(root: str, name: str, key: str) -> Any:
     `name` is FILE, or FILE:NAME for one of several arrays in the file.
     """
     file, _, member = name.partition(":")
-    path = DataRoot.resolve(root).find_file(f"the array of data.{key}", [file], key=key)
+    path = DataSearchPath.resolve(root).find_file(f"the array of data.{key}", [file], key=key)
     check_regular_file(path)
     if path.suffix not in HDF5_SUFFIXES:
-        _check_numpy_magic(path)
+        _check_is_numpy_file(path)
     try:
         if path.suffix in HDF5_SUFFIXES:
             return _get_named_array(_open_hdf5(path), member, path, key)
@@ -101,7 +105,7 @@ def _open_hdf5(path: Path) -> Any:
     return h5py.File(path, "r", locking=False)
 
 
-def _check_numpy_magic(path: Path) -> None:
+def _check_is_numpy_file(path: Path) -> None:
     """Check that a file is .npy or .npz: NumPy treats any other file as an unsafe pickle."""
     try:
         with open(path, "rb") as file:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples, compute_channel_mean_std
+from hpctrain.data.array_dataset import InMemoryArrayDataset, compute_channel_mean_std
 from hpctrain.data.augment import PAD
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hpctrain.data.shared_memory import NodeSharedArrays
 
 
-def apply_limit(count: int, limit: int | None) -> int:
+def cap_sample_count(count: int, limit: int | None) -> int:
     """Return `count` capped at `limit`; a limit of None means no cap. Local."""
     return count if limit is None else min(count, limit)
 
@@ -39,7 +39,7 @@ def check_image_config(config: Images, channels: int, height: int, width: int) -
         )
 
 
-def normalization_stats(config: Images, images: np.ndarray) -> dict[str, list[float]]:
+def image_normalization_stats(config: Images, images: np.ndarray) -> dict[str, list[float]]:
     """Return the per-channel mean and std (0 to 255), from the config or the images. Local."""
     if config.mean:
         return {"mean": [255 * m for m in config.mean], "std": [255 * s for s in config.std]}
@@ -53,8 +53,10 @@ def build_image_datasets(
     """Wrap image and label arrays in shared memory as training and validation sets. Local."""
     arrays, mean, std = shared.arrays, tuple(shared.metadata["mean"]), tuple(shared.metadata["std"])
     augment_seed = seed if config.augment == "crop-flip" else None
-    train = ArraySamples(arrays["train_images"], arrays["train_labels"], mean, std, augment_seed)
-    test = ArraySamples(arrays["test_images"], arrays["test_labels"], mean, std)
+    train = InMemoryArrayDataset(
+        arrays["train_images"], arrays["train_labels"], mean, std, augment_seed
+    )
+    test = InMemoryArrayDataset(arrays["test_images"], arrays["test_labels"], mean, std)
     spec = Spec("classification", train.inputs.shape[1:], "float32", n_classes)
     stats = {"mean": [m / 255 for m in mean], "std": [s / 255 for s in std]}
     return DataSets(train, test, spec, found={} if config.mean else stats, windows=shared.windows)

@@ -17,7 +17,7 @@ _ROWS_PER_CATEGORY = 4
 _LISTED_SPELLINGS = 3
 
 
-def to_nfc(text: str) -> str:
+def to_unicode_nfc(text: str) -> str:
     """Return the text in Unicode's NFC form, where a letter and its accent are one character."""
     return unicodedata.normalize("NFC", text)
 
@@ -30,15 +30,15 @@ def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
         known: Categories from the configuration. They keep their spelling, since a trained model
             has an input or output for each. Other texts are composed.
     """
-    exact, by_form = set(known), {to_nfc(text): text for text in known}
+    exact, by_form = set(known), {to_unicode_nfc(text): text for text in known}
     spellings = {
-        text: text if text in exact else by_form.get(to_nfc(text), to_nfc(text))
+        text: text if text in exact else by_form.get(to_unicode_nfc(text), to_unicode_nfc(text))
         for text in column.unique()
     }
     return column.map(spellings)
 
 
-def list_categories(path: Path, column: Any) -> list[str]:
+def list_column_categories(path: Path, column: Any) -> list[str]:
     """Return the sorted distinct values of a text column's training rows. Local.
 
     Raises:

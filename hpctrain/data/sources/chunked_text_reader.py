@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpctrain.data.file_io import FileStream
+from hpctrain.data.file_io import DecompressingReader
 from hpctrain.errors import DataError
 from hpctrain.units import format_memory
 
@@ -13,13 +13,13 @@ MAX_LINE_BYTES = 16 << 20
 """More than a chunk, so only a line that spans chunks can be too long."""
 
 
-def iter_checked_chunks(stream: FileStream) -> Iterator[bytes]:
+def iter_size_checked_chunks(stream: DecompressingReader) -> Iterator[bytes]:
     """Yield the rest of a text file in chunks, enforcing the file and line size limits. Local.
 
     Raises:
         DataError: The file or one of its lines is too long, or the file cannot be read.
     """
-    with stream.translate_errors():
+    with stream.wrap_read_errors():
         stored_bytes = stream.path.stat().st_size
     line_bytes = 0
     for chunk in stream.iter_chunks():

@@ -13,8 +13,8 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from hpctrain.data.file_io import DataRoot, FileStream
-from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.file_io import DataSearchPath, DecompressingReader
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
@@ -31,26 +31,28 @@ _TEST_FILE = "test_batch.bin"
 Arrays = dict[str, np.ndarray]
 
 
-def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
+def load_cifar10(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
     """Load CIFAR-10 into the node's shared memory. Collective over the node.
 
     Raises:
         DataError: a file is missing, cut short, corrupt, or has a label above 9.
         ConfigError: mean and std do not have three channels.
     """
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_cifar_arrays(config))
     return base.build_image_datasets(config, shared, _CLASSES, seed)
 
 
-def _plan_load(config: CifarBinary) -> LoadPlan:
+def _plan_cifar_arrays(config: CifarBinary) -> ArrayLoadPlan:
     """Work out the shapes of CIFAR-10's image and label arrays, before allocating shared memory.
 
     Returns them with a function that reads the files into the allocated arrays.
     """
     base.check_image_config(config, *_SHAPE)
-    path = config.find_files()["path"]
-    n_train = base.apply_limit(config.train_files * config.records_per_file, config.limit_train)
-    n_test = base.apply_limit(config.records_per_file, config.limit_test)
+    path = config.find_data_files()["path"]
+    n_train = base.cap_sample_count(
+        config.train_files * config.records_per_file, config.limit_train
+    )
+    n_test = base.cap_sample_count(config.records_per_file, config.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, count in (("train", n_train), ("test", n_test)):
         shapes[f"{split}_images"] = ((count, *_SHAPE), np.uint8)
@@ -58,15 +60,15 @@ def _plan_load(config: CifarBinary) -> LoadPlan:
 
     def fill(arrays: Arrays) -> dict[str, Any]:
         if path.is_dir():
-            _fill_from_folder(config, path, arrays)
+            _read_from_folder(config, path, arrays)
         else:
-            _fill_from_archive(config, path, arrays)
-        return base.normalization_stats(config, arrays["train_images"])
+            _read_from_tar_archive(config, path, arrays)
+        return base.image_normalization_stats(config, arrays["train_images"])
 
-    return LoadPlan(shapes, fill)
+    return ArrayLoadPlan(shapes, fill)
 
 
-def _file_offsets(config: CifarBinary) -> dict[str, tuple[str, int]]:
+def _first_record_per_file(config: CifarBinary) -> dict[str, tuple[str, int]]:
     """Return, for each CIFAR-10 file, where its images go: ("train" or "test", first row)."""
     train = {
         f"data_batch_{number + 1}.bin": ("train", number * config.records_per_file)
@@ -75,17 +77,17 @@ def _file_offsets(config: CifarBinary) -> dict[str, tuple[str, int]]:
     return train | {_TEST_FILE: ("test", 0)}
 
 
-def _fill_from_folder(config: CifarBinary, folder: Path, arrays: Arrays) -> None:
-    for name, slot in _file_offsets(config).items():
-        path = DataRoot([folder], "data.path").find_file(name, [name], key="path")
+def _read_from_folder(config: CifarBinary, folder: Path, arrays: Arrays) -> None:
+    for name, slot in _first_record_per_file(config).items():
+        path = DataSearchPath([folder], "data.path").find_file(name, [name], key="path")
         _check_file_size(config, str(path), path.stat().st_size)
-        with FileStream(path) as stream:
+        with DecompressingReader(path) as stream:
             _read_records(config, stream, str(path), slot, arrays)
 
 
-def _fill_from_archive(config: CifarBinary, path: Path, arrays: Arrays) -> None:
-    missing = _file_offsets(config)
-    with FileStream(path) as stream, stream.translate_errors():
+def _read_from_tar_archive(config: CifarBinary, path: Path, arrays: Arrays) -> None:
+    missing = _first_record_per_file(config)
+    with DecompressingReader(path) as stream, stream.wrap_read_errors():
         try:
             # One pass, nothing unpacked to disk: the archive's order decides.
             archive = tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|")  # noqa: SIM115

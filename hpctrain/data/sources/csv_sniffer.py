@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import FileStream
-from hpctrain.data.sources.categorical_columns import to_nfc
-from hpctrain.data.sources.chunked_text_reader import iter_checked_chunks
+from hpctrain.data.file_io import DecompressingReader
+from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.sources.chunked_text_reader import iter_size_checked_chunks
 from hpctrain.errors import ConfigError, DataError
 
 MAX_COLUMNS = 100_000
@@ -50,13 +50,13 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
     """
     import pandas
 
-    with FileStream(path) as stream:
-        raw = b"".join(iter_checked_chunks(stream))
+    with DecompressingReader(path) as stream:
+        raw = b"".join(iter_size_checked_chunks(stream))
     if raw.startswith(_ARCHIVES):
         raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
     encoding = options.get("encoding", _encoding_from_bom(raw))
     lines = _read_first_lines(path, raw, encoding)
-    sniffed = _sniff_options(path, lines, options.get("sep", options.get("delimiter")))
+    sniffed = _infer_read_csv_options(path, lines, options.get("sep", options.get("delimiter")))
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
     kwargs |= sniffed | options
     if "delimiter" in options:
@@ -67,7 +67,7 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
             if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
                 texts = pandas.read_csv(io.BytesIO(raw), **kwargs | _PREVIEW_OPTIONS)
                 if kwargs["sep"] == ";":
-                    _check_unambiguous_dots(path, texts)
+                    _reject_ambiguous_decimals(path, texts)
                 kwargs["decimal"] = "," if _has_decimal_commas(texts) else "."
             frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
@@ -138,7 +138,7 @@ def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     return lines
 
 
-def _sniff_options(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
+def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
     """Infer options of `pandas.read_csv` from the first lines of a file, and check its width."""
     filled = [number for number, line in enumerate(lines) if line.strip()]
     rows = [number for number in filled if not lines[number].startswith("#")]
@@ -171,15 +171,18 @@ def _detect_separator(rows: list[str]) -> str:
 
     Blanks also occur inside cells, so they are chosen only where no separator fits half the rows.
     """
-    fits = {sep: _longest_equal_run(_count_cells(row, sep) for row in rows) for sep in _SEPARATORS}
+    fits = {
+        sep: _longest_run_of_equal_width(_count_cells(row, sep) for row in rows)
+        for sep in _SEPARATORS
+    }
     best = max(fits, key=fits.__getitem__)
     if 2 * fits[best] >= len(rows):
         return best
-    blanks = _longest_equal_run(_count_cells(row, _BLANKS) for row in rows)
+    blanks = _longest_run_of_equal_width(_count_cells(row, _BLANKS) for row in rows)
     return best if fits[best] and (blanks < len(rows) or best in rows[0]) else _BLANKS
 
 
-def _longest_equal_run(widths: Iterable[int]) -> int:
+def _longest_run_of_equal_width(widths: Iterable[int]) -> int:
     """Return the most consecutive CSV rows that have the same number of cells (above 1).
 
     This scores how well a candidate separator fits the file.
@@ -211,7 +214,7 @@ def _check_no_totals_row(path: Path, frame: Any) -> None:
     """Refuse a last row that holds a spreadsheet's totals instead of a sample."""
     if len(frame) < 2:
         return
-    if evidence := _find_totals_label(frame) or _find_summed_column(frame):
+    if evidence := _find_totals_label(frame) or _detect_column_sums_row(frame):
         raise DataError(
             f"{path}: {evidence}. data.options = {{ nrows = {len(frame) - 1} }} leaves it out, "
             f"{len(frame)} keeps it"
@@ -230,8 +233,8 @@ def _find_totals_label(frame: Any) -> str:
         above, last = column.iloc[:-1], column.iloc[-1]
         if not isinstance(last, str):
             continue
-        others = {to_nfc(str(text).strip()) for text in above.dropna().unique()}
-        if to_nfc(last.strip()) in others:
+        others = {to_unicode_nfc(str(text).strip()) for text in above.dropna().unique()}
+        if to_unicode_nfc(last.strip()) in others:
             continue
         numbers = pandas.to_numeric(above, errors="coerce").notna().all()
         if numbers or len(others) <= len(above) // 4 or _SUMMARY.fullmatch(last.strip()):
@@ -239,7 +242,7 @@ def _find_totals_label(frame: Any) -> str:
     return ""
 
 
-def _find_summed_column(frame: Any) -> str:
+def _detect_column_sums_row(frame: Any) -> str:
     """Detect a table's last row in which most numbers are the sums of their columns.
 
     Returns a description for the error message, or "" if the row looks like an ordinary sample.
@@ -257,7 +260,7 @@ def _find_summed_column(frame: Any) -> str:
     return f"the last row holds sums of the rows above it, as in {numbers.columns[sums_D][0]}"
 
 
-def _check_unambiguous_dots(path: Path, texts: Any) -> None:
+def _reject_ambiguous_decimals(path: Path, texts: Any) -> None:
     """Reject columns such as 1.234 in semicolon-separated files: the dot may mark thousands."""
     for name, column in texts.items():
         cells = column.dropna()

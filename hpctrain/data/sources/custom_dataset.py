@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data import label_type_detection
-from hpctrain.data.dict_dataset import DictPairDataset, FieldNames, infer_input_and_label
-from hpctrain.data.label_type_detection import get_targets, unwrap_subset
-from hpctrain.data.map_dataset import DatasetSamples, ItemReader, describe_item_structure
+from hpctrain.data.dict_dataset import DictToPairDataset, FieldNames, infer_input_label_fields
+from hpctrain.data.label_type_detection import get_dataset_targets, unwrap_subset
+from hpctrain.data.map_dataset import BatchCollator, TorchDatasetAdapter, describe_non_pair_items
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
-from hpctrain.data.worker_processes import BatchReader, WorkerPool
+from hpctrain.data.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 
@@ -34,7 +34,7 @@ _MAX_LABEL_SCAN = 10_000
 """Size of the largest dataset that is read in full at start-up to count its classes."""
 
 
-def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
+def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> DataSets:
     """Create the user's PyTorch datasets on this rank and start the data-loading processes. Local.
 
     The task, the input shape and the number of classes are inferred from the data.
@@ -45,10 +45,10 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
         DataError: items make no batch.
     """
     factory, arguments = config.get_dataset_factory()
-    reader = _make_item_reader(config.kind, config.collate)
+    reader = _make_batch_collator(config.kind, config.collate)
     with temporary_seed(_FACTORY_SEED):
         train, test = factory(*arguments)
-        spec, question = _infer_spec(config, train, reader)
+        spec, question = _infer_task_and_shapes(config, train, reader)
     if test is None:
         remedy = "provide a separate held-out set"
         train_rows, test_rows = train_test_split(None, len(train), config.test_fraction, remedy)
@@ -58,16 +58,18 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
     workers = None
     if config.workers:
         worker_args = (config.kind, factory, arguments, config.collate)
-        workers = WorkerPool(config.workers, _make_worker_reader, worker_args, seed, config.kind)
+        workers = DataWorkerPool(
+            config.workers, _make_worker_batch_reader, worker_args, seed, config.kind
+        )
     limits = {"training": config.limit_train, "held-out": config.limit_test}
     splits = [
-        DatasetSamples(dataset, indices[: limits[name]], spec, reader, name, workers)
+        TorchDatasetAdapter(dataset, indices[: limits[name]], spec, reader, name, workers)
         for (dataset, indices), name in zip(rows, limits, strict=True)
     ]
     for samples in splits:
         if not len(samples):
             raise DataError(f'data.kind = "{config.kind}": the {samples.name} set is empty')
-    fields = train.field_names if isinstance(train, DictPairDataset) else {}
+    fields = train.field_names if isinstance(train, DictToPairDataset) else {}
     chosen = ""
     if fields and "inputs" not in config.model_fields_set:
         chosen = f"{fields['targets']} from {fields['inputs']}"
@@ -86,7 +88,9 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
     )
 
 
-def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[Spec, str]:
+def _infer_task_and_shapes(
+    config: ItemSource, dataset: Any, reader: BatchCollator
+) -> tuple[Spec, str]:
     """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
@@ -107,22 +111,28 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         task = task or "own"
     if task == "own":
         known = config.n_outputs or len(getattr(dataset, "classes", ()))
-        return Spec("own", shape, dtype, known, form=describe_item_structure(inputs, targets)), ""  # type: ignore[arg-type]
+        return Spec("own", shape, dtype, known, form=describe_non_pair_items(inputs, targets)), ""  # type: ignore[arg-type]
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch):
         raise ConfigError(
             f'data.kind = "{config.kind}": task = "{task}" needs (input, target) pairs of '
-            f"tensors, and items are {describe_item_structure(inputs, targets)}. A model with a "
+            f"tensors, and items are {describe_non_pair_items(inputs, targets)}. A model with a "
             "loss of its own takes them as they are, without task"
         )
-    all_targets = getattr(dataset, "targets", None) if config.collate else get_targets(dataset)
+    all_targets = (
+        getattr(dataset, "targets", None) if config.collate else get_dataset_targets(dataset)
+    )
     is_float = targets.is_floating_point()
     n_outputs = config.n_outputs
-    classes = _to_class_tensor(config, targets) if is_float and task == "classification" else None
+    classes = (
+        _targets_to_class_indices(config, targets)
+        if is_float and task == "classification"
+        else None
+    )
     if classes is not None:
         if n_outputs is None and targets[0].numel() > 1:
             n_outputs = targets[0].numel()
         is_float, targets = False, classes
-    if _is_label_column(config, inputs, targets):
+    if _is_class_label_column(config, inputs, targets):
         targets = targets[:, 0]
     integer_task: Task = "language" if targets.ndim == 2 else "classification"
     task = task or ("regression" if is_float else integer_task)
@@ -134,7 +144,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
         )
     question = ""
     if is_float and all_targets is not None and not config.collate:
-        question = label_type_detection.regression_target_hint(all_targets)
+        question = label_type_detection.diagnose_regression_targets(all_targets)
     if n_outputs is None and task == "regression":
         n_outputs = targets[0].numel()
     if n_outputs is None and hasattr(dataset, "classes"):
@@ -142,9 +152,9 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
     if n_outputs is None and isinstance(getattr(dataset, "num_classes", None), int):
         n_outputs = dataset.num_classes
     if n_outputs is None and task == "classification":
-        labels = [all_targets] if all_targets is not None else _read_labels(dataset, reader)
+        labels = [all_targets] if all_targets is not None else _iter_all_labels(dataset, reader)
         if spans := [
-            label_type_detection.label_range(part, config.ignore_index) for part in labels
+            label_type_detection.min_max_class_label(part, config.ignore_index) for part in labels
         ]:
             lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
             question = f"the smallest label is {lowest}" if lowest > 0 else ""
@@ -164,7 +174,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: ItemReader) -> tuple[S
     return Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index), question  # type: ignore[arg-type]
 
 
-def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
+def _iter_all_labels(dataset: Any, reader: BatchCollator) -> Iterator[BatchData]:
     """Yield the label of every item in a dataset, in order to count its classes.
 
     Nothing is yielded if the dataset is too large to read in full.
@@ -173,12 +183,12 @@ def _read_labels(dataset: Any, reader: ItemReader) -> Iterator[BatchData]:
     return (reader.read_batch(dataset, [row])[1] for row in rows)
 
 
-def _to_class_tensor(config: ItemSource, targets: Tensor) -> Tensor | None:
+def _targets_to_class_indices(config: ItemSource, targets: Tensor) -> Tensor | None:
     classes = label_type_detection.to_class_indices(targets.double().numpy(), config.ignore_index)
     return None if classes is None else torch.from_numpy(classes)
 
 
-def _is_label_column(config: ItemSource, inputs: Tensor, targets: Tensor) -> bool:
+def _is_class_label_column(config: ItemSource, inputs: Tensor, targets: Tensor) -> bool:
     """Return True if (N, 1) integer targets are class labels, as in Keras, and not tokens."""
     if targets.is_floating_point() or targets.shape[1:] != (1,) or config.collate:
         return False
@@ -202,9 +212,9 @@ def call_dataset_function(
         ConfigError: The module or function is missing, the arguments do not fit, or the result
             is not a dataset.
     """
-    data = load_function("data", kind, **args)(**args)
+    data = import_user_function("data", kind, **args)(**args)
     if isinstance(data, Mapping):
-        data = _select_named_splits(kind, data)
+        data = _pick_train_and_validation(kind, data)
     if isinstance(data, list) and all(isinstance(part, Dataset) for part in data):
         data = tuple(data)  # as random_split returns them
     pair = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
@@ -217,14 +227,14 @@ def call_dataset_function(
                 "of them."
             )
     if in_pairs and not inputs:
-        inputs, targets = infer_input_and_label(pair[0])
+        inputs, targets = infer_input_label_fields(pair[0])
     if not inputs:
         return pair
-    first, second = (d if d is None else DictPairDataset(d, inputs, targets) for d in pair)
+    first, second = (d if d is None else DictToPairDataset(d, inputs, targets) for d in pair)
     return first, first if pair[1] is pair[0] else second
 
 
-def _select_named_splits(kind: str, named: Mapping[str, Any]) -> Any:
+def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:
     """Return the training split, or (training, validation), from a dict like `DatasetDict`."""
     others = [name for name in named if name != "train"]
     if "train" not in named or len(others) > 1:
@@ -235,16 +245,18 @@ def _select_named_splits(kind: str, named: Mapping[str, Any]) -> Any:
     return (named["train"], named[others[0]]) if others else named["train"]
 
 
-def _make_item_reader(kind: str, collate: str | None) -> ItemReader:
-    return ItemReader(kind, load_function("data.collate", collate, []) if collate else None)
+def _make_batch_collator(kind: str, collate: str | None) -> BatchCollator:
+    return BatchCollator(
+        kind, import_user_function("data.collate", collate, []) if collate else None
+    )
 
 
-def _make_worker_reader(
+def _make_worker_batch_reader(
     kind: str, make: Callable[..., tuple[Any, Any]], arguments: tuple[Any, ...], collate: str | None
 ) -> BatchReader:
     """Recreate the datasets in a data-loading process, and return a function that reads batches."""
     with temporary_seed(_FACTORY_SEED):
         train, test = make(*arguments)
     splits = (train, train if test is None else test)
-    reader = _make_item_reader(kind, collate)
+    reader = _make_batch_collator(kind, collate)
     return lambda split, rows, epoch: reader.read_batch(splits[split], rows)

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples
+from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -35,19 +35,19 @@ def _read_digits() -> tuple[np.ndarray, np.ndarray]:
         raise DataError(f"{_FILE}: cannot be read ({error}); install hpctrain again") from None
 
 
-def load(config: Digits, node: Communicator, seed: int) -> DataSets:
+def load_digits_dataset(config: Digits, node: Communicator, seed: int) -> DataSets:
     """Load the digits into the node's shared memory; `seed` is unused. Collective over the node."""
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_digits_arrays(config))
     arrays = shared.arrays
     splits = [
-        ArraySamples(arrays[f"{split}_images"], arrays[f"{split}_labels"], std_C=(16.0,))
+        InMemoryArrayDataset(arrays[f"{split}_images"], arrays[f"{split}_labels"], std_C=(16.0,))
         for split in ("train", "test")
     ]
     spec = Spec("classification", (1, 8, 8), "float32", 10)
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _plan_load(config: Digits) -> LoadPlan:
+def _plan_digits_arrays(config: Digits) -> ArrayLoadPlan:
     """Split the digits dataset into training and validation images, ready for loading.
 
     Returns the shapes of the shared-memory arrays to allocate, and a function that fills them.
@@ -66,4 +66,4 @@ def _plan_load(config: Digits) -> LoadPlan:
             arrays[f"{split}_labels"][:] = labels[indices]
         return {}
 
-    return LoadPlan(shapes, fill)
+    return ArrayLoadPlan(shapes, fill)

@@ -17,11 +17,11 @@ import torch
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.shared_memory import run_on_first_rank
-from hpctrain.data.sources.base import apply_limit, check_image_config
+from hpctrain.data.shared_memory import run_on_local_rank_zero
+from hpctrain.data.sources.base import cap_sample_count, check_image_config
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
-from hpctrain.data.stateless_rng import RngStream, per_sample_seeds
-from hpctrain.data.worker_processes import BatchReader, WorkerPool
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
+from hpctrain.data.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.errors import BackendError, DataError
 from hpctrain.transport.communicator import Communicator
 
@@ -49,7 +49,7 @@ _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 """ImageNet's channel statistics on the scale 0 to 1, which pretrained models expect."""
 
 
-def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
+def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
     """Open a dataset of image files with one folder per class, and start the loader processes.
 
     The files are listed and divided into a training and a validation set.
@@ -66,7 +66,7 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, 3, config.side, config.side)
-    scan = run_on_first_rank(node, lambda: {"found": _scan_folders(config)})
+    scan = run_on_local_rank_zero(node, lambda: {"found": _scan_class_folders(config)})
     classes, files, doubt, every = scan["found"]
     labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
     files = [list(chain.from_iterable(group)) for group in files]
@@ -78,19 +78,23 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
     args = (config.side, config.augment, seed)
     n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
-    workers = WorkerPool(n_procs, make_image_reader, args, seed, config.kind) if n_procs else None
-    read = make_image_reader(*args)
+    workers = (
+        DataWorkerPool(n_procs, make_image_batch_reader, args, seed, config.kind)
+        if n_procs
+        else None
+    )
+    read = make_image_batch_reader(*args)
     limits = (config.limit_train, config.limit_test)
     mean = tuple(255 * value for value in config.mean or _MEAN)
     std = tuple(255 * value for value in config.std or _STD)
     splits = []
     bad: set[str] = set()
     for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
-        count = apply_limit(len(rows), limit)
+        count = cap_sample_count(len(rows), limit)
         # Rows are sorted by class, so take evenly spaced ones.
         rows = rows[np.arange(count) * len(rows) // count]
         paths, labels = files[folder], labels_N[folder][rows]
-        splits.append(ImageFileSamples(paths, rows, labels, trains, read, workers, mean, std, bad))
+        splits.append(ImageFileDataset(paths, rows, labels, trains, read, workers, mean, std, bad))
     return DataSets(
         splits[0],
         splits[1],
@@ -106,18 +110,18 @@ def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
 
 
 def _test_folder_is_train_folder(config: ImageFolder) -> bool:
-    folders = config.find_files()
+    folders = config.find_data_files()
     return folders["train"].resolve() == folders["test"].resolve()
 
 
-def _scan_folders(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
+def _scan_class_folders(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
     """Scan the training and validation folders for classes and image files.
 
     Returns:
         The class names; each class's files in both folders; `DataSets.doubt`; and whether
         `every_folder` changes the result.
     """
-    folders = config.find_files()
+    folders = config.find_data_files()
     folder = folders["train"]
     train = _list_images(folder, config.every_folder)
     classes = list(train)
@@ -142,12 +146,12 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
-    for name in names if every else _drop_hidden(names):
+    for name in names if every else _drop_hidden_names(names):
         files = by_class.setdefault(name, [])
         for parent, folders, entries in walk_following_links(folder / name):
-            folders[:] = sorted(folders if every else _drop_hidden(folders))
+            folders[:] = sorted(folders if every else _drop_hidden_names(folders))
             images = sorted(file for file in entries if file.lower().endswith(IMAGE_SUFFIXES))
-            images = images if every else _drop_hidden(images)
+            images = images if every else _drop_hidden_names(images)
             files += [os.path.join(parent, file) for file in images]
     if not any(by_class.values()):
         raise DataError(
@@ -156,7 +160,7 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
     return by_class if every else {name: files for name, files in by_class.items() if files}
 
 
-def _drop_hidden(names: Sequence[str]) -> list[str]:
+def _drop_hidden_names(names: Sequence[str]) -> list[str]:
     """Remove hidden names and the system folders of file managers and NAS devices."""
     return [name for name in names if not name.startswith(".") and name not in _SYSTEM_FOLDERS]
 
@@ -183,10 +187,10 @@ def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
 
 
 @dataclass(frozen=True)
-class ImageFileSamples:
+class ImageFileDataset:
     """A training or validation set of image files, which are decoded when a batch is read.
 
-    It implements the `StoredSamples` protocol.
+    It implements the `CompactDataset` protocol.
     """
 
     files: Sequence[str]
@@ -196,7 +200,7 @@ class ImageFileSamples:
     labels_N: np.ndarray
     is_train: bool
     read: BatchReader
-    workers: WorkerPool | None
+    workers: DataWorkerPool | None
     mean_C: tuple[float, ...]
     std_C: tuple[float, ...]
     unreadable: set[str]
@@ -211,12 +215,12 @@ class ImageFileSamples:
         return 0
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        inputs, targets = self.stored(indices, epoch)
-        return self.expand(inputs), targets
+        inputs, targets = self.read_raw_batch(indices, epoch)
+        return self.to_model_inputs(inputs), targets
 
-    def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+    def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         rows = self.rows[indices].tolist()
-        chosen = [self._find_readable_index(int(index)) for index in indices]
+        chosen = [self._skip_corrupt_image(int(index)) for index in indices]
         while True:
             request = ([self.files[self.rows[index]] for index in chosen], self.is_train)
             read = self.workers.read_batch if self.workers else self.read
@@ -226,11 +230,11 @@ class ImageFileSamples:
             for slot, reason in damaged.items():
                 file = request[0][slot]
                 self.unreadable.add(file)
-                chosen[slot] = self._find_readable_index(int(indices[slot]), reason)
+                chosen[slot] = self._skip_corrupt_image(int(indices[slot]), reason)
                 log = _log.warning if len(self.unreadable) <= _MAX_WARNINGS else _log.info
                 log("%s: %s; the next image of its class stands in for it", file, reason)
 
-    def _find_readable_index(self, index: int, reason: str = "cannot be read as an image") -> int:
+    def _skip_corrupt_image(self, index: int, reason: str = "cannot be read as an image") -> int:
         """Return `index`, or the next image of its class if this one is known to be corrupt.
 
         All ranks and launches thus choose the same substitute, whatever they have read before.
@@ -246,14 +250,14 @@ class ImageFileSamples:
             "read. Put a good one in its place, under its name: the run can then resume"
         )
 
-    def expand(self, inputs: Tensor) -> Tensor:
+    def to_model_inputs(self, inputs: Tensor) -> Tensor:
         return normalize_images(inputs, self.mean_C, self.std_C)
 
     def labels(self) -> np.ndarray | None:
         return self.labels_N
 
 
-def make_image_reader(side: int, augment: str, seed: int) -> BatchReader:
+def make_image_batch_reader(side: int, augment: str, seed: int) -> BatchReader:
     """Return a function that decodes, crops and resizes a batch of image files. Local.
 
     It maps ((paths, is_train), indices, epoch) to a (B, 3, side, side) uint8 tensor and a dict from
@@ -265,21 +269,21 @@ def make_image_reader(side: int, augment: str, seed: int) -> BatchReader:
     ) -> tuple[Tensor, dict[int, str]]:
         files, is_train = request
         crop = augment == "crop-flip" and is_train
-        bits = per_sample_seeds(RngStream.AUGMENT, seed, epoch, np.asarray(rows)) if crop else None
+        bits = per_sample_seeds(RngPurpose.AUGMENT, seed, epoch, np.asarray(rows)) if crop else None
         images = np.empty((len(rows), 3, side, side), np.uint8)
         damaged = {}
         for slot, file in enumerate(files):
             rng = None if bits is None else np.random.Generator(np.random.PCG64(int(bits[slot])))
             try:
                 images[slot] = _decode_image(file, side, rng).transpose(2, 0, 1)
-            except _CorruptImage as error:
+            except _CorruptImageError as error:
                 damaged[slot] = str(error)
         return torch.from_numpy(images), damaged
 
     return read
 
 
-class _CorruptImage(Exception):
+class _CorruptImageError(Exception):
     """Raised for a file that exists but cannot be decoded as an image."""
 
 
@@ -299,7 +303,7 @@ def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.n
                 f"{file}: cannot be read: {error.strerror}. If it is lost, put a copy of another "
                 "image of its class there, under its name: the run can then resume"
             ) from None
-        raise _CorruptImage(f"cannot be read as an image: {error}") from None
+        raise _CorruptImageError(f"cannot be read as an image: {error}") from None
     pixels = np.asarray(small)
     return pixels[:, ::-1] if rng is not None and rng.random() < 0.5 else pixels
 

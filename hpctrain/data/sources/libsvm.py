@@ -15,14 +15,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from hpctrain.data.array_dataset import ArraySamples
+from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.shared_memory import LoadPlan, available_memory_bytes, load_shared
-from hpctrain.data.sources.libsvm_parser import LibsvmFile, SparseRows, read_examples
+from hpctrain.data.shared_memory import (
+    ArrayLoadPlan,
+    available_memory_bytes,
+    load_into_shared_memory,
+)
+from hpctrain.data.sources.libsvm_parser import CsrMatrix, LibsvmFile, parse_libsvm_file
 from hpctrain.data.spec import DataSets, Samples, Spec, Task
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import format_size
+from hpctrain.units import format_bytes
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -38,11 +42,11 @@ _DENSE_BYTES = 1 << 28
 _MIN_DENSE_ROWS = 64
 """Number of dense batch rows that must fit in memory in addition to the sparse examples."""
 _SPARSE = {"ends": np.int64, "indices": np.int32, "values": np.float32}
-"""The arrays of `SparseRows`."""
+"""The arrays of `CsrMatrix`."""
 
 
 @dataclass(frozen=True)
-class SparseSamples:
+class SparseMatrixDataset:
     """A dataset whose features are stored as a sparse matrix and made dense batch by batch.
 
     It implements the `Samples` protocol.
@@ -53,7 +57,7 @@ class SparseSamples:
         n_features: The number of columns.
     """
 
-    rows: SparseRows
+    rows: CsrMatrix
     targets: np.ndarray
     n_features: int
 
@@ -67,7 +71,7 @@ class SparseSamples:
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         dense = torch.zeros(len(indices), self.n_features)
-        self.rows.select_rows(indices).write_dense(dense.numpy())
+        self.rows.select_rows(indices).write_to_dense(dense.numpy())
         kind = np.float32 if self.targets.dtype.kind == "f" else np.int64
         return dense, torch.from_numpy(self.targets[indices].astype(kind, copy=False))
 
@@ -75,7 +79,7 @@ class SparseSamples:
         return None if self.targets.dtype.kind == "f" else self.targets
 
 
-def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
+def load_libsvm(config: Libsvm, node: Communicator, seed: int) -> DataSets:
     """Load LIBSVM files into the node's shared memory; `seed` is unused. Collective over the node.
 
     Classes become 0..C-1 in ascending order of their labels in the training file.
@@ -84,34 +88,34 @@ def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, has a malformed line, an index beyond
             n_features, or a held-out label that training examples lack.
     """
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_libsvm_arrays(config))
     arrays = shared.arrays
     width = shared.metadata["n_features"]
     splits: list[Samples] = []
     for split in ("train", "test"):
         labels = arrays[f"{split}_labels"]
         if f"{split}_inputs" in arrays:
-            splits.append(ArraySamples(arrays[f"{split}_inputs"], labels))
+            splits.append(InMemoryArrayDataset(arrays[f"{split}_inputs"], labels))
         else:
-            rows = SparseRows(*(arrays[f"{split}_{part}"] for part in _SPARSE))
-            splits.append(SparseSamples(rows, labels, width))
+            rows = CsrMatrix(*(arrays[f"{split}_{part}"] for part in _SPARSE))
+            splits.append(SparseMatrixDataset(rows, labels, width))
     outputs = shared.metadata["classes"]
     task: Task = "classification" if outputs else "regression"
     spec = Spec(task, (width,), "float32", outputs or 1)
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _plan_load(config: Libsvm) -> LoadPlan:
+def _plan_libsvm_arrays(config: Libsvm) -> ArrayLoadPlan:
     """Parse the LIBSVM files and choose between dense and sparse storage for their features.
 
     Returns the shapes of the shared-memory arrays to allocate, and a function that fills them.
     """
-    train = _read_split(config, "train")
+    train = _read_train_or_test_file(config, "train")
     values, classes = np.unique(train.labels, return_inverse=True)
     regress = config.task == "regression"
     if regress:
         classes = train.labels
-    elif config.task is None and _is_continuous(train.labels, values):
+    elif config.task is None and _are_labels_continuous(train.labels, values):
         raise DataError(
             f"{train.path}: {len(values)} distinct labels with fractions look like measured "
             'values; set data.task = "regression", or "classification" if they are classes'
@@ -122,7 +126,7 @@ def _plan_load(config: Libsvm) -> LoadPlan:
             f"{_MAX_CLASSES}"
         )
     if config.test:
-        test = _read_split(config, "test")
+        test = _read_train_or_test_file(config, "test")
         rows = {"train": np.arange(len(classes)), "test": np.arange(len(test.labels))}
         held_out = test.labels if regress else _encode_test_labels(test, values, train.path)
         files = {"train": (train, classes), "test": (test, held_out)}
@@ -156,35 +160,37 @@ def _plan_load(config: Libsvm) -> LoadPlan:
         for split, chosen in rows.items():
             examples, mapped = files[split]
             if keep_sparse:
-                _write_sparse(examples.rows, chosen, [arrays[f"{split}_{p}"] for p in _SPARSE])
+                _copy_rows_as_sparse(
+                    examples.rows, chosen, [arrays[f"{split}_{p}"] for p in _SPARSE]
+                )
             else:
-                _write_dense(examples.rows, chosen, arrays[f"{split}_inputs"])
+                _copy_rows_as_dense(examples.rows, chosen, arrays[f"{split}_inputs"])
             labels = arrays[f"{split}_labels"]
             labels[:] = mapped[chosen].reshape(labels.shape)
         return {}
 
     metadata = {"classes": 0 if regress else len(values), "n_features": n_features}
-    return LoadPlan(shapes, fill, metadata)
+    return ArrayLoadPlan(shapes, fill, metadata)
 
 
-def _read_split(config: Libsvm, key: str) -> LibsvmFile:
-    path = config.find_files()[key]
-    return read_examples(path, first_index=config.first_index, n_features=config.n_features)
+def _read_train_or_test_file(config: Libsvm, key: str) -> LibsvmFile:
+    path = config.find_data_files()[key]
+    return parse_libsvm_file(path, first_index=config.first_index, n_features=config.n_features)
 
 
-def _is_continuous(labels: np.ndarray, values: np.ndarray) -> bool:
+def _are_labels_continuous(labels: np.ndarray, values: np.ndarray) -> bool:
     """Return True if labels are fractional and rarely repeat, like regression targets."""
     return bool(np.any(values % 1)) and len(values) > max(20, len(labels) // 10)
 
 
-def _write_dense(rows: SparseRows, chosen: np.ndarray, inputs: np.ndarray) -> None:
+def _copy_rows_as_dense(rows: CsrMatrix, chosen: np.ndarray, inputs: np.ndarray) -> None:
     inputs[:] = 0.0
     for start in range(0, len(chosen), _BLOCK_ROWS):
         block = slice(start, start + _BLOCK_ROWS)
-        rows.select_rows(chosen[block]).write_dense(inputs[block])
+        rows.select_rows(chosen[block]).write_to_dense(inputs[block])
 
 
-def _write_sparse(rows: SparseRows, chosen: np.ndarray, arrays: list[np.ndarray]) -> None:
+def _copy_rows_as_sparse(rows: CsrMatrix, chosen: np.ndarray, arrays: list[np.ndarray]) -> None:
     ends, indices, values = arrays
     done = 0
     for start in range(0, len(chosen), _BLOCK_ROWS):
@@ -199,8 +205,8 @@ def _check_free_memory(path: Path, examples: int, n_features: int, need: int) ->
     free = available_memory_bytes()
     if free is not None and need > free:
         raise DataError(
-            f"{path}: {examples:,} examples with {n_features:,} features need {format_size(need)}; "
-            f"this node has {format_size(free)} free. Take fewer examples (data.limit_train), "
+            f"{path}: {examples:,} examples with {n_features:,} features need {format_bytes(need)}; "
+            f"this node has {format_bytes(free)} free. Take fewer examples (data.limit_train), "
             "or hash the features to fewer"
         )
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.data.file_io import FileStream, strip_bom
-from hpctrain.data.sources.chunked_text_reader import iter_checked_chunks
+from hpctrain.data.file_io import DecompressingReader, strip_bom
+from hpctrain.data.sources.chunked_text_reader import iter_size_checked_chunks
 from hpctrain.errors import DataError
 
 _NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
@@ -26,7 +26,7 @@ _FLOAT32_MAX = np.finfo(np.float32).max
 
 
 @dataclass(frozen=True)
-class SparseRows:
+class CsrMatrix:
     """A sparse matrix in CSR form: row r has the entries from ends[r - 1] to ends[r]."""
 
     ends: np.ndarray
@@ -45,7 +45,7 @@ class SparseRows:
         """Return the number of stored entries in each row, shape (n,). Local."""
         return np.diff(self.ends, prepend=0)
 
-    def select_rows(self, rows: np.ndarray) -> SparseRows:
+    def select_rows(self, rows: np.ndarray) -> CsrMatrix:
         """Return a new sparse matrix with the given rows, in the given order. Local."""
         rows = rows.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
         starts = np.where(rows > 0, self.ends[rows - 1], 0)
@@ -53,9 +53,9 @@ class SparseRows:
         ends = np.cumsum(counts)
         # Of each row the entries from its start on: a running number, moved to where it begins.
         offsets = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
-        return SparseRows(ends, self.indices[offsets], self.values[offsets])
+        return CsrMatrix(ends, self.indices[offsets], self.values[offsets])
 
-    def write_dense(self, dense: np.ndarray) -> None:
+    def write_to_dense(self, dense: np.ndarray) -> None:
         """Write this sparse matrix into `dense`, a zero-filled array (n, columns). Local."""
         rows = np.repeat(np.arange(len(self.ends)), self.nnz_per_row())
         dense[rows, self.indices] += self.values
@@ -66,7 +66,7 @@ class LibsvmFile:
     """The parsed contents of a LIBSVM file: sparse features, labels and line numbers."""
 
     path: Path
-    rows: SparseRows
+    rows: CsrMatrix
     labels: np.ndarray
     """(n,) float64, as written."""
     lines: np.ndarray
@@ -74,25 +74,25 @@ class LibsvmFile:
     n_features: int
 
 
-def read_examples(path: Path, *, first_index: int, n_features: int | None) -> LibsvmFile:
+def parse_libsvm_file(path: Path, *, first_index: int, n_features: int | None) -> LibsvmFile:
     """Parse and validate a LIBSVM file into sparse features and labels. Local.
 
     Raises:
         DataError: names the file, the line and what is wrong with it.
     """
-    with FileStream(path) as stream:
+    with DecompressingReader(path) as stream:
         blocks = _iter_line_blocks(stream)
         parts = [_parse_lines(path, *block, first_index, n_features) for block in blocks]
     lines, labels, counts, indices, values = map(np.concatenate, zip(*parts, strict=True))
     if not len(lines):
         raise DataError(f"{path}: holds no example")
     width = n_features or max(1, int(indices.max(initial=-1)) + 1)
-    return LibsvmFile(path, SparseRows(np.cumsum(counts), indices, values), labels, lines, width)
+    return LibsvmFile(path, CsrMatrix(np.cumsum(counts), indices, values), labels, lines, width)
 
 
-def _iter_line_blocks(stream: FileStream) -> Iterator[tuple[int, list[bytes]]]:
+def _iter_line_blocks(stream: DecompressingReader) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (number of the first line, complete lines) for each chunk of a file."""
-    chunks = iter_checked_chunks(stream)
+    chunks = iter_size_checked_chunks(stream)
     number, rest = 1, [strip_bom(stream.path, next(chunks, b""))]
     for piece in chunks:
         head, newline, tail = piece.rpartition(b"\n")
@@ -126,7 +126,7 @@ def _parse_lines(
     indices, values = pairs[:, 0], pairs[:, 1]
 
     if len(wrong := np.flatnonzero(np.abs(labels) > _FLOAT32_MAX)):
-        label = _excerpt(texts[wrong[0]].split()[0])
+        label = _shorten_for_message(texts[wrong[0]].split()[0])
         raise DataError(f"{path}: line {numbers[wrong[0]]}: label {label} is too large for float32")
     follows = np.ones(len(indices), bool)  # an entry of the same line
     follows[before[entries > 0]] = False
@@ -142,7 +142,9 @@ def _parse_lines(
         if bad.any():
             entry = int(np.argmax(bad))
             row = int(np.searchsorted(before, entry, side="right")) - 1
-            index = _excerpt(texts[row].split()[1 + entry - before[row]].partition(b":")[0])
+            index = _shorten_for_message(
+                texts[row].split()[1 + entry - before[row]].partition(b":")[0]
+            )
             raise DataError(f"{path}: line {numbers[row]}: index {index}{reason}")
     columns = (indices - first_index).astype(np.int32)
     return np.array(numbers, np.int64), labels, entries, columns, values.astype(np.float32)
@@ -153,10 +155,10 @@ def _describe_syntax_error(line: bytes) -> str:
     label, *pairs = line.split()
     form = "an example is 'label index:value index:value ...' with numbers"
     if not re.fullmatch(_NUMBER, label):
-        return f"{_excerpt(label)!r} is not a label; {form}"
+        return f"{_shorten_for_message(label)!r} is not a label; {form}"
     wrong = next((pair for pair in pairs if not _PAIR.fullmatch(pair)), line)
-    return f"{_excerpt(wrong)!r} is not index:value; {form}"
+    return f"{_shorten_for_message(wrong)!r} is not index:value; {form}"
 
 
-def _excerpt(word: bytes) -> str:
+def _shorten_for_message(word: bytes) -> str:
     return word[:60].decode(errors="replace")

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import FileStream, is_compressed
-from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.file_io import DecompressingReader, is_compressed
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
@@ -28,28 +28,28 @@ _UINT8 = 0x08
 _SPLITS = ("train", "test")
 
 
-def load(config: Idx, node: Communicator, seed: int) -> DataSets:
+def load_idx_dataset(config: Idx, node: Communicator, seed: int) -> DataSets:
     """Load the IDX images and labels into the node's shared memory. Collective over the node.
 
     Raises:
         DataError: a file is missing, cut short, corrupt or not what it should be.
         ConfigError: mean, std or augment do not fit the images.
     """
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_idx_arrays(config))
     return base.build_image_datasets(config, shared, config.classes, seed)
 
 
-def _plan_load(config: Idx) -> LoadPlan:
+def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
     """Read the array shapes from the headers of MNIST-style IDX files, before allocating memory.
 
     Returns them with a function that reads the images and labels into the allocated arrays.
     """
-    paths = config.find_files()
+    paths = config.find_data_files()
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
     for split, limit in (("train", config.limit_train), ("test", config.limit_test)):
-        images = _read_shape(paths[f"{split}_images"], (3, 4))
-        labels = _read_shape(paths[f"{split}_labels"], (1,))
+        images = _read_shape_from_header(paths[f"{split}_images"], (3, 4))
+        labels = _read_shape_from_header(paths[f"{split}_labels"], (1,))
         if images[0] != labels[0]:
             raise DataError(
                 f"{paths[f'{split}_images']} has {images[0]} images, "
@@ -57,7 +57,7 @@ def _plan_load(config: Idx) -> LoadPlan:
             )
         image = (1, *images[1:]) if len(images) == 3 else images[1:]
         counts[split] = images[0]
-        count = base.apply_limit(images[0], limit)
+        count = base.cap_sample_count(images[0], limit)
         shapes[f"{split}_images"] = ((count, *image), np.uint8)
         shapes[f"{split}_labels"] = ((count,), np.uint8)
     train, test = (shapes[f"{split}_images"][0][1:] for split in _SPLITS)
@@ -72,13 +72,13 @@ def _plan_load(config: Idx) -> LoadPlan:
         for name, path in paths.items():
             _read_records(path, arrays[name], counts[name.split("_")[0]])
         for split in _SPLITS:
-            _check_labels(config, paths[f"{split}_labels"], arrays[f"{split}_labels"])
-        return base.normalization_stats(config, arrays["train_images"])
+            _check_label_range(config, paths[f"{split}_labels"], arrays[f"{split}_labels"])
+        return base.image_normalization_stats(config, arrays["train_images"])
 
-    return LoadPlan(shapes, fill)
+    return ArrayLoadPlan(shapes, fill)
 
 
-def _check_labels(config: Idx, path: Path, labels: np.ndarray) -> None:
+def _check_label_range(config: Idx, path: Path, labels: np.ndarray) -> None:
     bad = np.flatnonzero(labels >= config.classes)
     if len(bad):
         raise DataError(
@@ -87,7 +87,7 @@ def _check_labels(config: Idx, path: Path, labels: np.ndarray) -> None:
         )
 
 
-def _read_header(stream: FileStream, dimensions: tuple[int, ...]) -> tuple[int, ...]:
+def _read_header(stream: DecompressingReader, dimensions: tuple[int, ...]) -> tuple[int, ...]:
     """Parse an IDX header and return the shape, leaving the stream at the first value."""
     magic = np.empty(4, np.uint8)
     stream.read_into(magic, "the magic number of an IDX file")
@@ -105,9 +105,9 @@ def _read_header(stream: FileStream, dimensions: tuple[int, ...]) -> tuple[int, 
     return shape
 
 
-def _read_shape(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
+def _read_shape_from_header(path: Path, dimensions: tuple[int, ...]) -> tuple[int, ...]:
     """Return the shape in an IDX file's header, checked against the size of a plain file."""
-    with FileStream(path) as stream:
+    with DecompressingReader(path) as stream:
         shape = _read_header(stream, dimensions)
     plain_size = None if is_compressed(path) else path.stat().st_size
     expected = 4 + 4 * len(shape) + math.prod(shape)
@@ -124,8 +124,8 @@ def _read_records(path: Path, target: np.ndarray, total: int) -> None:
 
     If all `total` records are read, it also checks that the file ends there.
     """
-    with FileStream(path) as stream:
+    with DecompressingReader(path) as stream:
         _read_header(stream, (1, 3, 4))
         stream.read_into(target, f"record {len(target) - 1}")
         if len(target) == total:
-            stream.check_eof(f"its last record ({total - 1})")
+            stream.check_at_end_of_file(f"its last record ({total - 1})")

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.base import apply_limit
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
+from hpctrain.data.sources.base import cap_sample_count
 from hpctrain.data.spec import DataSets, Spec, Task
-from hpctrain.data.stateless_rng import RngStream, make_generator
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -31,16 +31,16 @@ _HIDDEN = 64
 _SPLITS = ("train", "test")
 
 
-def load(config: Synthetic, node: Communicator, seed: int) -> DataSets:
+def generate_synthetic_dataset(config: Synthetic, node: Communicator, seed: int) -> DataSets:
     """Generate a random dataset, labelled by a random teacher model, in shared memory.
 
     Collective over the node.
 
     The data depends on `teacher_seed`, not on `seed`.
     """
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_synthetic_arrays(config))
     splits = [
-        ArraySamples(shared.arrays[f"{split}_inputs"], shared.arrays[f"{split}_targets"])
+        InMemoryArrayDataset(shared.arrays[f"{split}_inputs"], shared.arrays[f"{split}_targets"])
         for split in _SPLITS
     ]
     task: Task = "regression" if config.task == "linear" else "classification"
@@ -55,7 +55,7 @@ def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:
 
     They are W (outputs or hidden, features), b, and for the MLP also V (outputs, hidden).
     """
-    rng = make_generator(RngStream.TEACHER, config.teacher_seed)
+    rng = make_seeded_generator(RngPurpose.TEACHER, config.teacher_seed)
     hidden = config.hidden or _HIDDEN
     rows = hidden if config.task == "mlp" else config.outputs
     weights = rng.standard_normal((rows, config.features)) * config.scale / config.features**0.5
@@ -66,14 +66,14 @@ def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:
     return truth
 
 
-def _plan_load(config: Synthetic) -> LoadPlan:
+def _plan_synthetic_arrays(config: Synthetic) -> ArrayLoadPlan:
     """Work out the shapes of the synthetic dataset's arrays, before allocating shared memory.
 
     Returns them with a function that fills the allocated arrays with random samples.
     """
     counts = {
-        "train": apply_limit(config.n_train, config.limit_train),
-        "test": apply_limit(config.n_test, config.limit_test),
+        "train": cap_sample_count(config.n_train, config.limit_train),
+        "test": cap_sample_count(config.n_test, config.limit_test),
     }
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     linear = config.task == "linear"
@@ -88,13 +88,13 @@ def _plan_load(config: Synthetic) -> LoadPlan:
             inputs, targets = arrays[f"{split}_inputs"], arrays[f"{split}_targets"]
             for block, start in enumerate(range(0, counts[split], _BLOCK_ROWS)):
                 # A block has its own stream: a limited set is the beginning of the whole one.
-                rng = make_generator(RngStream.EXAMPLES, config.teacher_seed, number, block)
+                rng = make_seeded_generator(RngPurpose.EXAMPLES, config.teacher_seed, number, block)
                 rows = inputs[start : start + _BLOCK_ROWS]
                 rng.standard_normal(dtype=np.float32, out=rows)
                 targets[start : start + _BLOCK_ROWS] = _generate_targets(config, rows, truth, rng)
         return {}
 
-    return LoadPlan(shapes, fill)
+    return ArrayLoadPlan(shapes, fill)
 
 
 def _generate_targets(

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.file_io import FileStream
-from hpctrain.data.label_type_detection import regression_target_hint
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.file_io import DecompressingReader
+from hpctrain.data.label_type_detection import diagnose_regression_targets
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.shared_memory import LoadPlan, load_shared
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
-from hpctrain.data.sources.categorical_columns import to_nfc
+from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, read_csv
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
@@ -44,7 +44,7 @@ _UNITS_ROW = "if the first row holds units or more names, delete it from the fil
 _NA_WORDS = "NA, None and null count as empty unless data.options = { keep_default_na = false }"
 
 
-def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
+def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
     """Load a table into the node's shared memory; `seed` is unused. Collective over the node.
 
     Raises:
@@ -52,10 +52,10 @@ def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
         ConfigError: a key does not fit the columns.
         BackendError: pandas is not installed.
     """
-    shared = load_shared(node, lambda: plan_table_load(config))
+    shared = load_into_shared_memory(node, lambda: parse_table_for_loading(config))
     arrays, meta = shared.arrays, shared.metadata
     train, test = (
-        ArraySamples(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
+        InMemoryArrayDataset(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
         for split in ("train", "test")
     )
     mean, std = (tuple(meta["found"].get(key, ())) for key in ("target_mean", "target_std"))
@@ -65,7 +65,7 @@ def load(config: NamedColumns, node: Communicator, seed: int) -> DataSets:
     return DataSets(train, test, spec, windows=shared.windows, **details)
 
 
-def plan_table_load(config: NamedColumns) -> LoadPlan:
+def parse_table_for_loading(config: NamedColumns) -> ArrayLoadPlan:
     """Parse and preprocess a CSV or Parquet table, ready for loading into shared memory.
 
     Returns the shapes of the arrays to allocate, and a function that fills them.
@@ -81,15 +81,18 @@ def plan_table_load(config: NamedColumns) -> LoadPlan:
         ) from None
 
 
-def _preprocess_table(config: NamedColumns) -> LoadPlan:
+def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     """Read the table, select and encode its columns, split its rows and standardize them."""
     try:
         import pandas
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files, config = config.find_files(), _with_nfc_names(config)
-    path, frames = files["train"], {key: _read_frame(file, config) for key, file in files.items()}
+    files, config = config.find_data_files(), _normalize_column_names(config)
+    path, frames = (
+        files["train"],
+        {key: _read_dataframe(file, config) for key, file in files.items()},
+    )
     inputs, targets, left_out = _select_columns(config, files, frames)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, dropped = _drop_incomplete_rows(config, files, data)
@@ -116,23 +119,23 @@ def _preprocess_table(config: NamedColumns) -> LoadPlan:
         column = _parse_column(config, files, data[name], config.words.get(name, ()))
         if column.dtype != np.float64:
             known = config.words.get(name)
-            vocab[name] = known or categorical.list_categories(path, column.iloc[train])
+            vocab[name] = known or categorical.list_column_categories(path, column.iloc[train])
             n_inputs += len(vocab[name]) - 1
             if n_inputs > MAX_COLUMNS:
                 raise DataError(
                     f"{path}: with a column for each category of {name} there are more than "
                     f"{MAX_COLUMNS:,} inputs, the limit; name some columns in data.leave_out"
                 )
-            texts[name] = f"{_join_names(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
+            texts[name] = f"{_join_first_names(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
-    inputs_ND, scale = _standardize(config, "", np.concatenate(parts, axis=1), train)
+    inputs_ND, scale = _standardize_columns(config, "", np.concatenate(parts, axis=1), train)
     meta["found"] |= {"words": vocab} | scale
     if real:
-        targets_N, scale = _standardize(config, "target_", targets_N, train)
+        targets_N, scale = _standardize_columns(config, "target_", targets_N, train)
         meta["found"] |= scale
     arrays = {
         f"{split}_{part}": values[ids].astype(np.float32 if part == "inputs" or real else np.int64)
@@ -147,22 +150,22 @@ def _preprocess_table(config: NamedColumns) -> LoadPlan:
 
     described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
-    return LoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
+    return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
 
-def _with_nfc_names(config: NamedColumns) -> NamedColumns:
+def _normalize_column_names(config: NamedColumns) -> NamedColumns:
     """Return the configuration with its column names normalized to Unicode NFC."""
     targets = [config.targets] if isinstance(config.targets, str) else config.targets
     names = {"targets": targets, "inputs": config.inputs, "leave_out": config.leave_out}
-    vocab = {to_nfc(name): texts for name, texts in config.words.items()}
-    update = {key: [*map(to_nfc, columns)] for key, columns in names.items()}
+    vocab = {to_unicode_nfc(name): texts for name, texts in config.words.items()}
+    update = {key: [*map(to_unicode_nfc, columns)] for key, columns in names.items()}
     return config.model_copy(update={**update, "words": vocab})
 
 
 def _is_parquet(path: Path) -> bool:
     """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
     if not path.is_dir():
-        with FileStream(path) as stream:  # PAR1 may also begin a column name
+        with DecompressingReader(path) as stream:  # PAR1 may also begin a column name
             return bool(re.match(rb"PAR1[^ -~\t\r\n]", stream.read(5)))
     parts = (file for file in path.rglob("[!._]*") if file.is_file())
     if not any(map(_is_parquet, parts)):
@@ -170,7 +173,7 @@ def _is_parquet(path: Path) -> bool:
     return True
 
 
-def _read_frame(path: Path, config: NamedColumns) -> Any:
+def _read_dataframe(path: Path, config: NamedColumns) -> Any:
     """Read a CSV or Parquet file into a DataFrame with stripped, NFC-normalized column names."""
     import pandas
 
@@ -188,7 +191,7 @@ def _read_frame(path: Path, config: NamedColumns) -> Any:
         if all(frame.index.names):  # other programs see a named index as a column
             frame = frame.reset_index()
     check_column_count(path, len(frame.columns))
-    frame.columns = [to_nfc(str(name).strip()) for name in frame.columns]
+    frame.columns = [to_unicode_nfc(str(name).strip()) for name in frame.columns]
     if len(twice := frame.columns[frame.columns.duplicated()]):
         raise DataError(f"{path}: has two columns with the name {twice[0]}; rename one")
     return frame
@@ -232,7 +235,7 @@ def _drop_incomplete_rows(
     infinite, empty = data.isin([np.inf, -np.inf]), data.isna()
     text_columns = data.select_dtypes(exclude=["number", "bool"]).columns
     for name in text_columns:
-        lengths = _text_lengths(files["train"], data[name])
+        lengths = _cell_text_lengths(files["train"], data[name])
         if lengths.max() > MAX_CELL_CHARACTERS:
             raise DataError(
                 f"{files[lengths.idxmax()[0]]}: a cell of {name} is longer than "
@@ -245,7 +248,7 @@ def _drop_incomplete_rows(
     if not rows.any():
         return data, ""
     causes = " and ".join(
-        f"{kind} in {_join_names([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
+        f"{kind} in {_join_first_names([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
         for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
         if counts.any()
     )
@@ -264,7 +267,7 @@ def _drop_incomplete_rows(
     )
 
 
-def _text_lengths(path: Path, column: Any) -> Any:
+def _cell_text_lengths(path: Path, column: Any) -> Any:
     """Return the number of characters in each cell of a table column.
 
     A Parquet column of lists, structures or images raises `DataError`.
@@ -299,7 +302,7 @@ def _parse_column(
         if is_categorical or is_word.all():
             return categorical.unify_unicode_forms(texts, known)
         if numbers.isna().any():
-            _raise_mixed_column(config, files, texts, numbers.notna(), is_word)
+            _raise_mixed_type_column(config, files, texts, numbers.notna(), is_word)
     numbers = numbers.astype(np.float64)
     limit = MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
     if (sizes := np.abs(numbers.to_numpy())).max() > limit:
@@ -311,20 +314,20 @@ def _parse_column(
     return numbers
 
 
-def _raise_mixed_column(
+def _raise_mixed_type_column(
     config: NamedColumns, files: Mapping[str, Path], texts: Any, is_number: Any, is_word: Any
 ) -> NoReturn:
     """Raise the error for a column that holds neither only numbers nor only words."""
     name = texts.name
     if is_word.mean() > 0.5:
         odd = texts[~is_word].iloc[0]
-        problem = f"among words. {_na_values_hint(odd)}"
+        problem = f"among words. {_missing_value_hint(odd)}"
         if name not in config.targets:
             problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
     else:
         odd = max(texts[~is_number].unique(), key=len)
         problem = f"which is not a number. {_number_format_hint(odd)}"
-        if is_number.iloc[1:].all() and _na_values_hint(odd) in problem:
+        if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
         problem += f'data.leave_out = ["{name}"] takes the other columns'
@@ -332,7 +335,7 @@ def _raise_mixed_column(
     raise DataError(f'{file}: {name} holds "{odd[:40]}", {problem.rstrip("; ")}')
 
 
-def _na_values_hint(odd: str) -> str:
+def _missing_value_hint(odd: str) -> str:
     return f'data.options = {{ na_values = ["{odd[:40]}"] }} if that stands for an empty cell; '
 
 
@@ -351,7 +354,7 @@ def _number_format_hint(odd: str) -> str:
     if not re.fullmatch(r"[-+]?\d+[.,' ][\d.,' ]*", odd):
         if (match := _WITH_UNIT.fullmatch(odd)) and (unit := match[1].strip() or match[2].strip()):
             return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
-        return _na_values_hint(odd)
+        return _missing_value_hint(odd)
     marks = re.findall(r"\D", odd.lstrip("-+"))
     thousands, decimal = f'thousands = "{marks[0]}"', f'decimal = "{marks[-1]}"'
     if marks[-1] == "." or marks.count(marks[-1]) > 1:
@@ -386,7 +389,7 @@ def _encode_targets(
         if text:
             raise ConfigError(f"{path}: {text[0]} holds text, and a regression needs numbers")
         values = np.stack([column.to_numpy() for column in columns], axis=1)
-        question = "" if config.task else regression_target_hint(values)
+        question = "" if config.task else diagnose_regression_targets(values)
         if len(columns) > 1 and config.standardise:
             question = "rmse is in their standard deviations"
         meta = {"n_outputs": len(columns), "classes": [], "question": question, "found": {}}
@@ -419,7 +422,7 @@ def _encode_targets(
     return classes, meta | {"task": task, "found": {"classes": names}}
 
 
-def _standardize(
+def _standardize_columns(
     config: NamedColumns, prefix: str, values_ND: np.ndarray, train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, list[float]]]:
     """Scale each column to mean 0 and standard deviation 1 over the training rows.
@@ -442,7 +445,7 @@ def _standardize(
     return (values_ND - mean_D) / std_D, stats
 
 
-def _join_names(names: list[str], count: int) -> str:
+def _join_first_names(names: list[str], count: int) -> str:
     """Join the first `count` names with commas, and append how many more there are."""
     suffix = f" and {len(names) - count:,} more" if len(names) > count else ""
     return ", ".join(names[:count]) + suffix
@@ -453,6 +456,8 @@ def _summarize_columns(
 ) -> str:
     """Format a one-line summary of the target, input and unused columns."""
     labels = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
-    text = f"{_join_names(targets, _MAX_LISTED)} from {_join_names(labels, _MAX_LISTED)}"
+    text = (
+        f"{_join_first_names(targets, _MAX_LISTED)} from {_join_first_names(labels, _MAX_LISTED)}"
+    )
     left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

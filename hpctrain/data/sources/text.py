@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import FileStream, is_compressed, strip_bom
-from hpctrain.data.shared_memory import LoadPlan, load_shared
-from hpctrain.data.sources.text_corpus import CharVocabulary, Corpus, TextSamples
+from hpctrain.data.file_io import DecompressingReader, is_compressed, strip_bom
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
+from hpctrain.data.sources.text_corpus import CharVocabulary, ChunkedTextCorpus, TokenWindowDataset
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
@@ -27,7 +27,7 @@ _TEST_FRACTION = 0.1
 """Held out when neither `test` nor `test_fraction` is given."""
 
 
-def load(config: Text, node: Communicator, seed: int) -> DataSets:
+def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
     """Load the training and validation text as fixed-length sequences of tokens.
 
     Collective over the node.
@@ -36,7 +36,7 @@ def load(config: Text, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, too short or not UTF-8, or the held-out text has
             a character that the training text lacks.
     """
-    shared = load_shared(node, lambda: _plan_load(config))
+    shared = load_into_shared_memory(node, lambda: _plan_token_arrays(config))
     parts = {}
     for split in ("train", "test"):
         if split in shared.arrays:
@@ -45,31 +45,35 @@ def load(config: Text, node: Communicator, seed: int) -> DataSets:
             path, start, stop = shared.metadata["mapped"][split]
             parts[split] = np.memmap(path, np.uint8, "r", start, (stop - start,))
     spec = Spec("language", (config.context,), "int64", shared.metadata["n_tokens"])
-    train = TextSamples(parts["train"], config.context, seed)
-    test = TextSamples(parts["test"], config.context)
+    train = TokenWindowDataset(parts["train"], config.context, seed)
+    test = TokenWindowDataset(parts["test"], config.context)
     return DataSets(train, test, spec, windows=shared.windows)
 
 
-def _plan_load(config: Text) -> LoadPlan:
+def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     """Open the text files and build the vocabulary, ready for loading into shared memory.
 
     Returns the shapes of the token arrays to allocate, and a function that fills them.
     """
-    paths = config.find_files()
+    paths = config.find_data_files()
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
-    train = _open_text(config, paths["train"], tokenizer)
-    test = _open_text(config, paths["test"], tokenizer) if config.test else None
-    split_at = train.count if test else _split_position(config, train)
+    train = _open_text_file(config, paths["train"], tokenizer)
+    test = _open_text_file(config, paths["test"], tokenizer) if config.test else None
+    split_at = train.count if test else _validation_start_position(config, train)
     start, end = (0, test.count) if test else (split_at, train.count)
-    parts = {"train": _select_range(config, "train", train, 0, split_at)}
-    parts["test"] = _select_range(config, "test", test or train, start, end)
+    parts = {"train": _select_token_range(config, "train", train, 0, split_at)}
+    parts["test"] = _select_token_range(config, "test", test or train, start, end)
     n_tokens, vocabulary = 256, None
     valid = parts["test"]
-    if isinstance(train, Corpus) and isinstance(valid.file, Corpus) and config.tokens == "char":
+    if (
+        isinstance(train, ChunkedTextCorpus)
+        and isinstance(valid.file, ChunkedTextCorpus)
+        and config.tokens == "char"
+    ):
         stop = parts["train"].stop
         known = {code for code, first in train.first_position.items() if first < stop}
         if len(known) < len(train.first_position):  # some occur only after the training range
-            in_test = valid.file.code_points_between(valid.start, valid.stop)
+            in_test = valid.file.unique_chars_in_range(valid.start, valid.stop)
             known |= train.first_position.keys() & in_test
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
@@ -80,7 +84,7 @@ def _plan_load(config: Text) -> LoadPlan:
     dtype = np.min_scalar_type(n_tokens - 1)
     mapped, shapes = {}, {}
     for split, part in parts.items():
-        if isinstance(part.file, _MappedFile):
+        if isinstance(part.file, _MemoryMappedTextFile):
             mapped[split] = [str(part.file.path), part.start, part.stop]
         else:
             shapes[split] = ((part.stop - part.start,), dtype)
@@ -88,31 +92,33 @@ def _plan_load(config: Text) -> LoadPlan:
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         codebook = CharVocabulary(vocabulary) if vocabulary is not None else None
         for corpus in (train, test):
-            if isinstance(corpus, Corpus | TokenizedText):
+            if isinstance(corpus, ChunkedTextCorpus | TokenizedText):
                 dests = [(arrays[key], part) for key, part in parts.items() if part.file is corpus]
-                _write_tokens(corpus, codebook, dests)
+                _write_tokens_to_arrays(corpus, codebook, dests)
         return {}
 
-    return LoadPlan(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
+    return ArrayLoadPlan(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
 
 
-def _open_text(config: Text, path: Path, tokenizer: Any) -> _TextFile:
+def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
     if config.tokens == "char" or is_compressed(path):
-        return Corpus.read(path, by_character=config.tokens == "char")
-    with FileStream(path) as stream:
+        return ChunkedTextCorpus.read(path, by_character=config.tokens == "char")
+    with DecompressingReader(path) as stream:
         strip_bom(path, stream.read(4))  # fail early, with the path, if it is unreadable
-    return _MappedFile(path, path.stat().st_size)
+    return _MemoryMappedTextFile(path, path.stat().st_size)
 
 
-def _split_position(config: Text, file: _TextFile) -> int:
+def _validation_start_position(config: Text, file: _TextFile) -> int:
     """Return the token position at which the validation part of the training file starts."""
     fraction = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
     return file.count - int(file.count * fraction)
 
 
-def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: int) -> _TokenRange:
+def _select_token_range(
+    config: Text, split: str, file: _TextFile, start: int, stop: int
+) -> _TokenRange:
     """Return the range of a text file's tokens to use for training or for validation.
 
     The range is cut to the configured maximum number of samples. It raises `DataError` if the range
@@ -121,8 +127,11 @@ def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: i
     limit = config.limit_train if split == "train" else config.limit_test
     shifted = split == "train"
     if limit is not None:
-        stop = min(stop, start + TextSamples.tokens_needed(limit, config.context, shifted=shifted))
-    least = TextSamples.tokens_needed(1, config.context, shifted=shifted)
+        stop = min(
+            stop,
+            start + TokenWindowDataset.tokens_for_windows(limit, config.context, shifted=shifted),
+        )
+    least = TokenWindowDataset.tokens_for_windows(1, config.context, shifted=shifted)
     if stop - start < least:
         unit = "token" if config.tokenizer else config.tokens
         raise DataError(
@@ -134,14 +143,14 @@ def _select_range(config: Text, split: str, file: _TextFile, start: int, stop: i
 
 
 @dataclass(frozen=True)
-class _MappedFile:
+class _MemoryMappedTextFile:
     """An uncompressed text file whose bytes are the tokens, so that it can be memory-mapped."""
 
     path: Path
     count: int
 
 
-_TextFile = _MappedFile | Corpus | TokenizedText
+_TextFile = _MemoryMappedTextFile | ChunkedTextCorpus | TokenizedText
 
 
 @dataclass(frozen=True)
@@ -153,8 +162,8 @@ class _TokenRange:
     stop: int
 
 
-def _write_tokens(
-    corpus: Corpus | TokenizedText,
+def _write_tokens_to_arrays(
+    corpus: ChunkedTextCorpus | TokenizedText,
     codebook: CharVocabulary | None,
     targets: list[tuple[np.ndarray, _TokenRange]],
 ) -> None:
@@ -163,7 +172,7 @@ def _write_tokens(
     Each array gets its own range of the text. The text is freed chunk by chunk, to limit memory
     use.
     """
-    for offset, codes in corpus.drain_chunks():
+    for offset, codes in corpus.iter_and_free_chunks():
         for array, part in targets:
             first, last = max(part.start, offset), min(part.stop, offset + len(codes))
             if first < last:

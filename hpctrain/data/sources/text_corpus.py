@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.data.file_io import FileStream, check_memmap_intact, strip_bom
-from hpctrain.data.stateless_rng import RngStream, make_generator
+from hpctrain.data.file_io import DecompressingReader, check_memmap_not_truncated, strip_bom
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import DataError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ _CODE_POINTS = 0x110000
 
 
 @dataclass
-class Corpus:
+class ChunkedTextCorpus:
     """A text file for byte- or character-level language modelling, held in memory as chunks.
 
     The chunks are freed one by one as they are converted to token ids.
@@ -37,13 +37,13 @@ class Corpus:
     """Position of the first occurrence of each code point; only at character level."""
 
     @classmethod
-    def read(cls, path: Path, *, by_character: bool) -> Corpus:
+    def read(cls, path: Path, *, by_character: bool) -> ChunkedTextCorpus:
         """Read and decompress a text file, count its tokens and collect its characters. Local.
 
         Raises:
             DataError: the file is corrupt, or not UTF-8 where characters are asked for.
         """
-        with FileStream(path) as stream:
+        with DecompressingReader(path) as stream:
             corpus = cls(path, by_character, list(stream.iter_chunks()))
         if corpus.chunks:
             plain = strip_bom(path, corpus.chunks[0])
@@ -58,7 +58,7 @@ class Corpus:
             corpus.count += len(codes)
         return corpus
 
-    def code_points_between(self, start: int, stop: int) -> set[int]:
+    def unique_chars_in_range(self, start: int, stop: int) -> set[int]:
         """Return the distinct Unicode code points in a range of the text. Local.
 
         Call it before `drain_chunks`, which frees the text.
@@ -71,13 +71,13 @@ class Corpus:
             position += len(codes)
         return points
 
-    def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
+    def iter_and_free_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield the text chunk by chunk, freeing each chunk afterwards; it works only once.
 
         Each item is (position in the text, array of bytes or Unicode code points).
         """
         position = 0
-        for codes in self._decode_chunks(_pop_each(self.chunks)):
+        for codes in self._decode_chunks(_pop_chunks_in_order(self.chunks)):
             yield position, codes
             position += len(codes)
 
@@ -93,13 +93,13 @@ class Corpus:
                 try:
                     text = decoder.decode(chunk)
                 except UnicodeDecodeError as error:
-                    raise self._utf8_error(offset - pending + error.start) from error
+                    raise self._invalid_utf8_error(offset - pending + error.start) from error
                 yield np.frombuffer(text.encode("utf-32-le"), np.uint32)
             offset += len(chunk)
         if decoder.getstate()[0]:
-            raise self._utf8_error(offset - len(decoder.getstate()[0]))
+            raise self._invalid_utf8_error(offset - len(decoder.getstate()[0]))
 
-    def _utf8_error(self, offset: int) -> DataError:
+    def _invalid_utf8_error(self, offset: int) -> DataError:
         return DataError(
             f'{self.path}: not UTF-8 at byte {offset} of the text; use data.tokens = "byte", or '
             "convert the file"
@@ -132,7 +132,7 @@ class CharVocabulary:
 
 
 @dataclass(frozen=True)
-class TextSamples:
+class TokenWindowDataset:
     """A language-modelling dataset that cuts a text into non-overlapping windows of tokens.
 
     It implements the `Samples` protocol for next-token prediction.
@@ -161,8 +161,8 @@ class TextSamples:
         return self.tokens.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        check_memmap_intact(self.tokens)
-        starts_B = self.epoch_offset(epoch) + indices.astype(np.int64) * self.context
+        check_memmap_not_truncated(self.tokens)
+        starts_B = self.first_window_offset(epoch) + indices.astype(np.int64) * self.context
         windows = np.lib.stride_tricks.sliding_window_view(self.tokens, self.context + 1)
         tokens_BT = windows[starts_B]
         inputs_BT = tokens_BT[:, :-1].astype(np.int64, order="C")
@@ -172,18 +172,18 @@ class TextSamples:
     def labels(self) -> np.ndarray | None:
         return None
 
-    def epoch_offset(self, epoch: int) -> int:
+    def first_window_offset(self, epoch: int) -> int:
         """Return the token at which an epoch's first training sequence starts. Local.
 
         It is random, from 0 to context - 1, so that each epoch cuts the text at different places.
         """
         if self.shift_seed is None:
             return 0
-        rng = make_generator(RngStream.SHIFT, self.shift_seed, epoch)
+        rng = make_seeded_generator(RngPurpose.SHIFT, self.shift_seed, epoch)
         return int(rng.integers(self.context))
 
     @staticmethod
-    def tokens_needed(windows: int, context: int, *, shifted: bool) -> int:
+    def tokens_for_windows(windows: int, context: int, *, shifted: bool) -> int:
         """Return how many tokens a text needs for exactly `windows` sequences of `context`.
 
         Local.
@@ -191,7 +191,7 @@ class TextSamples:
         return windows * context + (context if shifted else 1)
 
 
-def _pop_each(chunks: list[bytes]) -> Iterator[bytes]:
+def _pop_chunks_in_order(chunks: list[bytes]) -> Iterator[bytes]:
     """Yield a list's chunks in order, removing each so that it can be freed."""
     chunks.reverse()
     while chunks:

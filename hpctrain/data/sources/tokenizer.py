@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import FileStream, strip_bom
+from hpctrain.data.file_io import DecompressingReader, strip_bom
 from hpctrain.errors import BackendError, DataError
 
 _CHUNK_BYTES = 1 << 20
@@ -72,7 +72,7 @@ class TokenizedText:
         ]
         return cls(path, pieces, sum(map(len, pieces)))
 
-    def drain_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
+    def iter_and_free_chunks(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield the text's token ids chunk by chunk, freeing each chunk; it works only once.
 
         Each item is (position in the text, token ids).
@@ -87,7 +87,7 @@ class TokenizedText:
 def _iter_text_chunks(path: Path) -> Iterator[str]:
     """Yield a UTF-8 file's text in chunks that end after a newline, or else before a space."""
     decoder, rest = codecs.getincrementaldecoder("utf-8")(), ""
-    with FileStream(path) as stream:
+    with DecompressingReader(path) as stream:
         block = strip_bom(path, stream.read(_CHUNK_BYTES))
         while block:
             following = stream.read(_CHUNK_BYTES)

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import torch
 
-from hpctrain.transport.communicator import Handle
+from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-BucketTask = Iterator[Handle]
+BucketTask = Iterator[AsyncOpHandle]
 """One bucket's exchange, as a generator that yields each handle it must wait for. The code between
 two yields is a phase.
 """
@@ -24,7 +24,7 @@ _BUSY_WAIT_S = 1e-3
 """Seconds to poll without sleeping while waiting for the remaining tasks."""
 
 
-class _RunningTask:
+class _BucketCommunication:
     """The communication of one gradient bucket in progress, as a generator that is paused.
 
     It records how far the generator has come, and the non-blocking request that it waits for.
@@ -33,11 +33,11 @@ class _RunningTask:
     def __init__(self, index: int, task: BucketTask) -> None:
         self.index = index
         self.phase = 0
-        self.handle: Handle | None = None
+        self.handle: AsyncOpHandle | None = None
         self._task = task
-        self.run_next_phase()
+        self.resume_until_next_wait()
 
-    def run_next_phase(self) -> None:
+    def resume_until_next_wait(self) -> None:
         """Resume a bucket's communication until it has to wait for another request, or ends."""
         self.handle = next(self._task, None)
         self.phase += 1
@@ -69,7 +69,7 @@ class BucketPipeline:
         """
         self.task_seconds: dict[int, float] = {}
         """Duration of each task that ran sequentially, by bucket index."""
-        self._active: list[_RunningTask] = []
+        self._active: list[_BucketCommunication] = []
         self._deferred: list[tuple[int, BucketTask]] = []
         self._queue: queue.SimpleQueue[tuple[int, BucketTask] | bool] = queue.SimpleQueue()
         self._drained = threading.Event()
@@ -77,7 +77,7 @@ class BucketPipeline:
         self._thread: threading.Thread | None = None
         if threaded:
             self._thread = threading.Thread(
-                target=self._run_worker, name="top-k buckets", daemon=True
+                target=self._background_thread_loop, name="top-k buckets", daemon=True
             )
             self._thread.start()
 
@@ -106,10 +106,10 @@ class BucketPipeline:
                 began = time.perf_counter()
                 self._start_task(index, task)
                 if self.sequential:
-                    self._drain_tasks()
+                    self._wait_for_all_tasks()
                     self.task_seconds[index] = time.perf_counter() - began
             self._deferred.clear()
-            self._drain_tasks()
+            self._wait_for_all_tasks()
 
     def close(self) -> None:
         """Stop the background thread that communicates the gradient buckets. Local."""
@@ -119,7 +119,7 @@ class BucketPipeline:
                 self._thread.join()
             self._thread = None
 
-    def _run_worker(self) -> None:
+    def _background_thread_loop(self) -> None:
         """Run the background thread, which starts and polls the gradient buckets' communication.
 
         Besides tasks, its queue may hold True (complete all running tasks) or False (exit).
@@ -135,11 +135,11 @@ class BucketPipeline:
                 if item is False:
                     return
                 if item is True:
-                    self._drain_tasks()
+                    self._wait_for_all_tasks()
                     self._drained.set()
                 elif item is not None:
                     self._start_task(*item)
-                self._poll_tasks()
+                self._advance_ready_tasks()
             except BaseException as error:  # finish() raises it in the main thread
                 self._error = error
                 self._drained.set()
@@ -147,10 +147,10 @@ class BucketPipeline:
 
     def _start_task(self, index: int, task: BucketTask) -> None:
         self.current = self._active[0].index if self._active else index
-        self._active.append(_RunningTask(index, task))
+        self._active.append(_BucketCommunication(index, task))
         self._drop_finished_tasks()
 
-    def _poll_tasks(self) -> bool:
+    def _advance_ready_tasks(self) -> bool:
         """Resume, in order, each bucket's communication whose pending request has completed.
 
         Returns True if any of them made progress.
@@ -162,21 +162,21 @@ class BucketPipeline:
                 and (furthest is None or running.phase < furthest)
                 and running.handle.test()
             ):
-                running.run_next_phase()
+                running.resume_until_next_wait()
                 advanced = True
             if running.handle is not None:
                 furthest = running.phase if furthest is None else min(furthest, running.phase)
         self._drop_finished_tasks()
         return advanced
 
-    def _drain_tasks(self) -> None:
+    def _wait_for_all_tasks(self) -> None:
         """Block until the communication of all started gradient buckets is complete.
 
         It polls, and sleeps between polls during a long wait.
         """
         last_s = time.perf_counter()
         while self._active:
-            if self._poll_tasks():
+            if self._advance_ready_tasks():
                 last_s = time.perf_counter()
             elif isinstance(copy := self._active[0].handle, AsyncHostCopy):
                 copy.wait()  # the other tasks wait for the same GPU, or for this one

@@ -15,25 +15,29 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compress.adam_second_moment import AdamScaling, AdamSecondMoment
+from hpctrain.compress.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.error_feedback import ErrorFeedback
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
-from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
-from hpctrain.exchange.topk.disjoint_partition_topk import ExclusivePartitionCollective
-from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseAllgather, SparseCollective
+from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
+from hpctrain.exchange.topk.sparse_allgather import (
+    CombinedHeader,
+    SparseAllgather,
+    SparseCollective,
+)
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW
-from hpctrain.state import PieceLayout, Placed, State, StridedRange, shard_bounds
-from hpctrain.transport.communicator import Communicator, SharedWindow, TrafficCounter
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.transport.communicator import Communicator, SharedMemoryWindow, TrafficCounter
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
 KINDS: dict[str, type[SparseCollective]] = {
     "gather": SparseAllgather,
-    "exclusive": ExclusivePartitionCollective,
+    "exclusive": DisjointPartitionTopk,
     "owner": SparseReduceScatter,
 }
 """The sparse collectives, by the value of `exchange.algorithm`."""
@@ -70,7 +74,7 @@ class CompressionGroups:
         topology = comm.topology
         if by_node:
             inside, across = private.node(), private.cross()
-            sizes = [len(topology.ranks_on(node)) for node in range(topology.n_nodes)]
+            sizes = [len(topology.ranks_on_node(node)) for node in range(topology.n_nodes)]
             self.count, self.n_shards = topology.n_nodes, min(sizes)
             self.index = topology.node_of[comm.rank]
         else:
@@ -81,7 +85,7 @@ class CompressionGroups:
         self.shard_id = inside.rank if inside.rank < self.n_shards else None
         self.phase_comms = [across.duplicate() for _ in range(N_PHASE_COMMS)]
 
-    def flush_traffic(self, ledger: TrafficCounter, seconds: float) -> None:
+    def report_bytes_sent(self, ledger: TrafficCounter, seconds: float) -> None:
         """Add the bytes sent since the last call to the communication statistics `ledger`. Local.
 
         `seconds`, the time spent waiting for the communication, is added too.
@@ -92,11 +96,11 @@ class CompressionGroups:
         sent.bytes_sent_intra = sent.bytes_sent_inter = 0
 
 
-class GroupSharedMemory:
+class NodeSharedMemory:
     """Shared memory with one byte slice per rank of a node; plain memory for a single rank."""
 
     def __init__(self, comm: Communicator, nbytes: int) -> None:
-        self._window: SharedWindow | None = None
+        self._window: SharedMemoryWindow | None = None
         if comm.size == 1:
             self.slices = [np.zeros(nbytes, np.uint8)]
         else:
@@ -141,7 +145,7 @@ class ShardLayout:
         """Number of elements in the shard."""
         return self.stop - self.start
 
-    def local_slices(self, slices: Sequence[slice]) -> list[slice]:
+    def to_shard_relative_slices(self, slices: Sequence[slice]) -> list[slice]:
         """Clip slices of the flat gradient to this shard, and count them from its start. Local."""
         cuts = [(max(w.start, self.start), min(w.stop, self.stop)) for w in slices]
         return [slice(a - self.start, b - self.start) for a, b in cuts if a < b]
@@ -168,13 +172,13 @@ class GradientShard:
     k: int = 0
     """Number of elements that each group sends in this step, unless the step is dense."""
 
-    def set_k(self, count: int) -> None:
+    def set_topk_count(self, count: int) -> None:
         """Set k, how many elements top-k sends per step; it must be equal on all ranks. Local."""
         if self.sparse is not None and count != self.k:
             self.sparse.set_count(count)
             self.k = count
 
-    def dense_allreduce(self, feedback: AnyErrorFeedback, comm: Communicator) -> ReducedHeader:
+    def dense_allreduce(self, feedback: AnyErrorFeedback, comm: Communicator) -> CombinedHeader:
         """All-reduce this part of the error-corrected gradient without sparsifying it. Collective.
 
         The sum runs over the compression groups, the nodes or ranks that otherwise select top-k.
@@ -194,11 +198,11 @@ class GradientShard:
         if comm.size > 1:
             comm.allreduce(total)
             finite = bool(np.isfinite(total).all())
-        feedback.publish_accumulator()
-        return ReducedHeader(finite)
+        feedback.copy_accumulator_to_shm()
+        return CombinedHeader(finite)
 
 
-def _align_up(nbytes: int) -> int:
+def _align_to_cache_line(nbytes: int) -> int:
     """Round a byte offset up to the next cache line."""
     return -(-nbytes // 64) * 64
 
@@ -207,7 +211,7 @@ def plan_shard_layouts(
     config: TopkSettings,
     kind: str,
     density: float,
-    buckets: Sequence[Bucket],
+    buckets: Sequence[GradientBucket],
     small: Sequence[bool],
     groups: CompressionGroups,
     offset: int,
@@ -240,10 +244,10 @@ def plan_shard_layouts(
             k = 0 if is_dense or size == 1 or config.sends_all else config.count(n, density)
             nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n
             inbox = slice(offset, offset + nbytes)
-            at = _align_up(inbox.stop)
+            at = _align_to_cache_line(inbox.stop)
             residual = slice(at, at + 4 * n * bool(share_residuals and k))
             shards.append(ShardLayout(start, stop, k, inbox, residual))
-            end = max(end, _align_up(residual.stop))
+            end = max(end, _align_to_cache_line(residual.stop))
         plans.append(shards)
         offset = end
     return plans
@@ -263,7 +267,7 @@ def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> Density
 
 
 @dataclass(frozen=True)
-class StepReport:
+class TopkStepStats:
     """Statistics of one step of top-k gradient communication, combined over all ranks."""
 
     finite: bool
@@ -275,7 +279,7 @@ class StepReport:
     """The convergence constant of `convergence_monitor.py`; NaN if it was not measured."""
 
 
-class ShardedGradient:
+class TopkGradientShards:
     """The model's gradient, split among a node's ranks for top-k sparsification.
 
     It owns each share's (shard's) error-feedback residual, and the node's shared memory.
@@ -293,7 +297,7 @@ class ShardedGradient:
         self,
         config: TopkSettings,
         context: ExchangeContext,
-        buckets: Sequence[Bucket],
+        buckets: Sequence[GradientBucket],
         groups: CompressionGroups,
     ) -> None:
         self._config, self.groups, self._flat = config, groups, context.flat
@@ -306,18 +310,18 @@ class ShardedGradient:
         )
         before_selection = context.optimiser if config.gives == "update" else None
         self._clip_norm = before_selection.clip_norm if before_selection else None
-        self._scaling: AdamScaling | None = None
+        self._scaling: AdamHyperparams | None = None
         if isinstance(before_selection, AdamW):
             b1, b2 = before_selection.betas
-            self._scaling = AdamScaling((b1, b2), before_selection.eps, groups.count)
+            self._scaling = AdamHyperparams((b1, b2), before_selection.eps, groups.count)
         self._updates = np.zeros(len(context.flat.parameters))
         """The number of updates in which each parameter received a gradient."""
         self._on_host = context.on_host
         grad_bytes = 4 * context.flat.n_params if self._on_host else 0
-        report_start = _align_up(grad_bytes)
+        report_start = _align_to_cache_line(grad_bytes)
         report_end = report_start + 8 * _REPORT_COLUMNS * len(buckets)
         small = [config.comes_last(context.flat.shapes[bucket.parameters[0]]) for bucket in buckets]
-        offset = _align_up(report_end)
+        offset = _align_to_cache_line(report_end)
         shared = self._scaling is not None and self._on_host
         self.warmup = make_density_warmup(config, self.kind, groups.count)
         """The warm-up schedule of the density."""
@@ -325,19 +329,21 @@ class ShardedGradient:
         top = max(config.density, config.tune.highest if config.tune else 0.0, *stages)
         plans = plan_shard_layouts(config, self.kind, top, buckets, small, groups, offset, shared)
         nbytes = max((plan.residual.stop for shards in plans for plan in shards), default=0)
-        self.memory = GroupSharedMemory(groups.intra_comm, max(nbytes, report_end))
+        self.memory = NodeSharedMemory(groups.intra_comm, max(nbytes, report_end))
         self._gradients = [part[:grad_bytes].view(np.float32) for part in self.memory.slices]
         reports = (part[report_start:report_end] for part in self.memory.slices[: groups.n_shards])
         self._reports = [part.view(np.float64).reshape(-1, _REPORT_COLUMNS) for part in reports]
         if self._on_host:
             context.flat.place_gradients(torch.from_numpy(self._gradients[groups.intra_comm.rank]))
-        self.by_bucket = [[self._build_shard(p, i) for i, p in enumerate(row)] for row in plans]
+        self.by_bucket = [
+            [self._build_grad_shard(p, i) for i, p in enumerate(row)] for row in plans
+        ]
         index = groups.shard_id
         self.local = [None if index is None else shards[index] for shards in self.by_bucket]
         """This rank's shard of each bucket; None on a rank without a shard."""
         self.max_numel = max((plan.numel for shards in plans for plan in shards), default=0)
 
-    def residual_holders(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
+    def iter_objects_with_residual(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
         """Yield this rank's objects that store unsent gradient values, for a rollback. Local.
 
         These are the error-feedback state and the sparse collective of each of its shards.
@@ -351,7 +357,7 @@ class ShardedGradient:
 
         The residuals include those of the "owner" collective. With the same groups and shards they
         are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
-        to it (`PieceLayout`), with the owners' residuals added, so the total is conserved up to
+        to it (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up to
         rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is designed
         for.
         """
@@ -364,7 +370,7 @@ class ShardedGradient:
         for shard in self.local:
             if shard is None or shard.feedback is None:
                 continue
-            residual, velocity = shard.feedback.state_tensors()
+            residual, velocity = shard.feedback.residual_and_momentum()
             spans.append(StridedRange.contiguous(shard.layout.start, shard.layout.stop))
             residuals.append(residual)
             velocities.append(velocity)
@@ -375,11 +381,11 @@ class ShardedGradient:
                 pending.append(torch.from_numpy(values).to(residual.device))
                 owner_spans.extend(where)
         group, groups = self.groups.index, self.groups.count
-        pieces = PieceLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
+        pieces = FlatVectorLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
         parts = [*residuals, *pending]
         joined = torch.cat(parts) if parts else torch.empty(0, device="cpu")
         placed = {"residual": Placed(joined, "pieces", "sum", pieces)}
-        pieces = PieceLayout(group, groups, tuple(spans))
+        pieces = FlatVectorLayout(group, groups, tuple(spans))
         if any(len(velocity) for velocity in velocities):
             placed["velocity"] = Placed(torch.cat(velocities), "pieces", "sum", pieces)
         if self._scaling:
@@ -407,10 +413,10 @@ class ShardedGradient:
         for shard in local:
             feedback = shard.feedback
             assert feedback is not None
-            live_residual, live_velocity = feedback.state_tensors()
+            live_residual, live_velocity = feedback.residual_and_momentum()
             end, moving = at + len(live_residual), moved + len(live_velocity)
             moment = None if velocity is None else velocity[moved:moving]
-            feedback.load_state_tensors(residual[at:end], moment, norm_tracked=norm_tracked)
+            feedback.load_residual_and_momentum(residual[at:end], moment, norm_tracked=norm_tracked)
             at, moved = end, moving
         for shard in local:
             if shard.sparse is not None:
@@ -434,7 +440,7 @@ class ShardedGradient:
             elif isinstance(shard.feedback, GpuErrorFeedback):
                 yield slice(plan.start, plan.stop), shard.feedback.residual_N
 
-    def increment_update_counts(self, unreached: Sequence[int]) -> None:
+    def increment_adam_step_counts(self, unreached: Sequence[int]) -> None:
         """Count one optimizer update for every parameter except the unused ones. Local."""
         self._updates += 1.0
         self._updates[list(unreached)] -= 1.0
@@ -455,11 +461,11 @@ class ShardedGradient:
         """
         if self._clip_norm is None:
             return 1.0
-        norm = self._group_grad_norm() if self._on_host else self._flat.grad_norm()
+        norm = self._node_gradient_norm() if self._on_host else self._flat.grad_norm()
         limit = self._clip_norm / math.sqrt(self.groups.count)
         return limit / norm if norm > limit else 1.0
 
-    def _group_grad_norm(self) -> float:
+    def _node_gradient_norm(self) -> float:
         """Return the norm of the gradient summed over this node's ranks, for gradient clipping.
 
         Without summing within nodes, it is this rank's norm. Collective over the ranks summed.
@@ -473,7 +479,7 @@ class ShardedGradient:
         self.memory.fence()
         return math.sqrt(sum(float(report[:, _GRAD_SQ_COLUMN].sum()) for report in self._reports))
 
-    def write_report(self, bucket: int, outcome: ReducedHeader, xi: Sequence[float]) -> None:
+    def write_shard_stats(self, bucket: int, outcome: CombinedHeader, xi: Sequence[float]) -> None:
         """Write this rank's top-k statistics of one gradient bucket to shared memory. Local.
 
         The node's other ranks read them there, such as whether all values were finite.
@@ -488,7 +494,7 @@ class ShardedGradient:
         row = (outcome.finite, outcome.residual_sq, outcome.proposed_k, *xi)
         self._reports[shard_id][bucket, :_GRAD_SQ_COLUMN] = row
 
-    def read_report(self) -> StepReport:
+    def read_combined_stats(self) -> TopkStepStats:
         """Combine the top-k statistics that the node's ranks wrote to shared memory. Local.
 
         After a memory fence, the result is identical on all ranks that share the memory.
@@ -497,9 +503,9 @@ class ShardedGradient:
         finite, residual_sq, _, error_sq, fresh_sq, _ = rows.sum(axis=(0, 1))
         xi = math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan
         all_finite = bool(finite == rows.shape[0] * rows.shape[1])
-        return StepReport(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
+        return TopkStepStats(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
 
-    def metrics(self, is_dense: Sequence[bool], report: StepReport) -> dict[str, float]:
+    def topk_metrics(self, is_dense: Sequence[bool], report: TopkStepStats) -> dict[str, float]:
         """Return this step's top-k metrics for metrics.jsonl. Local.
 
         They are the fraction of elements sent, the bytes sent, the norm of the error-feedback
@@ -547,7 +553,7 @@ class ShardedGradient:
         self.by_bucket, self.local, self._gradients, self._reports = [], [], [], []
         self.memory.close()
 
-    def _build_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
+    def _build_grad_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
         groups, where = self.groups, slice(plan.start, plan.stop)
         is_local = shard_id == groups.shard_id
         inbox = self.memory.slices[shard_id][plan.inbox]
@@ -570,7 +576,7 @@ class ShardedGradient:
     ) -> AnyErrorFeedback:
         flat, where, sparse = self._flat, slice(plan.start, plan.stop), plan.max_k > 0
         params_N, grads = flat.params_P[where], self._gradients
-        rule, moment = self._rule, self._build_second_moment(plan)
+        rule, moment = self._rule, self._create_adam_second_moment(plan)
         if not self._on_host:
             grad_N = flat.grads_P[where]
             return GpuErrorFeedback(rule, grad_N, params_N, sum_N, moment, has_residual=sparse)
@@ -583,7 +589,7 @@ class ShardedGradient:
         local_N = grads[shard_id][where]
         return ErrorFeedback(rule, local_N, others, params_N.numpy(), dense_N, moment, residual_N)
 
-    def _build_second_moment(self, plan: ShardLayout) -> AdamSecondMoment | None:
+    def _create_adam_second_moment(self, plan: ShardLayout) -> AdamSecondMoment | None:
         """Create AdamW's squared-gradient average for one of this rank's parts of the gradient.
 
         Returns None unless AdamW is applied before top-k selection.

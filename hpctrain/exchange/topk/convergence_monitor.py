@@ -20,19 +20,19 @@ import torch
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange.topk.compression_groups import GradientShard
-from hpctrain.exchange.topk.sparse_allgather import ReducedHeader
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
-def exchange_and_measure_xi(
-    exchange: Generator[Handle, None, ReducedHeader],
+def exchange_and_measure_error(
+    exchange: Generator[AsyncOpHandle, None, CombinedHeader],
     shard: GradientShard,
     feedback: AnyErrorFeedback,
     selector: TopkSelector,
     comm: Communicator,
     step: int,
     bucket: int,
-) -> Generator[Handle, None, tuple[ReducedHeader, float, float]]:
+) -> Generator[AsyncOpHandle, None, tuple[CombinedHeader, float, float]]:
     """Communicate top-k gradient elements, and measure the error of selecting per node.
 
     The result is compared with the exact top k of the gradient summed over all ranks, which gives
@@ -52,7 +52,7 @@ def exchange_and_measure_xi(
     """
     assert shard.sparse is not None
     # Every group joins these all-reduces, even if its own accumulator is not finite.
-    yield from feedback.prefetch_dense()
+    yield from feedback.prefetch_full_accumulator()
     total = feedback.dense_accumulator()[0].copy()
     fresh = total - torch.as_tensor(feedback.residual_N).cpu().numpy()
     for vector in (total, fresh):

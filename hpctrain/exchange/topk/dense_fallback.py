@@ -28,7 +28,7 @@ _DECISIVE_RATIO = 2.0
 _SPARSE, _DENSE = 0, 1
 
 
-class DenseFallback:
+class DenseAllreduceFallback:
     """Switches each bucket to a dense all-reduce when that is measured to be faster than top-k.
 
     The choices are identical on all ranks. Construction is local.
@@ -77,7 +77,7 @@ class DenseFallback:
             self._steps_to_trial -= 1
             if self._steps_to_trial <= 0:
                 self._timings = [[], []]
-                self._start_trial(_SPARSE)
+                self._start_timing_mode(_SPARSE)
             return
         seconds = np.array([*np.add(exchange_s, apply_s), step_s, self.total_s])
         self._comm.allreduce(seconds, "max")
@@ -87,15 +87,15 @@ class DenseFallback:
             self.retry_s += float(seconds[-2])
         if self._has_enough_timings():
             if self._trial_mode == _SPARSE:
-                self._start_trial(_DENSE)
+                self._start_timing_mode(_DENSE)
             else:
-                self._choose_faster_mode()
+                self._choose_sparse_or_dense()
 
-    def state_counters(self) -> dict[str, Counter]:
+    def choices_for_checkpoint(self) -> dict[str, Counter]:
         """Return each gradient bucket's choice, top-k or dense, for a checkpoint. Local."""
         return {"whole": "".join("1" if dense else "0" for dense in self._choice)}
 
-    def load_counters(self, counters: Mapping[str, Counter]) -> None:
+    def restore_choices(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint which gradient buckets use a dense all-reduce, not top-k.
 
         Nothing is restored if the number of buckets differs. Local.
@@ -111,28 +111,28 @@ class DenseFallback:
             return True
         if len(self._timings[_DENSE]) < 2:
             return False
-        sparse_s, dense_s = (seconds.sum() for seconds in self._median_seconds())
+        sparse_s, dense_s = (seconds.sum() for seconds in self._median_bucket_seconds())
         return bool(max(sparse_s, dense_s) > _DECISIVE_RATIO * min(sparse_s, dense_s))
 
-    def _median_seconds(self) -> list[np.ndarray]:
+    def _median_bucket_seconds(self) -> list[np.ndarray]:
         """Return each gradient bucket's median time with top-k and with a dense all-reduce.
 
         The times are lower medians in seconds, in one array for each of the two methods.
         """
         return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._timings]
 
-    def _start_trial(self, mode: int) -> None:
+    def _start_timing_mode(self, mode: int) -> None:
         self._trial_mode, self.is_timing = mode, True
         self.is_dense = [mode == _DENSE] * len(self.is_dense)
 
-    def _choose_faster_mode(self) -> None:
-        sparse, dense = self._median_seconds()
+    def _choose_sparse_or_dense(self) -> None:
+        sparse, dense = self._median_bucket_seconds()
         hysteresis = self._hysteresis if self._has_chosen else 1.0
         favour = np.where(self._choice, hysteresis, 1 / hysteresis)
         faster = (dense < favour * sparse).tolist()
         rounds = len(self._timings[_DENSE]) if self._has_chosen else 1
         if self._has_chosen and rounds == 1 and faster != self._choice:
-            self._start_trial(_SPARSE)
+            self._start_timing_mode(_SPARSE)
             return
         self._choice, self.is_dense = faster, list(faster)
         self._has_chosen, self.is_timing = True, False

@@ -38,7 +38,7 @@ MAX_SAMPLES = 1 << 16
 """Maximum number of magnitudes that are sorted; a longer input is subsampled with a stride."""
 
 
-class CostModel(Protocol):
+class MessageCostModel(Protocol):
     """Interface for estimating what it costs to send a compressed gradient of a given size.
 
     The unit may be bits, packets or seconds. The cost is weighed against the expected loss decrease
@@ -53,7 +53,7 @@ class CostModel(Protocol):
 
 
 @dataclass(frozen=True)
-class BitCost:
+class BitsCostModel:
     """Estimates the cost of sending a gradient message as the number of bits on the network.
 
     The cost is c1 * payload + c0, where c0 is a fixed overhead per message.
@@ -67,7 +67,7 @@ class BitCost:
 
 
 @dataclass(frozen=True)
-class PacketCost:
+class PacketCostModel:
     """Estimates the cost of sending a gradient message from the number of network packets.
 
     A partly filled packet counts in full: c1 * ceil(payload / packet_bits) + c0.
@@ -82,7 +82,7 @@ class PacketCost:
 
 
 @dataclass(frozen=True)
-class TimeCost:
+class StepTimeCostModel:
     """Estimates a training step's duration in seconds from the size of its gradient message.
 
     The estimate is compute_s + latency_s + payload * seconds_per_bit.
@@ -101,7 +101,7 @@ class TimeCost:
         return self.compute_s + self.latency_s + payload_bits * self.seconds_per_bit
 
 
-def expected_descent(
+def guaranteed_loss_decrease(
     compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray
 ) -> FloatArray:
     """Return how much a step along a compressed gradient is guaranteed to lower the loss. Local.
@@ -162,11 +162,11 @@ def payload_bits(
     return counts * float(index + value_bits)
 
 
-def find_best_k(
+def best_topk_count(
     magnitudes: NDArray[Any],
     n: int,
     compressor: Compressor,
-    cost: CostModel,
+    cost: MessageCostModel,
     lowest: int = 1,
     highest: int | None = None,
     index_bits: int | None = None,
@@ -201,11 +201,11 @@ def find_best_k(
         return lowest
 
     def argmax_gain(counts: FloatArray) -> int:
-        gain = expected_descent(compressor, ordered, counts * (len(ordered) / n))
+        gain = guaranteed_loss_decrease(compressor, ordered, counts * (len(ordered) / n))
         bits = payload_bits(compressor, counts, n, index_bits, value_bits)
         return int(np.argmax(gain / cost.cost(bits)))
 
-    counts = _candidate_counts(lowest, highest)
+    counts = _candidate_k_values(lowest, highest)
     best = argmax_gain(counts)
     if highest - lowest < MAX_SAMPLES:
         return int(counts[best])
@@ -215,7 +215,7 @@ def find_best_k(
     return int(counts[argmax_gain(counts)])
 
 
-def _candidate_counts(lowest: int, highest: int) -> FloatArray:
+def _candidate_k_values(lowest: int, highest: int) -> FloatArray:
     """Return the values of k to evaluate when searching for the best top-k size.
 
     These are all in the range if it is small, else the first 1,024 and then steps of 0.5 %.

@@ -20,7 +20,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO
-from hpctrain.exchange.topk.density_cost_model import Compressor, CostModel, find_best_k
+from hpctrain.exchange.topk.density_cost_model import Compressor, MessageCostModel, best_topk_count
 
 
 @dataclass(frozen=True)
@@ -38,14 +38,14 @@ class DensityTuner:
         value_bits: Bits per value on the wire.
     """
 
-    cost: CostModel
+    cost: MessageCostModel
     lowest: float
     highest: float
     compressor: Compressor = "top"
     index_bits: int | None = None
     value_bits: int = 32
 
-    def propose_k(self, sample_magnitudes: NDArray[Any], n: int) -> int:
+    def propose_topk_count(self, sample_magnitudes: NDArray[Any], n: int) -> int:
         """Return the number of gradient elements to send for the best loss decrease per cost.
 
         It lies between the minimum and the maximum density times n, both rounded up.
@@ -56,7 +56,7 @@ class DensityTuner:
         """
         low, high = math.ceil(self.lowest * n), math.ceil(self.highest * n)
         bits = self.index_bits, self.value_bits
-        return find_best_k(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
+        return best_topk_count(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class DensityWarmup:
             density *= WARMUP_STAGE_RATIO
         return densities
 
-    def density_at(self, step: int) -> float:
+    def density_at_step(self, step: int) -> float:
         """Return the fraction of gradient elements that top-k sends at a step, counted from 0."""
         if step >= self.steps:
             return self.target

@@ -26,20 +26,20 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import MessageHeader, SparseEncoding, split_into_slots
+from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
 from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
-from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_allgather import CombinedHeader, SparseCollective
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
-class ExclusivePartitionCollective(SparseCollective):
+class DisjointPartitionTopk(SparseCollective):
     """Top-k gradient sum in which each node selects indices in a different part of the vector.
 
     All nodes (or ranks, if each selects on its own) then sum their values at those indices.
     """
 
-    def _partition_shard(self) -> None:
+    def _partition_among_groups(self) -> None:
         self._bounds = [shard_bounds(self._n, part, self._size) for part in range(self._size)]
         self._n = self._bounds[0][1]
         self._index_coding = SparseEncoding(self._coding.index, "none")
@@ -49,8 +49,10 @@ class ExclusivePartitionCollective(SparseCollective):
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
         part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
-        index_bytes = SparseEncoding(coding.index, "none").slot_bytes(part, k_part)
-        return size * (index_bytes + SparseEncoding("none", coding.value).slot_bytes(part, k_part))
+        index_bytes = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
+        return size * (
+            index_bytes + SparseEncoding("none", coding.value).message_nbytes(part, k_part)
+        )
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
@@ -65,8 +67,8 @@ class ExclusivePartitionCollective(SparseCollective):
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = -(-k // self._size)
         size, n, k_part = self._size, self._n, self._k
-        index_bytes = self._index_coding.slot_bytes(n, k_part)
-        value_bytes = self._value_coding.slot_bytes(n, k_part)
+        index_bytes = self._index_coding.message_nbytes(n, k_part)
+        value_bytes = self._value_coding.message_nbytes(n, k_part)
         self._all_indices = self._inbox[: size * index_bytes]
         self._sums = self._inbox[size * index_bytes : size * (index_bytes + value_bytes)]
         self._index_slots = split_into_slots(self._all_indices, size, n, k_part, self._index_coding)
@@ -84,39 +86,39 @@ class ExclusivePartitionCollective(SparseCollective):
         selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, ReducedHeader]:
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """All-gather each node's top-k indices, then sum all gradients at them. Collective."""
         assert self._rank is not None
         size, n, k_part = self._size, self._n, self._k
         start, stop = self._bounds[(self._rank + step) % size]
         yield from feedback.prefetch_topk(k_part, start, stop)
-        finite = feedback.accumulate_all()
+        finite = feedback.compute_accumulator()
         picked = feedback.select_topk(selector, k_part, start, stop) if finite else NO_ENTRIES
-        header = MessageHeader(finite, feedback.residual_sq, wanted)
+        header = SparseMessageHeader(finite, feedback.residual_norm_sq, wanted)
         (out_slot,) = split_into_slots(self._local_indices, 1, n, k_part, self._index_coding)
         out_slot.encode(step, bucket, picked, header)
         yield phases[0].iallgather(self._local_indices, self._all_indices)
         decoded = [slot.decode(step, bucket) for slot in self._index_slots]
-        outcome = ReducedHeader.combine([header for header, _, _ in decoded])
+        outcome = CombinedHeader.combine([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
-        starts = [self._partition_start(group, step) for group in range(size)]
+        starts = [self._selection_partition_offset(group, step) for group in range(size)]
         chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
         all_indices = np.concatenate(chosen)
-        yield from feedback.prefetch_values(all_indices)
+        yield from feedback.prefetch_values_at_indices(all_indices)
         ends = np.cumsum([len(indices) for indices in chosen])
-        values = np.split(feedback.gather_values(all_indices), ends[:-1])
+        values = np.split(feedback.accumulator_values_at(all_indices), ends[:-1])
         slots = split_into_slots(self._values, size, n, k_part, self._value_coding)
         for slot, indices, values_K in zip(slots, chosen, values, strict=True):
             entries = SparseEntries(indices, values_K)
-            feedback.subtract_sent(indices, slot.encode(step, bucket, entries, header))
+            feedback.subtract_sent_values(indices, slot.encode(step, bucket, entries, header))
         yield phases[1].ialltoall(self._values, self._received)
         total = np.zeros(len(chosen[self._rank]), np.float32)
         for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
             total += slot.decode(step, bucket)[2]
         (out_slot,) = split_into_slots(self._local_sums, 1, n, k_part, self._value_coding)
         rounded = out_slot.encode(step, bucket, SparseEntries(chosen[self._rank], total), header)
-        feedback.subtract_sent(chosen[self._rank], rounded - total)
+        feedback.subtract_sent_values(chosen[self._rank], rounded - total)
         yield phases[2].iallgather(self._local_sums, self._sums)
         return outcome
 
@@ -126,10 +128,10 @@ class ExclusivePartitionCollective(SparseCollective):
         The values are to be subtracted at those indices.
         """
         for group, slot in enumerate(self._index_slots):
-            indices = self._partition_start(group, step) + slot.decode(step, bucket)[1]
+            indices = self._selection_partition_offset(group, step) + slot.decode(step, bucket)[1]
             yield indices, self._sum_slots[group].decode(step, bucket)[2]
 
-    def _partition_start(self, group: int, step: int) -> int:
+    def _selection_partition_offset(self, group: int, step: int) -> int:
         """Return where the part of the vector begins in which a node selects top-k at this step.
 
         The parts rotate among the nodes (groups) from step to step.

@@ -21,18 +21,18 @@ import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.sparse_codec import (
-    MessageHeader,
-    MessageSlot,
     SparseEncoding,
+    SparseMessageBuffer,
+    SparseMessageHeader,
     split_into_slots,
 )
 from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
 from hpctrain.state import StridedRange
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
 @dataclass(frozen=True)
-class ReducedHeader:
+class CombinedHeader:
     """A summary of the headers of all nodes' top-k messages, such as whether all were finite.
 
     It covers one gradient shard, and is identical on all nodes.
@@ -45,7 +45,7 @@ class ReducedHeader:
     """Mean over groups of the k that they propose for the next step; 0 without tuning."""
 
     @classmethod
-    def combine(cls, headers: Sequence[MessageHeader]) -> ReducedHeader:
+    def combine(cls, headers: Sequence[SparseMessageHeader]) -> CombinedHeader:
         """Combine the headers of all nodes' top-k messages into one summary. Local.
 
         It holds whether all were finite, their total squared residual norm, and their mean k.
@@ -74,10 +74,10 @@ class SparseCollective(ABC):
         self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
     ) -> None:
         self._n, self._size, self._coding, self._inbox, self._rank = n, size, coding, inbox, me
-        self._partition_shard()
+        self._partition_among_groups()
         self.set_count(0)
 
-    def _partition_shard(self) -> None:  # noqa: B027 - optional
+    def _partition_among_groups(self) -> None:  # noqa: B027 - optional
         """Divide the gradient's index range among the participating nodes or ranks. Local.
 
         The default does nothing, for algorithms that need no such partition.
@@ -109,7 +109,7 @@ class SparseCollective(ABC):
         selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, ReducedHeader]:
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """Select the k largest gradient elements, and sum them across the nodes. Collective.
 
         What was sent is subtracted from the error-feedback residual.
@@ -177,7 +177,7 @@ class SparseAllgather(SparseCollective):
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
-        return size * coding.slot_bytes(n, k)
+        return size * coding.message_nbytes(n, k)
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
@@ -190,11 +190,11 @@ class SparseAllgather(SparseCollective):
     def set_count(self, k: int) -> None:
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = k
-        nbytes = self._coding.slot_bytes(self._n, k)
+        nbytes = self._coding.message_nbytes(self._n, k)
         self._received = self._inbox[: self._size * nbytes]
         self._outbox = np.zeros(nbytes, np.uint8)
         self._slots = split_into_slots(self._received, self._size, self._n, k, self._coding)
-        self._out_slot = MessageSlot(self._outbox, self._n, k, self._coding)
+        self._out_slot = SparseMessageBuffer(self._outbox, self._n, k, self._coding)
 
     def exchange(
         self,
@@ -204,21 +204,21 @@ class SparseAllgather(SparseCollective):
         selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, ReducedHeader]:
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """Select the k largest gradient elements, and all-gather them among the nodes. Collective.
 
         What was sent is subtracted from the error-feedback residual.
         """
         yield from feedback.prefetch_topk(self._k)
         entries = feedback.select_topk(selector, self._k)
-        header = MessageHeader(entries.finite, feedback.residual_sq, wanted)
+        header = SparseMessageHeader(entries.finite, feedback.residual_norm_sq, wanted)
         if entries.finite:
             sent_K = self._out_slot.encode(step, bucket, entries, header)
-            feedback.subtract_sent(entries.indices_K, sent_K)
+            feedback.subtract_sent_values(entries.indices_K, sent_K)
         else:
             self._out_slot.encode(step, bucket, NO_ENTRIES, header)
         yield phases[0].iallgather(self._outbox, self._received)
-        return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._slots])
+        return CombinedHeader.combine([slot.decode_header(step, bucket) for slot in self._slots])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield the all-gathered top-k elements as one (indices, values) pair per sender. Local.

@@ -24,15 +24,15 @@ import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.sparse_codec import (
-    MessageHeader,
-    MessageSlot,
     SparseEncoding,
+    SparseMessageBuffer,
+    SparseMessageHeader,
     split_into_slots,
 )
 from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
-from hpctrain.exchange.topk.sparse_allgather import ReducedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_allgather import CombinedHeader, SparseCollective
 from hpctrain.state import StridedRange
-from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
 class SparseReduceScatter(SparseCollective):
@@ -42,7 +42,7 @@ class SparseReduceScatter(SparseCollective):
     largest sums, and keeps the others in a residual for later steps.
     """
 
-    def _partition_shard(self) -> None:
+    def _partition_among_groups(self) -> None:
         self.partition = BlockCyclicPartition(self._n, self._size)
         self._n = self.partition.part_length(0)
         n_owned = 0 if self._rank is None else self.partition.part_length(self._rank)
@@ -57,7 +57,9 @@ class SparseReduceScatter(SparseCollective):
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed to all-gather up to `k` summed elements."""
-        return size * coding.slot_bytes(BlockCyclicPartition(n, size).part_length(0), -(-k // size))
+        return size * coding.message_nbytes(
+            BlockCyclicPartition(n, size).part_length(0), -(-k // size)
+        )
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
@@ -71,14 +73,14 @@ class SparseReduceScatter(SparseCollective):
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         size, n, coding = self._size, self._n, self._coding
         self._k, self._k_out = k, -(-k // size)
-        nbytes = coding.slot_bytes(n, self._k_out)
+        nbytes = coding.message_nbytes(n, self._k_out)
         self._received = self._inbox[: size * nbytes]
         self._results = split_into_slots(self._received, size, n, self._k_out, coding)
         self._outbox = np.zeros(nbytes, np.uint8)
-        self._out_slot = MessageSlot(self._outbox, n, self._k_out, coding)
+        self._out_slot = SparseMessageBuffer(self._outbox, n, self._k_out, coding)
         self._capacity = min(n, k, int(np.ceil(k / size + 4 * np.sqrt(k / size))))
         if self._rank is not None:
-            nbytes = size * coding.slot_bytes(n, self._capacity)
+            nbytes = size * coding.message_nbytes(n, self._capacity)
             self._to_owners, self._from_all = np.zeros((2, nbytes), np.uint8)
             self._send_slots = split_into_slots(self._to_owners, size, n, self._capacity, coding)
             self._recv_slots = split_into_slots(self._from_all, size, n, self._capacity, coding)
@@ -91,30 +93,30 @@ class SparseReduceScatter(SparseCollective):
         selector: TopkSelector,
         wanted: int,
         phases: Sequence[Communicator],
-    ) -> Generator[Handle, None, ReducedHeader]:
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """Reduce-scatter the k largest gradient elements, then all-gather the largest sums.
 
         Each element goes to its owner, the node or rank that sums that index. Collective.
         """
-        self._begin_step()
+        self._mark_step_in_undo_log()
         yield from feedback.prefetch_topk(self._k)
         entries = feedback.select_topk(selector, self._k)
-        self._encode_for_owners(step, bucket, feedback, entries, wanted)
+        self._encode_scatter_messages(step, bucket, feedback, entries, wanted)
         yield phases[0].ialltoall(self._to_owners, self._from_all)
         received = [slot.decode(step, bucket) for slot in self._recv_slots]
-        all_finite = ReducedHeader.combine([header for header, _, _ in received]).finite
+        all_finite = CombinedHeader.combine([header for header, _, _ in received]).finite
         sent = NO_ENTRIES
         if all_finite:
             for _, positions, values in received:
-                self._add_to_residual(positions, values)
+                self._add_to_unforwarded_sums(positions, values)
             sent = selector.select_topk(self.owner_residual_N, self._k_out)
             all_finite = sent.finite
-        header = MessageHeader(all_finite, feedback.residual_sq, wanted)
+        header = SparseMessageHeader(all_finite, feedback.residual_norm_sq, wanted)
         written = self._out_slot.encode(step, bucket, sent if all_finite else NO_ENTRIES, header)
         if all_finite:
-            self._add_to_residual(sent.indices_K, -written)
+            self._add_to_unforwarded_sums(sent.indices_K, -written)
         yield phases[1].iallgather(self._outbox, self._received)
-        return ReducedHeader.combine([slot.decode_header(step, bucket) for slot in self._results])
+        return CombinedHeader.combine([slot.decode_header(step, bucket) for slot in self._results])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield the all-gathered gradient sums as one (indices, values) pair per sender. Local.
@@ -123,7 +125,7 @@ class SparseReduceScatter(SparseCollective):
         """
         for part, slot in enumerate(self._results):
             _, positions, values = slot.decode(step, bucket)
-            yield self.partition.to_global(part, positions), values
+            yield self.partition.local_to_global_indices(part, positions), values
 
     def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
         """Return the gradient sums that this rank has received but not yet forwarded. Local.
@@ -136,7 +138,7 @@ class SparseReduceScatter(SparseCollective):
             return pending_N, ()
         if self._has_snapshot and self._undo_log:
             pending_N = pending_N.copy()
-            _revert_changes(pending_N, self._undo_log)
+            _revert_residual_changes(pending_N, self._undo_log)
         parts, stop = self.partition, start + self.partition.n
         stride = parts.block * parts.parts
         span = StridedRange(start + self._rank * parts.block, stop, parts.block, stride)
@@ -148,11 +150,11 @@ class SparseReduceScatter(SparseCollective):
         It is called before a dense all-reduce, so that they are sent with it.
         """
         assert self._rank is not None
-        self._begin_step()
+        self._mark_step_in_undo_log()
         positions = np.flatnonzero(self.owner_residual_N)
         values = self.owner_residual_N[positions]
-        total_N[self.partition.to_global(self._rank, positions)] += values
-        self._add_to_residual(positions, -values)
+        total_N[self.partition.local_to_global_indices(self._rank, positions)] += values
+        self._add_to_unforwarded_sums(positions, -values)
 
     def refuse(self, parts: Sequence[slice] | None = None) -> None:
         """Undo this step's changes to the gradient sums that are held for later forwarding. Local.
@@ -161,12 +163,12 @@ class SparseReduceScatter(SparseCollective):
         """
         changes = self._undo_log[self._step_log_start :]
         if parts is None:
-            _revert_changes(self.owner_residual_N, changes)
+            _revert_residual_changes(self.owner_residual_N, changes)
             del self._undo_log[self._step_log_start :]
             return
         assert self._rank is not None
         for positions, values in reversed(changes):
-            indices = self.partition.to_global(self._rank, positions)
+            indices = self.partition.local_to_global_indices(self._rank, positions)
             for part in parts:
                 chosen = (indices >= part.start) & (indices < part.stop)
                 self.owner_residual_N[positions[chosen]] = values[chosen]
@@ -183,7 +185,7 @@ class SparseReduceScatter(SparseCollective):
 
         All changes since `remember` are reverted. Local.
         """
-        _revert_changes(self.owner_residual_N, self._undo_log)
+        _revert_residual_changes(self.owner_residual_N, self._undo_log)
         self._undo_log = []
 
     def forget(self) -> None:
@@ -193,12 +195,12 @@ class SparseReduceScatter(SparseCollective):
         """
         self._has_snapshot = False
 
-    def _begin_step(self) -> None:
+    def _mark_step_in_undo_log(self) -> None:
         if not self._has_snapshot:
             self._undo_log = []
         self._step_log_start = len(self._undo_log)
 
-    def _add_to_residual(self, positions: np.ndarray, values: np.ndarray) -> None:
+    def _add_to_unforwarded_sums(self, positions: np.ndarray, values: np.ndarray) -> None:
         """Add values to the gradient sums that this rank holds for later forwarding.
 
         The positions must be distinct. The old values are logged, so that they can be restored.
@@ -207,24 +209,28 @@ class SparseReduceScatter(SparseCollective):
         self._undo_log.append((positions, before))
         self.owner_residual_N[positions] = before + values
 
-    def _encode_for_owners(
+    def _encode_scatter_messages(
         self, step: int, bucket: int, feedback: AnyErrorFeedback, picked: SparseEntries, next_k: int
     ) -> None:
         """Pack the top-k elements into one message for each node that sums a part of the indices.
 
         The elements that fit in the messages are subtracted from the error-feedback residual.
         """
-        header = MessageHeader(picked.finite, feedback.residual_sq, next_k)
+        header = SparseMessageHeader(picked.finite, feedback.residual_norm_sq, next_k)
         if not picked.finite:
             picked = NO_ENTRIES
-        for part, chosen in enumerate(self.partition.group_by_part(picked.indices_K)):
+        for part, chosen in enumerate(self.partition.group_indices_by_part(picked.indices_K)):
             owned = trim_to_topk(picked.subset(chosen), self._capacity)
-            entries = SparseEntries(self.partition.to_local(owned.indices_K), owned.values_K)
+            entries = SparseEntries(
+                self.partition.to_local_indices(owned.indices_K), owned.values_K
+            )
             written = self._send_slots[part].encode(step, bucket, entries, header)
-            feedback.subtract_sent(owned.indices_K, written)
+            feedback.subtract_sent_values(owned.indices_K, written)
 
 
-def _revert_changes(pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]) -> None:
+def _revert_residual_changes(
+    pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]
+) -> None:
     for positions, values in reversed(changes):
         pending_N[positions] = values
 
@@ -250,7 +256,7 @@ class BlockCyclicPartition:
         rounds, rest = divmod(self.n, self.block * self.parts)
         return rounds * self.block + min(max(rest - part * self.block, 0), self.block)
 
-    def group_by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
+    def group_indices_by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
         """Sort vector indices by the part of the partition that they belong to.
 
         Returns one array per part, with the positions of its indices in `indices_K`.
@@ -266,13 +272,13 @@ class BlockCyclicPartition:
         places += np.arange(len(indices_K))
         return np.split(places, np.cumsum(counts_RP.sum(axis=0))[:-1])
 
-    def to_local(self, indices_K: np.ndarray) -> np.ndarray:
+    def to_local_indices(self, indices_K: np.ndarray) -> np.ndarray:
         """Convert vector indices to positions within their parts, preserving their order."""
         positions: np.ndarray = (indices_K >> self._bits) // self.parts << self._bits
         positions |= indices_K & (self.block - 1)
         return positions
 
-    def to_global(self, part: int, positions_K: np.ndarray) -> np.ndarray:
+    def local_to_global_indices(self, part: int, positions_K: np.ndarray) -> np.ndarray:
         """Convert positions within one part to indices of the full vector."""
         indices: np.ndarray = (positions_K >> self._bits) * self.parts + part << self._bits
         indices |= positions_K & (self.block - 1)

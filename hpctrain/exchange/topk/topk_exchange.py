@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 import torch
 
-from hpctrain.compress.error_feedback_gpu import to_device
+from hpctrain.compress.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
@@ -21,13 +21,13 @@ from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.buckets import make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
-from hpctrain.exchange.topk.compression_groups import CompressionGroups, ShardedGradient
-from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_xi
-from hpctrain.exchange.topk.sparse_or_dense_choice import BucketPolicy
+from hpctrain.exchange.topk.compression_groups import CompressionGroups, TopkGradientShards
+from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
+from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.optimiser import AdamW
 from hpctrain.state import Counter, State
-from hpctrain.transport.communicator import DenseReducer, Handle
-from hpctrain.transport.dense_reducer import reducer_metrics
+from hpctrain.transport.communicator import AsyncOpHandle, DenseReducer
+from hpctrain.transport.dense_reducer import horovod_step_metrics
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -74,8 +74,8 @@ class TopkExchange(Exchange):
         if config.dense_backend == "horovod":
             node = self._groups.intra_comm
             self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
-        self._shards = ShardedGradient(config, context, self._buckets, self._groups)
-        self._policy = BucketPolicy(config, self._shards)
+        self._shards = TopkGradientShards(config, context, self._buckets, self._groups)
+        self._policy = SparseOrDenseSelector(config, self._shards)
         # With GPU gradients, the CPU selector is only needed for the owners' residuals.
         selects = self._groups.count > 1 and (context.on_host or self._shards.kind == "owner")
         kernel = config.kernel if selects else "numpy"
@@ -113,7 +113,9 @@ class TopkExchange(Exchange):
     @property
     def current(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
-        return max(self._pipeline.current, self._reducer.current if self._reducer else -1)
+        return max(
+            self._pipeline.current, self._reducer.awaited_bucket_index if self._reducer else -1
+        )
 
     def look_ahead(self) -> None:
         """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
@@ -146,8 +148,8 @@ class TopkExchange(Exchange):
         This also chooses how many elements each bucket sends in this step.
         """
         self._lr = lr if self.gives == "update" else 1.0
-        self._policy.begin_step(self._step)
-        self._pipeline.sequential = self._policy.is_timing
+        self._policy.choose_k_and_modes(self._step)
+        self._pipeline.sequential = self._policy.is_timing_buckets
         self._armed = True
         if self.starts_early:
             self._bucket_hooks.arm()
@@ -168,14 +170,14 @@ class TopkExchange(Exchange):
         began = time.perf_counter()
         self._bucket_hooks.finish()
         if self._reducer:
-            self._reducer.finish()
+            self._reducer.wait_for_all_buckets()
             for bucket in range(len(self._buckets)):
-                self._submit_bucket(bucket)
+                self._enqueue_bucket_communication(bucket)
         self._pipeline.finish()
         self._shards.memory.fence()
         self._exposed_s = time.perf_counter() - began
-        self._groups.flush_traffic(self._comm.ledger, self._exposed_s)
-        self._report = self._shards.read_report()
+        self._groups.report_bytes_sent(self._comm.ledger, self._exposed_s)
+        self._report = self._shards.read_combined_stats()
         return self._report.finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
@@ -192,24 +194,28 @@ class TopkExchange(Exchange):
         for bucket, shard in enumerate(self._shards.local):
             if shard is None or shard.feedback is None:
                 continue
-            frozen = shard.layout.local_slices(unused)
+            frozen = shard.layout.to_shard_relative_slices(unused)
             if keep:
                 shard.feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
             if shard.sparse is not None and (frozen or not keep):
                 shard.sparse.refuse(frozen if keep else None)
         if keep:
             before = [flat.params_P[region].clone() for region in unused]
-            self._shards.increment_update_counts(unreached)
+            self._shards.increment_adam_step_counts(unreached)
             self._apply_weight_decay()
-            target = UpdateTarget(flat.params_P if updates else flat.grads_P, self.gives)
-            apply_s = self._apply_sums(target)
+            target = SummedUpdateWriter(flat.params_P if updates else flat.grads_P, self.gives)
+            apply_s = self._apply_summed_updates(target)
             for region, values in zip(unused, before, strict=True):
                 flat.params_P[region] = values
-            self._metrics = self._shards.metrics(self._policy.is_dense, self._report)
-            self._metrics |= self._policy.metrics() | reducer_metrics(self._reducer)
+            self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._report)
+            self._metrics |= self._policy.timing_overhead_metrics() | horovod_step_metrics(
+                self._reducer
+            )
             exchange_s = self._pipeline.task_seconds
-            self._policy.end_step(self._report.proposed_k, self._exposed_s, exchange_s, apply_s)
-        if self._policy.sums_in_gradients:
+            self._policy.retune_k_and_modes(
+                self._report.proposed_k, self._exposed_s, exchange_s, apply_s
+            )
+        if self._policy.sums_use_gradient_memory:
             # Another rank may still be reading a sum from memory that the next backward overwrites.
             self._shards.memory.fence()
         self._step += 1
@@ -221,8 +227,8 @@ class TopkExchange(Exchange):
         The snapshot covers the residuals, the step number and the tuned k, and copies no vector.
         """
         if self._rollback is None:
-            self._rollback = self._step, self._policy.state_counters()
-            for part in self._shards.residual_holders():
+            self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
+            for part in self._shards.iter_objects_with_residual():
                 part.remember()
 
     def undo(self) -> None:
@@ -233,8 +239,8 @@ class TopkExchange(Exchange):
         if self._rollback is None:
             return
         self._step, counters = self._rollback
-        self._policy.roll_back_k(counters)
-        for part in self._shards.residual_holders():
+        self._policy.roll_back_topk_counts(counters)
+        for part in self._shards.iter_objects_with_residual():
             part.undo()
         self.forget()
         if self._armed:
@@ -246,7 +252,7 @@ class TopkExchange(Exchange):
         Local.
         """
         self._rollback = None
-        for part in self._shards.residual_holders():
+        for part in self._shards.iter_objects_with_residual():
             part.forget()
 
     def tally(self) -> dict[str, float]:
@@ -269,7 +275,7 @@ class TopkExchange(Exchange):
 
         If there is a rollback snapshot, they are returned as `undo` would leave them.
         """
-        step, counters = self._rollback or (self._step, self._policy.state_counters())
+        step, counters = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         return State(self._shards.state(), dict(counters) | {"step": step} | self._fingerprint)
 
     def load_state(self, state: State) -> None:
@@ -290,8 +296,8 @@ class TopkExchange(Exchange):
                 )
         self.forget()
         self._step = int(state.counters["step"] or 0)
-        self._shards.load_state(state, norm_tracked=_tracks_residual_norm(self._step - 1))
-        self._policy.load_counters(state.counters)
+        self._shards.load_state(state, norm_tracked=_step_measures_residual_norm(self._step - 1))
+        self._policy.restore_k_and_modes(state.counters)
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients.
@@ -300,16 +306,18 @@ class TopkExchange(Exchange):
         """
         if self._reducer:
             region = self._buckets[bucket]
-            self._reducer.start(bucket, self._flat.grads_P[region.start : region.stop])
+            self._reducer.start_bucket_reduce(
+                bucket, self._flat.grads_P[region.start : region.stop]
+            )
         else:
-            self._submit_bucket(bucket)
+            self._enqueue_bucket_communication(bucket)
 
-    def _submit_bucket(self, bucket: int) -> None:
+    def _enqueue_bucket_communication(self, bucket: int) -> None:
         if bucket == 0:
             self._clip = self._shards.compute_clip_factor()
-        self._pipeline.start(bucket, self._exchange_bucket(bucket))
+        self._pipeline.start(bucket, self._sparsify_and_sum_bucket(bucket))
 
-    def _exchange_bucket(self, bucket: int) -> Iterator[Handle]:
+    def _sparsify_and_sum_bucket(self, bucket: int) -> Iterator[AsyncOpHandle]:
         """Add error feedback to one gradient bucket, select its top k, and send them. Collective.
 
         This is a generator, which yields the non-blocking requests that it must wait for.
@@ -328,22 +336,24 @@ class TopkExchange(Exchange):
         feedback, phases, every = shard.feedback, self._groups.phase_comms, self._config.xi_every
         xi = [0.0, 0.0]
         step, selector = self._step, self._selector
-        feedback.begin_step(lr, self._clip, track_norm=_tracks_residual_norm(step), step=step)
+        feedback.begin_step(
+            lr, self._clip, track_norm=_step_measures_residual_norm(step), step=step
+        )
         if self._policy.is_dense[bucket] or shard.sparse is None:
-            yield from feedback.prefetch_dense()
+            yield from feedback.prefetch_full_accumulator()
             outcome = shard.dense_allreduce(feedback, phases[-1])
         else:
-            proposed_k = yield from self._policy.propose_k(feedback)
+            proposed_k = yield from self._policy.propose_topk_count(feedback)
             exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phases)
             if every and step % every == 0:
-                outcome, *xi = yield from exchange_and_measure_xi(
+                outcome, *xi = yield from exchange_and_measure_error(
                     exchange, shard, feedback, selector, phases[-1], step, bucket
                 )
             else:
                 outcome = yield from exchange
-        self._shards.write_report(bucket, outcome, xi)
+        self._shards.write_shard_stats(bucket, outcome, xi)
 
-    def _apply_sums(self, target: UpdateTarget) -> list[float]:
+    def _apply_summed_updates(self, target: SummedUpdateWriter) -> list[float]:
         """Write the updates summed over all ranks into the weights or the gradient. Local.
 
         Returns the seconds that this took for each bucket.
@@ -356,13 +366,13 @@ class TopkExchange(Exchange):
             for shard in shards:
                 start, stop = shard.layout.start, shard.layout.stop
                 if self._policy.is_dense[bucket] or shard.sparse is None:
-                    target.apply_dense(start, stop, shard.sum_N)
+                    target.write_dense_sum(start, stop, shard.sum_N)
                     continue
                 target.zero_gradient_range(start, stop)
                 for indices, values in shard.sparse.results(self._step, bucket):
-                    target.apply_sparse(start, indices, values)
+                    target.write_sparse_values(start, indices, values)
             seconds.append(time.perf_counter() - began)
-        target.flush()
+        target.flush_sparse_values_to_gpu()
         return seconds
 
     def _apply_weight_decay(self) -> None:
@@ -376,7 +386,7 @@ class TopkExchange(Exchange):
                     part.mul_(1.0 - self._lr * self._weight_decay)
 
 
-def _tracks_residual_norm(step: int) -> bool:
+def _step_measures_residual_norm(step: int) -> bool:
     """Return True if the error-feedback residual's norm is computed in this step, for logging.
 
     The next step's messages carry the value to the other ranks.
@@ -384,7 +394,7 @@ def _tracks_residual_norm(step: int) -> bool:
     return (step + 2) % _NORM_EVERY_STEPS == 0
 
 
-class UpdateTarget:
+class SummedUpdateWriter:
     """Writes the top-k values summed over all ranks into the flat weights or gradient. Local.
 
     Args:
@@ -399,12 +409,12 @@ class UpdateTarget:
         """Sparse (indices, values) pairs that `flush` will copy to the GPU."""
         self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
 
-    def apply_dense(self, start: int, stop: int, sum_N: np.ndarray) -> None:
+    def write_dense_sum(self, start: int, stop: int, sum_N: np.ndarray) -> None:
         """Subtract an all-reduced update from the weights, or store it as their gradient.
 
         It covers the elements [start, stop) of the flat vector.
         """
-        values = to_device(sum_N, self._vector_P.device)
+        values = numpy_to_device(sum_N, self._vector_P.device)
         part = self._vector_P[start:stop]
         if self._subtracts:
             part.sub_(values)
@@ -419,7 +429,7 @@ class UpdateTarget:
         if not self._subtracts:
             self._vector_P[start:stop] = 0.0
 
-    def apply_sparse(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
+    def write_sparse_values(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
         """Subtract sparse top-k values from the weights, or add them to the gradient.
 
         The indices are distinct and count from `start`. On a GPU, the values wait for `flush`.
@@ -431,7 +441,7 @@ class UpdateTarget:
         else:
             self._host_P[start:][indices_K] += values_K
 
-    def flush(self) -> None:
+    def flush_sparse_values_to_gpu(self) -> None:
         """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
 
         A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
@@ -440,7 +450,7 @@ class UpdateTarget:
             return
         device = self._vector_P.device
         on_host = (np.concatenate(parts) for parts in zip(*self._pending, strict=True))
-        indices_N, values_N = (to_device(part, device) for part in on_host)
+        indices_N, values_N = (numpy_to_device(part, device) for part in on_host)
         lengths = [len(indices) for indices, _ in self._pending]
         sign = -1 if self._subtracts else 1
         for region, values in zip(indices_N.split(lengths), values_N.split(lengths), strict=True):

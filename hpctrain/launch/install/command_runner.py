@@ -48,7 +48,7 @@ def short_hash(*parts: str | bytes | Path) -> str:
     return hasher.hexdigest()[:16]
 
 
-def clean_environment(bin_folder: Path) -> dict[str, str]:
+def clean_build_environment(bin_folder: Path) -> dict[str, str]:
     """Return a copy of the environment without variables that would misdirect pip or make.
 
     `bin_folder` comes first on PATH. A module system's PYTHONPATH would make pip believe that its
@@ -97,7 +97,7 @@ KNOWN_FAILURES = (
 )
 
 
-def suggest_remedy(log_text: str) -> str:
+def suggest_install_error_fix(log_text: str) -> str:
     """Return advice for a known failure in a command's output, or "" if none is recognised."""
     for patterns, advice in KNOWN_FAILURES:
         if any(pattern in log_text for pattern in patterns):
@@ -128,7 +128,7 @@ class CommandRunner:
         self.env = dict(env)
         self.keep_open = keep_open
 
-    def run(
+    def run_and_log(
         self,
         description: str,
         command: Sequence[str | Path],
@@ -157,7 +157,7 @@ class CommandRunner:
         with self.log.open("rb") as source:
             source.seek(start)
             output = source.read().decode(errors="replace")
-        advice = suggest_remedy(output)
+        advice = suggest_install_error_fix(output)
         reason = " ".join(advice.split()) or find_error_line(output)
         tail = "\n".join("  | " + line for line in output.splitlines()[-25:])
         raise SetupError(
@@ -205,7 +205,7 @@ class CommandRunner:
             raise
 
 
-def run_probe(
+def run_short_command(
     command: Sequence[str | Path], env: Mapping[str, str], folder: str | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run a short command, and return its exit code and output.
@@ -273,7 +273,7 @@ def find_executable(names: Sequence[str], search_path: str) -> str | None:
     return next(filter(None, (shutil.which(name, path=search_path) for name in names)), None)
 
 
-def check_compiler(env: Mapping[str, str]) -> None:
+def check_cxx17_compiler(env: Mapping[str, str]) -> None:
     """Check that a C++17 compiler is available by compiling a small program.
 
     Raises:
@@ -291,7 +291,9 @@ def check_compiler(env: Mapping[str, str]) -> None:
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         source.write_text("#include <optional>\nint main() { return *std::optional<int>(0); }\n")
-        result = run_probe([compiler, "-std=c++17", source, "-o", source.with_suffix("")], env)
+        result = run_short_command(
+            [compiler, "-std=c++17", source, "-o", source.with_suffix("")], env
+        )
     if result.returncode != 0:
         raise SetupError(f"{compiler} does not compile C++17:\n{result.stderr.strip()}\n{advice}")
 

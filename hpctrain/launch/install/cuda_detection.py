@@ -13,7 +13,11 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from hpctrain.launch.install.command_runner import find_error_line, print_progress, run_probe
+from hpctrain.launch.install.command_runner import (
+    find_error_line,
+    print_progress,
+    run_short_command,
+)
 
 CUDA_HOME_VARS = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
 """Environment variables that can point to a CUDA toolkit, the most specific first."""
@@ -35,7 +39,9 @@ int main() {{
 """
 
 
-def choose_gpu_build(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str] | None]:
+def choose_horovod_gpu_build(
+    cuda: str | None, env: Mapping[str, str]
+) -> tuple[str, dict[str, str] | None]:
     """Decide whether to build Horovod with NCCL; return a wheel-name tag and the build variables.
 
     The variables are None for a build that uses only host memory.
@@ -72,7 +78,7 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
         Path(folder, "probe.cu").write_text(PROBE_SOURCE.format(major=cuda.split(".")[0]))
         for runtime in ("shared", "static"):
             command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
-            result = run_probe(command, env, folder)
+            result = run_short_command(command, env, folder)
             if result.returncode != 0:
                 return "", find_error_line(result.stderr)
             # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.

@@ -26,8 +26,8 @@ from hpctrain.launch.install.command_runner import (
     CommandRunner,
     SetupError,
     Stopwatch,
-    check_compiler,
-    clean_environment,
+    check_cxx17_compiler,
+    clean_build_environment,
     find_executable,
     hold_file_lock,
     print_progress,
@@ -80,7 +80,7 @@ def wheel_cache_dir() -> Path:
     return Path(base, "hpctrain", "wheels")
 
 
-def site_build_settings(env: Mapping[str, str]) -> dict[str, str]:
+def horovod_build_env_vars(env: Mapping[str, str]) -> dict[str, str]:
     """Return the Horovod build variables, such as HOROVOD_GPU, that are set in the environment."""
     return {n: v for n, v in sorted(env.items()) if n.startswith(SITE_BUILD_PREFIXES)}
 
@@ -92,7 +92,7 @@ def wheel_cache_key(
 
     For a CUDA build of torch, `memory` is what Horovod is built for: "host" or "nccl".
     """
-    settings = site_build_settings(env)
+    settings = horovod_build_env_vars(env)
     # A site's libmpi is found by its absolute path, a pip-installed one relative to the wheel.
     mpi_location = "own" if venv_mpi else short_hash(str(mpicxx.resolve().parent))[:8]
     parts = [f"horovod-{VERSION}", f"torch-{torch}", *([memory] if memory else [])]
@@ -184,7 +184,7 @@ def build_wheel(
     `gpus` holds the build variables for GPUs, or is None for a build that uses only host memory.
     """
     env = {**env, **(gpus or {})}
-    check_compiler(env)
+    check_cxx17_compiler(env)
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         raise SetupError(
             f"the headers of {sys.executable} (Python.h) are missing: install its development\n"
@@ -206,7 +206,9 @@ def build_wheel(
     try:
         tools_dir = work / "tools"
         target = ["--target", str(tools_dir)]
-        commands.run("installing cmake", [*pip, "install", "-q", *target, "-r", BUILD_REQUIREMENTS])
+        commands.run_and_log(
+            "installing cmake", [*pip, "install", "-q", *target, "-r", BUILD_REQUIREMENTS]
+        )
         env_build: dict[str, str] = {
             **BUILD_ENV,
             "PYTHONPATH": str(tools_dir),
@@ -216,7 +218,7 @@ def build_wheel(
         options = ["--no-deps", "--no-build-isolation", "--use-pep517", "--no-cache-dir"]
         sdist = ["--no-binary", "horovod", "-d", str(work), f"horovod=={VERSION}"]
         download = [*pip, "download", *options, *sdist]
-        commands.run("downloading Horovod's source", download, extra=env_build)
+        commands.run_and_log("downloading Horovod's source", download, extra=env_build)
         source = extract_source_archive(work / f"horovod-{VERSION}.tar.gz", work)
         patch_horovod_source(
             source, venv_mpi, gpus is not None, required_cxx_standard(find_torch_folder())
@@ -224,7 +226,7 @@ def build_wheel(
         print_progress(f"horovod: compiling with -j{n_jobs}; takes minutes (log: {commands.log})")
         out = work / "out"
         build = [*pip, "wheel", *options, "-w", str(out), str(source)]
-        commands.run("compiling Horovod", build, extra=env_build)
+        commands.run_and_log("compiling Horovod", build, extra=env_build)
         (wheel,) = out.glob("horovod-*.whl")
         shutil.rmtree(cache_dir, ignore_errors=True)
         os.replace(out, cache_dir)
@@ -240,10 +242,12 @@ def install_wheel(wheel: Path, env: Mapping[str, str], locks: list[int]) -> bool
     commands = CommandRunner(wheel.parent.with_name("install.log"), env, locks)
     commands.log.unlink(missing_ok=True)
     pip = [sys.executable, "-m", "pip", "install", "-q"]
-    commands.run("installing Horovod", [*pip, "--force-reinstall", "--no-deps", wheel])
-    commands.run("installing what Horovod needs", [*pip, f"horovod=={VERSION}"])
+    commands.run_and_log("installing Horovod", [*pip, "--force-reinstall", "--no-deps", wheel])
+    commands.run_and_log("installing what Horovod needs", [*pip, f"horovod=={VERSION}"])
     try:
-        commands.run("loading Horovod", [sys.executable, "-W", "ignore", "-c", VERIFY_SCRIPT])
+        commands.run_and_log(
+            "loading Horovod", [sys.executable, "-W", "ignore", "-c", VERIFY_SCRIPT]
+        )
     except SetupError as error:
         print_progress(f"horovod: {error}")
         return False
@@ -274,7 +278,7 @@ def find_torch_folder() -> Path:
     return Path(spec.origin).parent
 
 
-def check_pip() -> None:
+def check_pip_can_install() -> None:
     """Check that pip is there and may write into this environment, before anything is compiled.
 
     Raises:
@@ -301,8 +305,8 @@ def install_horovod() -> None:
     Raises:
         SetupError: a tool is missing, or the build or the installation failed.
     """
-    check_pip()
-    env = clean_environment(Path(sys.prefix, "bin"))
+    check_pip_can_install()
+    env = clean_build_environment(Path(sys.prefix, "bin"))
     torch, cuda = read_torch_versions()
     compiler = find_executable(mpi_detection.MPI_COMPILERS, env["PATH"])
     if compiler is None:
@@ -312,8 +316,8 @@ def install_horovod() -> None:
         )
     mpicxx = Path(compiler)
     venv_mpi = mpicxx.is_relative_to(sys.prefix)
-    mpi = mpi_detection.query_mpicxx_library(mpicxx, env)
-    loaded = mpi_detection.query_mpi4py_library(sys.executable, env)
+    mpi = mpi_detection.query_mpicxx_mpi_version(mpicxx, env)
+    loaded = mpi_detection.query_mpi4py_mpi_version(sys.executable, env)
     if loaded != mpi:
         raise SetupError(
             f"{mpicxx} builds for {mpi}, but mpi4py here "
@@ -322,7 +326,7 @@ def install_horovod() -> None:
             f"  {sys.executable} -m pip install --no-cache-dir --force-reinstall --no-deps "
             "--no-binary mpi4py mpi4py"
         )
-    memory, gpus = cuda_detection.choose_gpu_build(cuda, env)
+    memory, gpus = cuda_detection.choose_horovod_gpu_build(cuda, env)
     cache_dir = wheel_cache_dir() / wheel_cache_key(torch, memory, mpi, venv_mpi, mpicxx, env)
     try:
         cache_dir.parent.mkdir(parents=True, exist_ok=True)

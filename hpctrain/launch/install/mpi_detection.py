@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.launch.install.command_runner import SetupError, find_executable, run_probe
+from hpctrain.launch.install.command_runner import SetupError, find_executable, run_short_command
 
 MPI_LAUNCHERS = ("mpirun", "mpiexec")
 MPI_COMPILERS = ("mpicxx", "mpic++", "mpiCC")
@@ -25,13 +25,13 @@ int main() {
 
 
 @dataclass(frozen=True)
-class SiteMpi:
+class SystemMpiInstallation:
     """The launcher and the C++ compiler wrapper of an MPI installation on PATH."""
 
     mpirun: Path
     mpicxx: Path
 
-    def fingerprint(self) -> str:
+    def installation_id(self) -> str:
         """Return a string that changes when another MPI is loaded or this one is upgraded."""
         parts = []
         for path in (self.mpirun, self.mpicxx):
@@ -52,7 +52,7 @@ def remove_from_path(folder: Path, search_path: str) -> str:
     return os.pathsep.join(entries)
 
 
-def find_site_mpi(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
+def find_system_mpi(venv: Path, search_path: str) -> tuple[SystemMpiInstallation | None, str]:
     """Find the system's mpirun and mpicxx on PATH, ignoring those in the virtual environment.
 
     Returns that MPI installation or None, and a note for the user if only one of the two was found.
@@ -60,7 +60,7 @@ def find_site_mpi(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
     path = remove_from_path(venv, search_path)
     mpirun, mpicxx = find_executable(MPI_LAUNCHERS, path), find_executable(MPI_COMPILERS, path)
     if mpirun and mpicxx:
-        return SiteMpi(Path(mpirun), Path(mpicxx)), ""
+        return SystemMpiInstallation(Path(mpirun), Path(mpicxx)), ""
     if mpirun:
         return None, (
             f"note: {mpirun} has no mpicxx beside it (on Debian: package libopenmpi-dev or\n"
@@ -80,7 +80,7 @@ def parse_library_version(text: str) -> str:
     return " ".join(first.split(",")[0].split())
 
 
-def query_mpicxx_library(mpicxx: Path | str, env: Mapping[str, str]) -> str:
+def query_mpicxx_mpi_version(mpicxx: Path | str, env: Mapping[str, str]) -> str:
     """Return the name and version of the MPI library that the compiler wrapper `mpicxx` links.
 
     It compiles and runs a small test program to find out.
@@ -93,7 +93,7 @@ def query_mpicxx_library(mpicxx: Path | str, env: Mapping[str, str]) -> str:
         program = source.with_suffix("")
         source.write_text(PROBE_SOURCE)
         for command in ([str(mpicxx), str(source), "-o", str(program)], [str(program)]):
-            result = run_probe(command, env)
+            result = run_short_command(command, env)
             if result.returncode != 0:
                 raise SetupError(
                     f"{mpicxx} is on PATH but does not work: `{' '.join(command)}` ended with "
@@ -103,11 +103,11 @@ def query_mpicxx_library(mpicxx: Path | str, env: Mapping[str, str]) -> str:
     return parse_library_version(result.stdout)
 
 
-def query_mpi4py_library(python: Path | str, env: Mapping[str, str]) -> str:
+def query_mpi4py_mpi_version(python: Path | str, env: Mapping[str, str]) -> str:
     """Return the version of the MPI library that mpi4py loads in `python`, or "" if none."""
     code = (
         "import mpi4py; mpi4py.rc.initialize = False\n"
         "from mpi4py import MPI; print(MPI.Get_library_version())"
     )
-    result = run_probe([python, "-c", code], env)
+    result = run_short_command([python, "-c", code], env)
     return "" if result.returncode else parse_library_version(result.stdout)

@@ -34,7 +34,7 @@ def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
     """
     temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(_create_exclusive(temp, mode), "wb") as file:
+        with open(_create_new_file(temp, mode), "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
@@ -58,7 +58,7 @@ def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> 
     """
     temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(path, "rb") as old, open(_create_exclusive(temp), "wb") as new:
+        with open(path, "rb") as old, open(_create_new_file(temp), "wb") as new:
             left_bytes = size_bytes
             while block := old.read(min(left_bytes, _BLOCK_BYTES)):
                 new.write(block)
@@ -73,7 +73,7 @@ def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> 
     fsync_folder(path.parent)
 
 
-def _create_exclusive(path: Path, mode: int = 0o666) -> int:
+def _create_new_file(path: Path, mode: int = 0o666) -> int:
     """Create a new file and return its descriptor, never following an existing file or link."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
@@ -107,7 +107,7 @@ def reopen_if_replaced(
         temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
         try:
             source = f"/proc/self/fd/{descriptor}"
-            with open(source, "rb") as old, open(_create_exclusive(temp), "wb") as new:
+            with open(source, "rb") as old, open(_create_new_file(temp), "wb") as new:
                 shutil.copyfileobj(old, new)
             os.replace(temp, path)
         except OSError:
@@ -152,7 +152,7 @@ def get_errno(error: BaseException) -> int:
     return int(match[1]) if match else 0
 
 
-def describe_error(error: BaseException) -> str:
+def format_os_error(error: BaseException) -> str:
     """Return an exception's OS message ("No space left on device"), else its type and text.
 
     Local.

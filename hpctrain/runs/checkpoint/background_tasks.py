@@ -13,8 +13,8 @@ import os
 import threading
 from collections.abc import Callable
 
-from hpctrain.runs.checkpoint.atomic_io import describe_error, get_errno
-from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno
+from hpctrain.runs.io_timeout import make_timed_join, wait_for_io
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ _MAX_RANKS = 1 << 24
 _MAX_ERRNO = 1 << 8
 
 
-class BackgroundTasks:
+class CheckpointTaskRunner:
     """Runs a rank's checkpoint I/O tasks in a background thread, one at a time.
 
     Completion and failure are encoded as two floats, so that a max all-reduce tells every rank
@@ -55,24 +55,24 @@ class BackgroundTasks:
             return
         # Daemon: a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(
-            target=self._run_task, args=(name, work), name=name, daemon=True
+            target=self._run_and_record_outcome, args=(name, work), name=name, daemon=True
         )
         try:
             self._thread.start()
         except RuntimeError:  # Python 3.12 starts no thread for a checkpoint at exit
             self._thread = None
-            self._run_task(name, work)
+            self._run_and_record_outcome(name, work)
 
-    def join(self) -> None:
+    def wait_for_current_task(self) -> None:
         """Block until this rank's background checkpoint task has finished. Local.
 
         Raises:
             WriteError: The task has not finished within the I/O timeout.
         """
         if self._thread:
-            wait_for_io(make_thread_waiter(self._thread), self._thread.name)
+            wait_for_io(make_timed_join(self._thread), self._thread.name)
 
-    def progress_values(self) -> tuple[float, float]:
+    def status_for_allreduce(self) -> tuple[float, float]:
         """Encode this rank's last finished and last failed task as two floats. Local.
 
         The caller all-reduces them with max, so that all ranks learn the state of the background
@@ -111,13 +111,13 @@ class BackgroundTasks:
         task_id, number = divmod(int(failed) // _MAX_RANKS, _MAX_ERRNO)
         return number if task_id == self.task_id else 0
 
-    def _run_task(self, name: str, work: Callable[[], None]) -> None:
+    def _run_and_record_outcome(self, name: str, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # every failure must reach the training loop
             if get_errno(error) != NON_FINITE_ERRNO:
                 log.exception("%s failed", name)
-            self.last_error = describe_error(error)
+            self.last_error = format_os_error(error)
             number = min(get_errno(error), _MAX_ERRNO - 1)
             # The value is all-reduced as float64, whose 53 bits allow a million tasks.
             self._failure_code = (self.task_id * _MAX_ERRNO + number) * _MAX_RANKS + self.rank

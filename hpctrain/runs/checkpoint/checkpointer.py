@@ -34,9 +34,13 @@ from hpctrain.clock import IntervalTrigger
 from hpctrain.errors import HpctrainError, NonFinite, WriteError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS
-from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, BackgroundTasks
+from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, CheckpointTaskRunner
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
-from hpctrain.runs.checkpoint.snapshot import Snapshot, SnapshotMemory, write_snapshot
+from hpctrain.runs.checkpoint.snapshot import (
+    CheckpointHostBuffers,
+    CheckpointSnapshot,
+    write_snapshot,
+)
 from hpctrain.runs.config import CheckpointConfig
 from hpctrain.state import State
 
@@ -45,7 +49,7 @@ log = logging.getLogger(__name__)
 SavePhase = Literal["idle", "writing", "committing", "discarding"]
 
 N_PROGRESS_VALUES = 3
-"""The length of the list that `Checkpointer.progress_values()` returns."""
+"""The length of the list that `Checkpointer.status_for_allreduce()` returns."""
 
 _DEFAULT_INTERVAL_S = 600.0
 _VISIBILITY_TIMEOUT_S = 60.0
@@ -53,7 +57,7 @@ _DISK_FULL_MESSAGES = {os.strerror(number) for number in DISK_FULL_ERRNOS}
 
 
 @dataclass(frozen=True)
-class SaveOutcome:
+class CheckpointSaveResult:
     """The result of writing one checkpoint. Identical on all ranks, except for times and bytes."""
 
     step: int
@@ -102,7 +106,7 @@ class Checkpointer:
         """The step of the newest checkpoint that is known to be valid."""
         self.save_s = 0.0
         """The longest time from copy to commit so far, or 0. Used to stop before a time limit."""
-        self.last_outcome: SaveOutcome | None = None
+        self.last_outcome: CheckpointSaveResult | None = None
         self.before_change: Callable[[], None] = lambda: None
         """Called on rank 0 before a checkpoint is published or deleted; raises to prevent that. An
         OSError does not prevent a deletion, which may free the space that was missing.
@@ -114,8 +118,8 @@ class Checkpointer:
         self._diverged = False
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
-        self._snapshot_memory = SnapshotMemory(rank, size)
-        self._tasks = BackgroundTasks(rank)
+        self._snapshot_memory = CheckpointHostBuffers(rank, size)
+        self._tasks = CheckpointTaskRunner(rank)
         self._n_started = 0
         self._overdue = False
         self._step_trigger = IntervalTrigger(config.every_steps)
@@ -131,11 +135,11 @@ class Checkpointer:
         self._stall_s = 0.0
         self._bytes = 0
 
-    def preallocate(self, parts: dict[str, State]) -> None:
+    def preallocate_host_buffers(self, parts: dict[str, State]) -> None:
         """Allocate the host buffers for checkpoints now, so the first save stalls less. Local."""
         self._snapshot_memory.take_snapshot(0, parts)
 
-    def progress_values(self) -> list[float]:
+    def status_for_allreduce(self) -> list[float]:
         """Encode the status of this rank's background checkpoint write as three floats. Local.
 
         The training loop all-reduces them with max, which tells every rank whether all writes have
@@ -143,9 +147,9 @@ class Checkpointer:
         time interval has passed.
         """
         due = self.rank == 0 and time.monotonic() - self._last_save_s >= self._every_s
-        return [*self._tasks.progress_values(), float(self._n_started + 1) if due else 0.0]
+        return [*self._tasks.status_for_allreduce(), float(self._n_started + 1) if due else 0.0]
 
-    def advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
+    def update_save_state(self, reduced: Sequence[float]) -> CheckpointSaveResult | None:
         """Move a background checkpoint to its next phase once all ranks are ready for it. Local.
 
         Written files are committed, or discarded if a rank failed. `reduced` is the max all-reduce
@@ -160,11 +164,11 @@ class Checkpointer:
             WriteError: On all ranks, if a checkpoint failed and `on_error` is "stop".
             NonFinite: On all ranks, if the state contained inf or NaN.
         """
-        outcome = self._advance_phase(reduced)
+        outcome = self._advance_save_phase(reduced)
         if outcome and not outcome.ok:
             is_fatal = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
             if is_fatal:
-                raise self._make_error(outcome)
+                raise self._make_save_error(outcome)
         return outcome
 
     def should_save(self, step: int) -> bool:
@@ -187,7 +191,7 @@ class Checkpointer:
         Local.
 
         All ranks must call it in the same step. The arguments are those of
-        `SnapshotMemory.take_snapshot`. Returns the seconds for which training was blocked.
+        `CheckpointHostBuffers.take_snapshot`. Returns the seconds for which training was blocked.
 
         Raises:
             ValueError: A tensor or counter cannot be stored, which is a bug in its component.
@@ -200,11 +204,13 @@ class Checkpointer:
         self._overdue = False
         self._last_save_s = self._started_s
         self._failure, self._diverged, self._diverged_key = "", False, None
-        self._start_phase("writing", lambda: self._write_snapshot(snapshot))
+        self._start_save_phase("writing", lambda: self._write_snapshot(snapshot))
         self._stall_s = time.monotonic() - self._started_s
         return self._stall_s
 
-    def wait_for_save(self, reduce_max: Callable[[np.ndarray], None]) -> SaveOutcome | None:
+    def wait_for_save(
+        self, reduce_max: Callable[[np.ndarray], None]
+    ) -> CheckpointSaveResult | None:
         """Wait for the checkpoint in progress, if any, and return its outcome. Collective.
 
         A failed checkpoint is returned, not raised.
@@ -214,10 +220,10 @@ class Checkpointer:
         """
         outcome = None
         while self.phase != "idle":
-            self._tasks.join()
-            vector = np.array(self.progress_values())
+            self._tasks.wait_for_current_task()
+            vector = np.array(self.status_for_allreduce())
             reduce_max(vector)
-            outcome = self._advance_phase(vector.tolist())
+            outcome = self._advance_save_phase(vector.tolist())
         return outcome
 
     def should_save_final(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
@@ -237,7 +243,7 @@ class Checkpointer:
         self._n_final_saves += due
         return due
 
-    def raise_if_last_failed(self) -> None:
+    def raise_if_last_save_failed(self) -> None:
         """Raise an error if the run's last checkpoint failed, regardless of `on_error`. Local.
 
         Raises:
@@ -245,16 +251,16 @@ class Checkpointer:
             NonFinite: On all ranks, if the state contained inf or NaN.
         """
         if self.last_outcome is not None and not self.last_outcome.ok:
-            raise self._make_error(self.last_outcome)
+            raise self._make_save_error(self.last_outcome)
 
     @property
-    def resume_hint(self) -> str:
+    def last_checkpoint_message(self) -> str:
         """A sentence for error messages that names the newest valid checkpoint, if there is one."""
         if self.saved_step is None:
             return "No checkpoint is on disk"
         return f"The checkpoint of step {self.saved_step} is good on disk"
 
-    def _advance_phase(self, reduced: Sequence[float]) -> SaveOutcome | None:
+    def _advance_save_phase(self, reduced: Sequence[float]) -> CheckpointSaveResult | None:
         progress, failed, self._requested_save = reduced
         if self.phase == "idle" or not self._tasks.all_ranks_finished(progress):
             return None
@@ -265,24 +271,28 @@ class Checkpointer:
             where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
             self._failure, self._diverged = f"inf or NaN in the state ({where})", True
         if self._failure:
-            self._start_phase("discarding", self._discard_checkpoint if self.rank == 0 else None)
+            self._start_save_phase(
+                "discarding", self._discard_checkpoint if self.rank == 0 else None
+            )
             return None
         if self.phase == "writing":
-            self._start_phase("committing", self._commit_checkpoint if self.rank == 0 else None)
+            self._start_save_phase(
+                "committing", self._commit_checkpoint if self.rank == 0 else None
+            )
             return None
         return self._finish_save(ok=True)
 
-    def _start_phase(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
+    def _start_save_phase(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
         self.phase = phase
         self._tasks.start_task(f"{phase} the checkpoint of step {self._step}", work)
 
-    def _finish_save(self, ok: bool) -> SaveOutcome:
+    def _finish_save(self, ok: bool) -> CheckpointSaveResult:
         self.phase = "idle"
         save_s = time.monotonic() - self._started_s
         self.save_s = max(self.save_s, save_s)
         if ok:
             self.saved_step = self._step
-        self.last_outcome = SaveOutcome(
+        self.last_outcome = CheckpointSaveResult(
             self._step, ok, self._stall_s, save_s, self._bytes, self._failure, self._diverged
         )
         return self.last_outcome
@@ -291,7 +301,7 @@ class Checkpointer:
     def _temp_folder(self) -> Path:
         return self.folder / f"{manifest.step_folder_name(self._step)}.tmp-{self.attempt}"
 
-    def _write_snapshot(self, snapshot: Snapshot) -> None:
+    def _write_snapshot(self, snapshot: CheckpointSnapshot) -> None:
         tensors = snapshot.replicated | snapshot.local
         if self.finite_check and (key := self.finite_check.find_non_finite(tensors)):
             self._diverged_key = key
@@ -307,8 +317,8 @@ class Checkpointer:
         """
         files: dict[str, Any] = {}
         for rank in range(self.size):
-            path = self._temp_folder / f"{manifest.rank_stem(rank)}.json"
-            _wait_until_visible(path)
+            path = self._temp_folder / f"{manifest.rank_file_stem(rank)}.json"
+            _wait_until_file_exists(path)
             files |= json.loads(path.read_bytes())["files"]
             files[path.name] = manifest.hash_file(path)
         for name, expected in files.items():
@@ -317,7 +327,7 @@ class Checkpointer:
                 raise OSError(f"{name} has {size_bytes} bytes; {expected['bytes']} were written")
         manifest.write_manifest(self._temp_folder, self._step, self.size, files)
         self.before_change()
-        manifest.publish_checkpoint(self._temp_folder, self._step, self.attempt)
+        manifest.finalize_checkpoint_folder(self._temp_folder, self._step, self.attempt)
         try:
             self._delete_old_checkpoints(self.config.keep)
         except OSError as error:
@@ -338,21 +348,21 @@ class Checkpointer:
     def _is_disk_full(self) -> bool:
         return self._failure.partition(": ")[2] in _DISK_FULL_MESSAGES
 
-    def _make_error(self, outcome: SaveOutcome) -> HpctrainError:
+    def _make_save_error(self, outcome: CheckpointSaveResult) -> HpctrainError:
         if outcome.diverged:
             return NonFinite(
-                f"step {outcome.step} was not saved: {outcome.reason}. {self.resume_hint}. Lower "
+                f"step {outcome.step} was not saved: {outcome.reason}. {self.last_checkpoint_message}. Lower "
                 "the learning rate, clip the gradients or check the data before you start the run "
                 "again"
             )
         return WriteError(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
-            f"{outcome.reason}. {self.resume_hint}, and what was trained since is lost. Free space "
+            f"{outcome.reason}. {self.last_checkpoint_message}, and what was trained since is lost. Free space "
             "or correct the permissions, then run the same command again with --resume auto"
         )
 
 
-def _wait_until_visible(path: Path) -> None:
+def _wait_until_file_exists(path: Path) -> None:
     # A rank's file is on disk before it reports success, but NFS may show it here seconds later.
     deadline = time.monotonic() + _VISIBILITY_TIMEOUT_S
     while not path.exists() and time.monotonic() < deadline:

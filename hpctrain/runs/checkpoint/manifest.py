@@ -27,11 +27,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.errors import DataError, UsageError, check_format
-from hpctrain.runs.checkpoint.atomic_io import describe_error, fsync_folder, write_atomic
-from hpctrain.runs.find_runs import suggest_runs
+from hpctrain.errors import DataError, UsageError, check_format_version
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, fsync_folder, write_atomic
+from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.io_timeout import warn_if_slow
-from hpctrain.runs.size_limited_read import read_bounded
+from hpctrain.runs.size_limited_read import read_with_size_limit
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ def step_folder_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
-def rank_stem(rank: int) -> str:
+def rank_file_stem(rank: int) -> str:
     """Return the stem of one rank's checkpoint file names, such as "rank-00002". Local."""
     return f"rank-{rank:05d}"
 
@@ -135,7 +135,7 @@ def verify_checkpoint(folder: Path) -> VerifiedCheckpoint:
     file = folder / MANIFEST_FILE
     manifest = _read_manifest(file)
     files: dict[str, Any] = manifest["files"]
-    needed = {STATE_FILE, *(f"{rank_stem(rank)}.json" for rank in range(manifest["size"]))}
+    needed = {STATE_FILE, *(f"{rank_file_stem(rank)}.json" for rank in range(manifest["size"]))}
     needed |= {path.name for path in folder.iterdir() if _MEMBER_FILE_RE.fullmatch(path.name)}
     with warn_if_slow(f"checking {folder}"):
         for name in sorted(needed | set(files)):
@@ -147,7 +147,7 @@ def verify_checkpoint(folder: Path) -> VerifiedCheckpoint:
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
 
 
-def find_latest(folder: Path) -> VerifiedCheckpoint | None:
+def find_latest_checkpoint(folder: Path) -> VerifiedCheckpoint | None:
     """Return the newest valid checkpoint, or None if the folder has no checkpoints. Local, rank 0.
 
     A damaged checkpoint is logged with its file and reason, and the next older one is tried.
@@ -163,7 +163,7 @@ def find_latest(folder: Path) -> VerifiedCheckpoint | None:
         except DataError as error:
             reason = str(error)
         except OSError as error:
-            reason = f"{error.filename or path}: {describe_error(error)}"
+            reason = f"{error.filename or path}: {format_os_error(error)}"
         else:
             return VerifiedCheckpoint(valid.path, valid.step, valid.size, tuple(rejected))
         rejected.append(RejectedCheckpoint(path.name, reason))
@@ -177,7 +177,7 @@ def find_latest(folder: Path) -> VerifiedCheckpoint | None:
     return None
 
 
-def find_at_path(path: Path) -> VerifiedCheckpoint:
+def find_checkpoint_at_path(path: Path) -> VerifiedCheckpoint:
     """Find and verify the checkpoint that a user-given path refers to.
 
     The path is either a checkpoint folder, or a training output folder whose newest valid
@@ -192,16 +192,16 @@ def find_at_path(path: Path) -> VerifiedCheckpoint:
     if path.is_dir() and (_COMPLETE_RE.fullmatch(path.name) or (path / MANIFEST_FILE).is_file()):
         return verify_checkpoint(path)
     for folder in (path / "checkpoints", path):
-        if checkpoint := find_latest(folder):
+        if checkpoint := find_latest_checkpoint(folder):
             return checkpoint
     problem = "holds no checkpoint" if path.is_dir() else "is no folder"
     raise UsageError(
         f"{path} {problem}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
-        f"such as runs/a/checkpoints/{step_folder_name(100)}; {suggest_runs(path)}"
+        f"such as runs/a/checkpoints/{step_folder_name(100)}; {suggest_nearby_runs(path)}"
     )
 
 
-def remove_leftovers(folder: Path) -> None:
+def remove_partial_checkpoints(folder: Path) -> None:
     """Delete half-written and half-deleted checkpoints left by killed jobs. Local, rank 0.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
@@ -213,7 +213,7 @@ def remove_leftovers(folder: Path) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def publish_checkpoint(temporary: Path, step: int, attempt: int) -> None:
+def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None:
     """Rename a complete temporary checkpoint folder to its final name, durably. Local, rank 0.
 
     An older checkpoint of the same step, such as a rejected one, is replaced.
@@ -263,7 +263,7 @@ def _hash_manifest(body: dict[str, Any]) -> str:
 
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
-        manifest = json.loads(read_bounded(path))
+        manifest = json.loads(read_with_size_limit(path))
         kind, version = manifest["format"], manifest["version"]
     except FileNotFoundError:
         raise DataError(f"{path}: is missing, so the checkpoint is not complete") from None
@@ -271,7 +271,7 @@ def _read_manifest(path: Path) -> dict[str, Any]:
         raise DataError(f"{path}: is damaged ({error})") from None
     if kind != FORMAT:
         raise DataError(f"{path}: is damaged (format {kind!r}, not {FORMAT!r})")
-    check_format(version, VERSION, path)
+    check_format_version(version, VERSION, path)
     if manifest.pop("sha256", None) != _hash_manifest(manifest):
         raise DataError(f"{path}: is damaged (its sha256 does not match)")
     return dict(manifest)

@@ -15,14 +15,14 @@ from dataclasses import dataclass
 
 import torch
 
-from hpctrain.models.checksum import checksum_each
-from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
+from hpctrain.models.checksum import checksum_each_tensor
+from hpctrain.runs.io_timeout import make_timed_join, wait_for_io
 from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class ConsistencySpec:
+class RankConsistencySpec:
     """Specifies which tensors of a checkpoint component must be identical on all ranks.
 
     Attributes:
@@ -35,7 +35,7 @@ class ConsistencySpec:
     sharded: bool = False
 
 
-class ConsistencyCheck:
+class RankConsistencyCheck:
     """Checks by checksums whether the tensors being checkpointed are identical on all ranks.
 
     Create it before the snapshot is copied, and call `finish` afterwards. Meanwhile, a thread
@@ -52,24 +52,26 @@ class ConsistencyCheck:
         self,
         comm: Communicator,
         parts: Mapping[str, State],
-        expected: Mapping[str, ConsistencySpec],
+        expected: Mapping[str, RankConsistencySpec],
         report: Callable[[str], None],
     ) -> None:
         self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
         self._checksums: dict[str, dict[str, str]] = {part: {} for part in expected}
-        self._thread = threading.Thread(target=self._checksum_thread, name="checksums", daemon=True)
+        self._thread = threading.Thread(
+            target=self._checksum_in_background, name="checksums", daemon=True
+        )
         self._is_host_done = False
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             self._thread.start()
 
-    def finish(self) -> dict[str, State]:
+    def compare_with_rank_0(self) -> dict[str, State]:
         """Compare this rank's tensor checksums with rank 0's, and return what differs. Collective.
 
         A checkpoint stores identical tensors once, from rank 0. This rank must also save the
         returned tensors and counters.
         """
         if self._thread.is_alive():
-            wait_for_io(make_thread_waiter(self._thread), "computing the checksums of a checkpoint")
+            wait_for_io(make_timed_join(self._thread), "computing the checksums of a checkpoint")
         if not self._is_host_done:  # without a thread, or to raise its error here
             self._compute_checksums(on_host=True)
         self._compute_checksums(on_host=False)
@@ -104,12 +106,14 @@ class ConsistencyCheck:
         wrong = {rank: [n for n in names if n in equal] for rank, names in differing.items()}
         if wrong := {rank: names for rank, names in wrong.items() if names}:
             name = next(iter(wrong.values()))[0]
-            self._report(f"{self._describe_outliers(part, name)} ({name.removeprefix('param.')})")
+            self._report(
+                f"{self._describe_differing_ranks(part, name)} ({name.removeprefix('param.')})"
+            )
         others = (name for names in differing.values() for name in names if name not in equal)
         shards = (name for name in others if not name.startswith(("buffer.", f"{EXTRA}.")))
         return next(shards, "") if expected.sharded else ""
 
-    def _describe_outliers(self, part: str, name: str) -> str:
+    def _describe_differing_ranks(self, part: str, name: str) -> str:
         """Name the ranks whose checksum of a tensor differs from the most common one.
 
         Collective.
@@ -121,7 +125,7 @@ class ConsistencyCheck:
         outliers = ", ".join(ranks[:4]) + suffix
         return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"
 
-    def _checksum_thread(self) -> None:
+    def _checksum_in_background(self) -> None:
         with suppress(Exception):
             self._compute_checksums(on_host=True)
             self._is_host_done = True
@@ -133,4 +137,4 @@ class ConsistencyCheck:
                 for name, placed in self._parts[part].tensors.items()
                 if placed.placement == "replicated" and placed.tensor.is_cpu == on_host
             }
-            sums.update(zip(tensors, checksum_each(tensors.values()), strict=True))
+            sums.update(zip(tensors, checksum_each_tensor(tensors.values()), strict=True))

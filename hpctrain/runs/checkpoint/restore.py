@@ -12,8 +12,8 @@ import torch
 
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint.manifest import STATE_FILE
-from hpctrain.runs.checkpoint.snapshot import decode_counter
-from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, read_index
+from hpctrain.runs.checkpoint.snapshot import scalar_from_json
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, read_checkpoint_index
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import (
     CONTENT,
@@ -22,17 +22,17 @@ from hpctrain.state import (
     LOCAL_LAYOUT,
     PER_RANK,
     Counter,
-    PieceLayout,
+    FlatVectorLayout,
     Placed,
     State,
     StridedRange,
     shard_bounds,
-    strip_wrappers,
+    strip_wrapper_prefixes,
 )
 
 
 @warn_if_slow("reading the checkpoint")
-def load_states(
+def load_checkpoint_states(
     folder: Path,
     rank: int,
     size: int,
@@ -54,7 +54,7 @@ def load_states(
         size: The current world size.
         initial: The components' states before the resume. They give the pieces of flat vectors that
             this rank holds now and, in the counters of "replicas", which ranks form a replica.
-        lazy: The components whose tensors are read only when they are used (`LazyTensor`).
+        lazy: The components whose tensors are read only when they are used (`LazyCheckpointTensor`).
 
     Raises:
         DataError: The old ranks' tensors are inconsistent. The message names the tensor.
@@ -62,11 +62,11 @@ def load_states(
             state that is sharded over another number of ranks.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    state, files = read_index(folder / STATE_FILE), CheckpointReader(folder, lazy)
+    state, files = read_checkpoint_index(folder / STATE_FILE), CheckpointReader(folder, lazy)
     same_size = size == state["size"]
-    parts = {p: _load_replicated(files, p, c, same_size) for p, c in state["parts"].items()}
+    parts = {p: _load_replicated_state(files, p, c, same_size) for p, c in state["parts"].items()}
     if not same_size:
-        _check_resizable(folder, parts, state["size"], size)
+        _check_can_change_world_size(folder, parts, state["size"], size)
     initial = initial or {}
     if missing := sorted(initial.keys() - parts.keys()):
         raise ConfigError(
@@ -85,14 +85,19 @@ def load_states(
     else:
         tensors = _reshard_tensors(files, state["size"], rank, size)
     share = _count_replicas(new) / _count_replicas(old)
-    tensors |= _load_pieces(files, state["size"], rank, initial, share)
+    tensors |= _load_flat_vector_ranges(files, state["size"], rank, initial, share)
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return {part: _strip_wrapper_names(_apply_local_state(state)) for part, state in parts.items()}
+    return {
+        part: _strip_wrappers_from_keys(_apply_rank_overrides(state))
+        for part, state in parts.items()
+    }
 
 
-def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
+def _check_can_change_world_size(
+    folder: Path, parts: Mapping[str, State], before: int, now: int
+) -> None:
     """Raise `ConfigError` if the checkpoint cannot be resumed at a different world size.
 
     That is so if a component saved per-rank state that cannot be redistributed, as with FSDP1 or
@@ -108,7 +113,7 @@ def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now:
             )
 
 
-def _apply_local_state(state: State) -> State:
+def _apply_rank_overrides(state: State) -> State:
     """Override the checkpoint state saved by rank 0 with the values that this rank saved itself.
 
     A rank saves only the tensors and counters that differ from rank 0's.
@@ -127,7 +132,7 @@ def _apply_local_state(state: State) -> State:
     return State(shared | local, counters)
 
 
-def load_counters(folder: Path) -> dict[str, State]:
+def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
     """Load a checkpoint's scalar values, such as the step count, without reading tensors. Local.
 
     The checkpoint must be verified. The result has one `State` per component.
@@ -135,16 +140,16 @@ def load_counters(folder: Path) -> dict[str, State]:
     Raises:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    parts = read_index(folder / STATE_FILE)["parts"]
-    return {part: State(counters=_decode_counters(content)) for part, content in parts.items()}
+    parts = read_checkpoint_index(folder / STATE_FILE)["parts"]
+    return {part: State(counters=_decode_json_scalars(content)) for part, content in parts.items()}
 
 
-def _decode_counters(content: dict[str, Any]) -> dict[str, Counter]:
+def _decode_json_scalars(content: dict[str, Any]) -> dict[str, Counter]:
     """Decode the scalar values that a checkpoint's state.json holds for one component."""
-    return {name: decode_counter(value) for name, value in content["counters"].items()}
+    return {name: scalar_from_json(value) for name, value in content["counters"].items()}
 
 
-def load_component(folder: Path, part: str) -> State:
+def load_unsharded_component(folder: Path, part: str) -> State:
     """Load one component, such as the model, from a checkpoint as full, unsharded tensors. Local.
 
     The checkpoint must be verified. The result is what a single rank would load.
@@ -155,53 +160,53 @@ def load_component(folder: Path, part: str) -> State:
         DataError: There is no such component, or the old ranks' tensors are inconsistent.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    index = read_index(folder / STATE_FILE)
+    index = read_checkpoint_index(folder / STATE_FILE)
     if part not in index["parts"]:
         raise DataError(f"{folder / STATE_FILE}: has no part {part!r}: {', '.join(index['parts'])}")
     files = CheckpointReader(folder)
-    state = _load_replicated(files, part, index["parts"][part], same_size=index["size"] == 1)
+    state = _load_replicated_state(files, part, index["parts"][part], same_size=index["size"] == 1)
     for key, placed in _reshard_tensors(files, index["size"], 0, 1, part=part).items():
         state.tensors[key.split("/", 1)[1]] = placed
     for name, shape in state.counters.items():
         if name.startswith("shape."):  # a parameter that was sharded over the ranks
             key = f"param.{name.removeprefix('shape.')}"
-            if f"{part}/{key}" not in files.entries(0):
+            if f"{part}/{key}" not in files.tensor_metadata(0):
                 continue  # a replicated DTensor or a buffer
-            entry = files.entries(0)[f"{part}/{key}"]
+            entry = files.tensor_metadata(0)[f"{part}/{key}"]
             lengths = [int(length) for length in str(shape).split()]
-            pieces = PieceLayout(0, 1, (StridedRange.contiguous(0, math.prod(lengths)),))
+            pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(0, math.prod(lengths)),))
             target = Placed(torch.empty(0), "pieces", entry["resize"], pieces)
-            full = _assemble_pieces(files, f"{part}/{key}", index["size"], 0, target, 1.0)
+            full = _reshard_flat_vector(files, f"{part}/{key}", index["size"], 0, target, 1.0)
             assert full is not None
             full = full.to(getattr(torch, entry["dtype"]))
             state.tensors[key] = Placed(full.reshape(lengths))
-    return _strip_wrapper_names(state)
+    return _strip_wrappers_from_keys(state)
 
 
-def load_model(folder: Path) -> State:
+def load_model_from_checkpoint(folder: Path) -> State:
     """Load a checkpoint's model weights for evaluation, using the EMA weights if present. Local.
 
     The several models of a custom training loop are returned as the state of their `nn.ModuleList`.
-    `folder` and the errors are those of `load_component`.
+    `folder` and the errors are those of `load_unsharded_component`.
     """
-    parts = read_index(folder / STATE_FILE)["parts"]
+    parts = read_checkpoint_index(folder / STATE_FILE)["parts"]
     models = [part for part in parts if part.startswith("model.")]
     if len(models) > 1:
         merged = State()
         for part in models:
-            state, number = load_component(folder, part), part.removeprefix("model.")
+            state, number = load_unsharded_component(folder, part), part.removeprefix("model.")
             for name, placed in state.tensors.items():
                 kind, _, inner = name.partition(".")
                 if kind != EXTRA:
                     merged.tensors[f"{kind}.{number}.{inner}"] = placed
         return merged
-    state = load_component(folder, models[0] if models else "model")
+    state = load_unsharded_component(folder, models[0] if models else "model")
     if "average" in parts:
-        state.tensors |= load_component(folder, "average").tensors
+        state.tensors |= load_unsharded_component(folder, "average").tensors
     return state
 
 
-def _strip_wrapper_names(state: State) -> State:
+def _strip_wrappers_from_keys(state: State) -> State:
     """Remove wrapper prefixes, such as torch.compile's "_orig_mod.", from checkpointed names.
 
     Earlier releases saved the names with these prefixes.
@@ -210,23 +215,27 @@ def _strip_wrapper_names(state: State) -> State:
     """
     packed = (CONTENT, EXTRA)
     counters = {
-        strip_wrappers(name): strip_wrappers(v) if type(v) is str and name not in packed else v
+        strip_wrapper_prefixes(name): strip_wrapper_prefixes(v)
+        if type(v) is str and name not in packed
+        else v
         for name, v in state.counters.items()
     }
-    return State({strip_wrappers(name): placed for name, placed in state.tensors.items()}, counters)
+    return State(
+        {strip_wrapper_prefixes(name): placed for name, placed in state.tensors.items()}, counters
+    )
 
 
-def _load_replicated(
+def _load_replicated_state(
     files: CheckpointReader, part: str, content: dict[str, Any], same_size: bool
 ) -> State:
     """Load from a checkpoint the scalars and tensors of a component that all ranks share.
 
     Rank 0 wrote them once for all ranks.
     """
-    state = State(counters=_decode_counters(content))
+    state = State(counters=_decode_json_scalars(content))
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
-            state.tensors[name] = files.load_placed(None, f"{part}/{name}", entry)
+            state.tensors[name] = files.load_with_placement(None, f"{part}/{name}", entry)
     return state
 
 
@@ -238,10 +247,10 @@ def _load_rank_tensors(
     These are the tensors with placement "per_rank", "replica" or "shard".
     """
     tensors = {}
-    for key, entry in files.entries(rank).items():
+    for key, entry in files.tensor_metadata(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
             continue
-        tensors[key] = files.load_placed(entry.get("owner", rank), key, entry)
+        tensors[key] = files.load_with_placement(entry.get("owner", rank), key, entry)
     if not same_replicas:
         tensors |= _reshard_tensors(files, size, rank, size, only="replica")
     return tensors
@@ -255,7 +264,7 @@ def _count_replicas(replicas: Mapping[str, Counter]) -> int:
     return len(set(str(replicas.get("of_rank", "0")).split()))
 
 
-def _load_pieces(
+def _load_flat_vector_ranges(
     files: CheckpointReader, old_size: int, rank: int, initial: dict[str, State], share: float
 ) -> dict[str, Placed]:
     """Load this rank's ranges of checkpointed flat vectors, such as error-feedback residuals.
@@ -271,18 +280,18 @@ def _load_pieces(
         for name, placed in state.tensors.items():
             if placed.pieces is not None:
                 key = f"{part}/{name}"
-                entry = files.entries(rank).get(key, {}) if rank < old_size else {}
-                if placed.resize == "keep" and parse_piece_layout(entry) == placed.pieces:
-                    result[key] = files.load_placed(rank, key, entry, placed.pieces)
+                entry = files.tensor_metadata(rank).get(key, {}) if rank < old_size else {}
+                if placed.resize == "keep" and parse_flat_vector_layout(entry) == placed.pieces:
+                    result[key] = files.load_with_placement(rank, key, entry, placed.pieces)
                     continue
-                tensor = _assemble_pieces(files, key, old_size, rank, placed, share)
+                tensor = _reshard_flat_vector(files, key, old_size, rank, placed, share)
                 if tensor is not None:
                     tensor = tensor.to(placed.tensor.dtype)
                     result[key] = Placed(tensor, "pieces", placed.resize, placed.pieces)
     return result
 
 
-def _assemble_pieces(
+def _reshard_flat_vector(
     files: CheckpointReader, key: str, old_size: int, rank: int, target: Placed, share: float
 ) -> torch.Tensor | None:
     """Reassemble a flat vector from the ranges that ranks saved, and return this rank's ranges.
@@ -295,8 +304,8 @@ def _assemble_pieces(
     if target.resize != "sum":
         share = 1.0
 
-    def layout_of(writer: int) -> PieceLayout | None:
-        return parse_piece_layout(files.entries(writer).get(key, {}))
+    def layout_of(writer: int) -> FlatVectorLayout | None:
+        return parse_flat_vector_layout(files.tensor_metadata(writer).get(key, {}))
 
     # Open other ranks' files only if necessary: 500 ranks would open 250,000.
     if share == 1.0 and rank < old_size and layout_of(rank) == pieces:
@@ -327,7 +336,7 @@ def _assemble_pieces(
     return torch.cat([torch.empty(0, device="cpu"), *parts])
 
 
-def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
+def parse_flat_vector_layout(entry: dict[str, Any]) -> FlatVectorLayout | None:
     """Return which ranges of a flat vector a checkpointed tensor holds, from its metadata.
 
     Returns None unless the tensor's placement is "pieces".
@@ -336,7 +345,7 @@ def parse_piece_layout(entry: dict[str, Any]) -> PieceLayout | None:
         return None
     layout = entry["pieces"]
     spans = tuple(StridedRange(**span) for span in layout["spans"])
-    return PieceLayout(layout["party"], layout["parties"], spans, layout["spare"])
+    return FlatVectorLayout(layout["party"], layout["parties"], spans, layout["spare"])
 
 
 def _reshard_tensors(
@@ -349,7 +358,7 @@ def _reshard_tensors(
 
     `only` restricts the result to one placement, and `part` to one component.
     """
-    tables = [files.entries(old) for old in range(old_size)]
+    tables = [files.tensor_metadata(old) for old in range(old_size)]
     keys = dict.fromkeys(key for table in tables for key in table)
     result = {}
     for key in keys:
@@ -362,7 +371,7 @@ def _reshard_tensors(
         if entry["placement"] == "shard":
             tensor = _resplit_shards(files, key, entries, rank, size)
         else:
-            tensor = _reduce_old_ranks(files, key, entries, len(tables), rank, size)
+            tensor = _sum_or_mean_saved_ranks(files, key, entries, len(tables), rank, size)
         result[key] = Placed(tensor, entry["placement"], entry["resize"], owner=entry.get("owner"))
     return result
 
@@ -389,7 +398,7 @@ def _resplit_shards(
     return torch.empty(0, dtype=getattr(torch, dtype))
 
 
-def _reduce_old_ranks(
+def _sum_or_mean_saved_ranks(
     files: CheckpointReader, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
 ) -> torch.Tensor:
     """Combine the per-rank values of a checkpointed tensor for a new world size.

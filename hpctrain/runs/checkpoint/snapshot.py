@@ -22,7 +22,7 @@ _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.
 
 
 @dataclass(frozen=True)
-class TensorEntry:
+class TensorMetadata:
     """One tensor's metadata in a checkpoint's JSON index. `shape` is that on the writing rank.
 
     The field names are keys in checkpoint files.
@@ -33,13 +33,13 @@ class TensorEntry:
     dtype: str
     shape: list[int]
     pieces: dict[str, Any] | None = None
-    """The tensor's `PieceLayout` as a JSON dictionary."""
+    """The tensor's `FlatVectorLayout` as a JSON dictionary."""
     owner: int | None = None
     """The rank whose file holds a replica's tensor."""
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class CheckpointSnapshot:
     """The tensors and counters that one rank writes to a checkpoint, copied to host memory.
 
     Nothing in it aliases memory that training uses.
@@ -52,7 +52,7 @@ class Snapshot:
     """The replicated tensors by "part/name". Empty except on rank 0, which writes them for all."""
     local: dict[str, torch.Tensor]
     """This rank's per_rank, shard and pieces tensors, and the replica tensors that it owns."""
-    entries: dict[str, TensorEntry]
+    entries: dict[str, TensorMetadata]
     counters: dict[str, dict[str, Counter]]
 
     @property
@@ -62,7 +62,7 @@ class Snapshot:
         return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
-class SnapshotMemory:
+class CheckpointHostBuffers:
     """Reusable host buffers into which a rank copies its tensors for asynchronous checkpointing.
 
     This costs the rank one copy of what it writes, for the whole run. Allocating for every
@@ -77,7 +77,7 @@ class SnapshotMemory:
 
     def take_snapshot(
         self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
-    ) -> Snapshot:
+    ) -> CheckpointSnapshot:
         """Copy this rank's checkpoint data to host memory, to be written in the background. Local.
 
         The buffers of the previous snapshot are overwritten.
@@ -90,15 +90,17 @@ class SnapshotMemory:
         Raises:
             ValueError: A name, placement, resize rule or counter cannot be stored.
         """
-        snapshot = Snapshot(step, self.rank, self.size, {}, {}, {}, {})
-        gpus = self._copy_states(snapshot, parts)
-        gpus |= self._copy_states(snapshot, additions())
+        snapshot = CheckpointSnapshot(step, self.rank, self.size, {}, {}, {}, {})
+        gpus = self._copy_states_to_host(snapshot, parts)
+        gpus |= self._copy_states_to_host(snapshot, additions())
         self._buffers = snapshot.replicated | snapshot.local
         for gpu in gpus:
             torch.cuda.synchronize(gpu)
         return snapshot
 
-    def _copy_states(self, snapshot: Snapshot, parts: dict[str, State]) -> set[torch.device]:
+    def _copy_states_to_host(
+        self, snapshot: CheckpointSnapshot, parts: dict[str, State]
+    ) -> set[torch.device]:
         """Copy the components' tensors and scalars into the host-memory snapshot of a checkpoint.
 
         GPU copies are non-blocking, so the GPUs that the caller must synchronize are returned.
@@ -110,13 +112,13 @@ class SnapshotMemory:
             snapshot.counters.setdefault(part, {}).update(state.counters)
             for name, placed in state.tensors.items():
                 key = f"{part}/{name}"
-                check_placement(key, placed)
+                check_tensor_reshardable(key, placed)
                 tensor, is_replicated = placed.tensor, placed.placement == "replicated"
                 if is_replicated and self.rank != 0:
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")
                 pieces = None if placed.pieces is None else asdict(placed.pieces)
-                snapshot.entries[key] = TensorEntry(
+                snapshot.entries[key] = TensorMetadata(
                     placed.placement, placed.resize, dtype, list(tensor.shape), pieces, placed.owner
                 )
                 if placed.owner in (None, self.rank):
@@ -137,7 +139,7 @@ class SnapshotMemory:
         return buffer.copy_(tensor.detach(), non_blocking=tensor.is_cuda)
 
 
-def check_placement(key: str, placed: Placed) -> None:
+def check_tensor_reshardable(key: str, placed: Placed) -> None:
     """Check that a checkpoint tensor could be restored at another world size as declared. Local.
 
     For example, a shard must be 1-D, and a tensor to be summed over ranks needs a suitable dtype.
@@ -156,7 +158,7 @@ def check_placement(key: str, placed: Placed) -> None:
         raise ValueError(f"{key}: mean needs floating-point numbers or a count; got {tensor.dtype}")
 
 
-def write_snapshot(snapshot: Snapshot, folder: Path) -> None:
+def write_snapshot(snapshot: CheckpointSnapshot, folder: Path) -> None:
     """Write and fsync this rank's checkpoint files in the temporary `folder`. Local.
 
     `rank-XXXXX.json` is written last, and holds the sizes and hashes of the other files.
@@ -165,19 +167,19 @@ def write_snapshot(snapshot: Snapshot, folder: Path) -> None:
         OSError, safetensors.SafetensorError: the disk is full or the folder is not writable.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    stem = manifest.rank_stem(snapshot.rank)
+    stem = manifest.rank_file_stem(snapshot.rank)
     written = []
     if snapshot.rank == 0:
         write_atomic(folder / STATE_FILE, _encode_state_json(snapshot))
         written.append(STATE_FILE)
     if snapshot.replicated:
-        write_tensors(folder / REPLICATED_FILE, snapshot.replicated)
+        write_safetensors(folder / REPLICATED_FILE, snapshot.replicated)
         written.append(REPLICATED_FILE)
     if snapshot.local:
-        write_tensors(folder / f"{stem}.safetensors", snapshot.local)
+        write_safetensors(folder / f"{stem}.safetensors", snapshot.local)
         written.append(f"{stem}.safetensors")
     entries = {
-        key: _entry_to_dict(entry)
+        key: _tensor_metadata_to_dict(entry)
         for key, entry in snapshot.entries.items()
         if key in snapshot.local or entry.owner is not None
     }
@@ -187,7 +189,7 @@ def write_snapshot(snapshot: Snapshot, folder: Path) -> None:
     write_atomic(folder / f"{stem}.json", json.dumps(content, indent=1).encode())
 
 
-def write_tensors(
+def write_safetensors(
     path: Path, tensors: dict[str, torch.Tensor], metadata: dict[str, str] | None = None
 ) -> None:
     """Write tensors to a safetensors file with the default permissions, and fsync it. Local.
@@ -203,18 +205,18 @@ def write_tensors(
     fsync_file(path)
 
 
-def _encode_state_json(snapshot: Snapshot) -> bytes:
+def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
     """Serialize a checkpoint's state.json: step, world size, scalars and tensor metadata.
 
     The lowest format version that can represent the content is used.
     """
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
-        encoded = {name: encode_counter(f"{part}/{name}", v) for name, v in counters.items()}
+        encoded = {name: scalar_to_json(f"{part}/{name}", v) for name, v in counters.items()}
         parts[part] = {"counters": encoded, "tensors": {}}
     for key, entry in snapshot.entries.items():
         part, name = key.split("/", 1)
-        parts[part]["tensors"][name] = _entry_to_dict(entry)
+        parts[part]["tensors"][name] = _tensor_metadata_to_dict(entry)
     names = {name for counters in snapshot.counters.values() for name in counters}
     is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
     version = manifest.VERSION_CHANNELS_LAST if is_channels_last else VERSION
@@ -223,11 +225,11 @@ def _encode_state_json(snapshot: Snapshot) -> bytes:
     return json.dumps(content, indent=1, allow_nan=False).encode()
 
 
-def _entry_to_dict(entry: TensorEntry) -> dict[str, Any]:
+def _tensor_metadata_to_dict(entry: TensorMetadata) -> dict[str, Any]:
     return {name: value for name, value in asdict(entry).items() if value is not None}
 
 
-def encode_counter(key: str, value: Counter) -> Any:
+def scalar_to_json(key: str, value: Counter) -> Any:
     """Convert a checkpoint scalar to a JSON value that preserves its type, inf and NaN. Local.
 
     Raises:
@@ -241,6 +243,6 @@ def encode_counter(key: str, value: Counter) -> Any:
     return value
 
 
-def decode_counter(value: Any) -> Counter:
+def scalar_from_json(value: Any) -> Counter:
     """Convert a checkpoint scalar from JSON back to Python, restoring inf and NaN. Local."""
     return float(value["float"]) if isinstance(value, dict) else value

@@ -12,12 +12,12 @@ from typing import Any
 
 import torch
 
-from hpctrain.errors import DataError, check_format
+from hpctrain.errors import DataError, check_format_version
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.state import PieceLayout, Placed
+from hpctrain.state import FlatVectorLayout, Placed
 
 
-class LazyTensor(Placed):
+class LazyCheckpointTensor(Placed):
     """A checkpoint tensor that stays on disk: each access to `tensor` reads it into new memory.
 
     A resume that copies one tensor after the other therefore never holds the whole checkpoint.
@@ -28,7 +28,10 @@ class LazyTensor(Placed):
     _shape: torch.Size
 
     def __init__(
-        self, read: Callable[[], torch.Tensor], entry: dict[str, Any], pieces: PieceLayout | None
+        self,
+        read: Callable[[], torch.Tensor],
+        entry: dict[str, Any],
+        pieces: FlatVectorLayout | None,
     ) -> None:
         fields = {name: entry.get(name) for name in ("placement", "resize", "owner")}
         vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
@@ -48,7 +51,7 @@ class CheckpointReader:
 
     Args:
         folder: The checkpoint folder.
-        lazy: The components whose tensors `load_placed` returns as `LazyTensor`.
+        lazy: The components whose tensors `load_placed` returns as `LazyCheckpointTensor`.
     """
 
     def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
@@ -56,22 +59,26 @@ class CheckpointReader:
         self._entries_by_rank: dict[int, dict[str, Any]] = {}
         self._open_files: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
 
-    def entries(self, rank: int) -> dict[str, Any]:
+    def tensor_metadata(self, rank: int) -> dict[str, Any]:
         """Return the shape, dtype and other metadata of each tensor that a rank checkpointed.
 
         The keys have the form "component/name".
         """
         if rank not in self._entries_by_rank:
-            index = read_index(self.folder / f"{manifest.rank_stem(rank)}.json")
+            index = read_checkpoint_index(self.folder / f"{manifest.rank_file_stem(rank)}.json")
             self._entries_by_rank[rank] = index["tensors"]
         return self._entries_by_rank[rank]
 
     def read_tensor(self, rank: int, key: str) -> torch.Tensor:
         """Read one tensor from the safetensors file of the given rank."""
-        return self._read_from_file(rank, key, self.entries(rank)[key])
+        return self._read_from_file(rank, key, self.tensor_metadata(rank)[key])
 
-    def load_placed(
-        self, rank: int | None, key: str, entry: dict[str, Any], pieces: PieceLayout | None = None
+    def load_with_placement(
+        self,
+        rank: int | None,
+        key: str,
+        entry: dict[str, Any],
+        pieces: FlatVectorLayout | None = None,
     ) -> Placed:
         """Load a checkpoint tensor together with how it is distributed over the ranks.
 
@@ -80,7 +87,7 @@ class CheckpointReader:
         """
         read = partial(self._read_from_file, rank, key, entry)
         if key.partition("/")[0] in self._lazy:
-            return LazyTensor(read, entry, pieces)
+            return LazyCheckpointTensor(read, entry, pieces)
         return Placed(read(), entry["placement"], entry["resize"], pieces, entry.get("owner"))
 
     def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
@@ -88,7 +95,7 @@ class CheckpointReader:
         # reading one after the checkpoint has been deleted on NFS ends the process.
         name = manifest.REPLICATED_FILE
         if rank is not None:
-            name = f"{manifest.rank_stem(rank)}.safetensors"
+            name = f"{manifest.rank_file_stem(rank)}.safetensors"
         if name not in self._open_files:
             file = open(self.folder / name, "rb")  # noqa: SIM115 (it stays open for later reads)
             weakref.finalize(self, file.close)
@@ -105,7 +112,7 @@ class CheckpointReader:
         return tensor
 
 
-def read_index(path: Path) -> dict[str, Any]:
+def read_checkpoint_index(path: Path) -> dict[str, Any]:
     """Read a checkpoint's state.json or rank-XXXXX.json, and check its format version. Local.
 
     Raises:
@@ -113,5 +120,5 @@ def read_index(path: Path) -> dict[str, Any]:
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
     supported = manifest.VERSION_EXTENDED if path.name == manifest.STATE_FILE else manifest.VERSION
-    check_format(content.get("format"), supported, path)
+    check_format_version(content.get("format"), supported, path)
     return content

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import UsageError, WriteError
-from hpctrain.runs.checkpoint.atomic_io import describe_error
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.lock.lock_owner import FILE_GONE_ERRNOS, UNKNOWN_OWNER, LockOwner
 from hpctrain.runs.run_folder import RunFolder
@@ -36,7 +36,7 @@ LEASES_DIR = "claims"
 
 
 @dataclass(frozen=True)
-class LeaseTiming:
+class FolderLockTimeouts:
     """The heartbeat interval and timeouts of the lock on a training output folder."""
 
     heartbeat_s: float = 5.0
@@ -53,7 +53,7 @@ class LeaseTiming:
     """The interval at which a waiting job polls the heartbeat."""
 
 
-DEFAULT_TIMING = LeaseTiming()
+DEFAULT_TIMING = FolderLockTimeouts()
 Notify = Callable[[str], None]
 """A function that shows a message to the user."""
 
@@ -62,36 +62,36 @@ class RunLockedError(UsageError):
     """Raised when another running job has locked the output folder of this training run."""
 
 
-class LeaseLostError(WriteError):
+class FolderLockLostError(WriteError):
     """Raised when this job has lost its lock on the training output folder and must stop writing.
 
     The folder was removed, or another job has taken it over.
     """
 
 
-class Lease:
+class RunFolderLock:
     """A lock on a training output folder, which keeps other jobs from writing there.
 
     It is a lease: a background thread renews a heartbeat file until `release`, and another job may
-    take over once the heartbeat stops. Create it with `acquire_lease`.
+    take over once the heartbeat stops. Create it with `acquire_folder_lock`.
     """
 
-    def __init__(self, run: Path, number: int, timing: LeaseTiming) -> None:
+    def __init__(self, run: Path, number: int, timing: FolderLockTimeouts) -> None:
         self.run = run
         self.number = number
         """The lease's sequence number in this run folder, starting at 1."""
         self._timing = timing
-        self._heartbeat_file = _lease_folder(run, number) / "heartbeat"
+        self._heartbeat_file = _lock_folder_path(run, number) / "heartbeat"
         self._count = 0
         self._renewed_s = float("-inf")
         self._lost = False
         self._lock = threading.Lock()
         self._released = threading.Event()
         # Daemon: a run that dies of an error must not wait for a slow disk.
-        self._thread = threading.Thread(target=self._renew_periodically, name="claim", daemon=True)
+        self._thread = threading.Thread(target=self._heartbeat_loop, name="claim", daemon=True)
         self._thread.start()
 
-    def check_held(self) -> None:
+    def raise_if_lost(self) -> None:
         """Raise an error if this job no longer holds the lock on its output folder.
 
         The lock is renewed first if necessary. Local, any thread.
@@ -103,16 +103,16 @@ class Lease:
             OSError: The file system cannot be queried at the moment.
         """
         if time.monotonic() - self._renewed_s >= self._timing.valid_s:
-            self._renew()
+            self._write_heartbeat()
         if self._lost:
             successor = LockOwner.from_file(self._heartbeat_file.with_name("ended.json"))
             if successor is None and not self._heartbeat_file.parent.is_dir():
-                raise LeaseLostError(
+                raise FolderLockLostError(
                     f"{self.run}: was removed or moved while this job wrote it, by a user or a "
                     "purge of old files; this job ends. Put back what you have of it (checkpoints/ "
                     "is enough) and run the same command again with --resume auto"
                 )
-            raise LeaseLostError(
+            raise FolderLockLostError(
                 f"{self.run}: {successor or 'another job'} has taken this run over; this job "
                 "writes nothing more and ends. Either it was requeued or continued by its "
                 f"successor, or it gave no sign of life for {self._timing.expiry_s:g} s"
@@ -126,20 +126,22 @@ class Lease:
             try:
                 self._heartbeat_file.unlink(missing_ok=True)
             except OSError as error:
-                log.warning("%s: the lease is not released: %s", self.run, describe_error(error))
+                log.warning("%s: the lease is not released: %s", self.run, format_os_error(error))
 
-    def _renew_periodically(self) -> None:
+    def _heartbeat_loop(self) -> None:
         warned = False
         while not self._lost:
             try:
-                self._renew()
+                self._write_heartbeat()
             except OSError as error:
                 if not warned:
-                    log.warning("%s: the lease is not renewed: %s", self.run, describe_error(error))
+                    log.warning(
+                        "%s: the lease is not renewed: %s", self.run, format_os_error(error)
+                    )
                 warned = True
             self._released.wait(self._timing.heartbeat_s)
 
-    def _renew(self) -> None:
+    def _write_heartbeat(self) -> None:
         """Keep the output folder's lock alive by incrementing the counter in its heartbeat file.
 
         If the file is gone, the lock is marked as lost.
@@ -163,13 +165,13 @@ class Lease:
                 self._renewed_s = start_s
 
 
-def acquire_lease(
+def acquire_folder_lock(
     run: Path,
     notify: Notify,
     *,
-    timing: LeaseTiming = DEFAULT_TIMING,
+    timing: FolderLockTimeouts = DEFAULT_TIMING,
     environment: Mapping[str, str] = os.environ,
-) -> Lease:
+) -> RunFolderLock:
     """Lock a training output folder, so that no other job writes to it. Local, rank 0.
 
     If another job holds the lock, this waits for it to end, or takes over if it has died.
@@ -188,21 +190,21 @@ def acquire_lease(
     me = LockOwner.for_current_process(environment, str(run.resolve()))
     for poll in range(max(round(timing.expiry_s / timing.poll_s), 2)):
         (run / LEASES_DIR).mkdir(parents=True, exist_ok=True)
-        number = latest_lease_number(run)
+        number = latest_lock_number(run)
         # This node's view of the folder can be seconds old. The server rejects a number that is
         # in use, and that lease is examined next.
-        while number == 0 or _revoke_lease(run, number, me, notify, timing, environment):
-            if _try_create_lease(run, number + 1, me):
-                return Lease(run, number + 1, timing)
+        while number == 0 or _revoke_stale_lock(run, number, me, notify, timing, environment):
+            if _try_create_lock(run, number + 1, me):
+                return RunFolderLock(run, number + 1, timing)
             number += 1
         # The whole folder was removed meanwhile, or this node's cached view is out of date.
         if poll == round(WARN_AFTER_S / timing.poll_s):
             notify(f"{run}: waiting for an existing lease to become visible on this node")
         time.sleep(timing.poll_s)
-    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_lease_folder(run, number)))
+    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_lock_folder_path(run, number)))
 
 
-def latest_lease_number(run: Path) -> int:
+def latest_lock_number(run: Path) -> int:
     """Return the sequence number of the latest lock taken on a training output folder. Local.
 
     Each job that locks the folder takes the next number, from 1. Returns 0 if it was never locked.
@@ -220,7 +222,7 @@ def find_lock_owner(run: Path) -> LockOwner | None:
 
     An owner on another host counts as alive, since that cannot be checked from here.
     """
-    folder = _lease_folder(run, latest_lease_number(run))
+    folder = _lock_folder_path(run, latest_lock_number(run))
     try:
         is_held = _read_heartbeat(folder) is not None
         owner = LockOwner.from_file(folder / "owner.json") if is_held else None
@@ -229,12 +231,12 @@ def find_lock_owner(run: Path) -> LockOwner | None:
     return owner if owner and owner.is_alive() is not False else None
 
 
-def _revoke_lease(
+def _revoke_stale_lock(
     run: Path,
     number: int,
     me: LockOwner,
     notify: Notify,
-    timing: LeaseTiming,
+    timing: FolderLockTimeouts,
     environment: Mapping[str, str],
 ) -> bool:
     """Take an output folder's lock away from the job that held it, once that job has ended.
@@ -245,7 +247,7 @@ def _revoke_lease(
     Raises:
         RunLockedError: Its owner is still running.
     """
-    folder = _lease_folder(run, number)
+    folder = _lock_folder_path(run, number)
     if not folder.is_dir():
         return False
     owner = LockOwner.from_file(folder / "owner.json")
@@ -253,9 +255,11 @@ def _revoke_lease(
         owner = UNKNOWN_OWNER
         if _read_heartbeat(folder) is None:
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
-    may_be_alive = owner.is_alive() is not False and not _is_copied_lease(folder, owner)
-    if may_be_alive and not owner.is_succeeded_by(me, environment):
-        _wait_for_owner(run, folder, owner, notify, timing, timing.wait_s if me.job_id else 0.0)
+    may_be_alive = owner.is_alive() is not False and not _is_lock_of_copied_folder(folder, owner)
+    if may_be_alive and not owner.is_continued_by_job(me, environment):
+        _wait_for_lock_release(
+            run, folder, owner, notify, timing, timing.wait_s if me.job_id else 0.0
+        )
     if _read_heartbeat(folder) is None:
         return folder.is_dir()
     with suppress(FileNotFoundError):
@@ -266,7 +270,7 @@ def _revoke_lease(
     return folder.is_dir()
 
 
-def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
+def _is_lock_of_copied_folder(folder: Path, owner: LockOwner) -> bool:
     """Return True if the lock files are only a copy, made when the output folder was copied.
 
     Their owner then locks the original folder, not this one.
@@ -280,8 +284,13 @@ def _is_copied_lease(folder: Path, owner: LockOwner) -> bool:
         return False
 
 
-def _wait_for_owner(
-    run: Path, folder: Path, owner: LockOwner, notify: Notify, timing: LeaseTiming, wait_s: float
+def _wait_for_lock_release(
+    run: Path,
+    folder: Path,
+    owner: LockOwner,
+    notify: Notify,
+    timing: FolderLockTimeouts,
+    wait_s: float,
 ) -> None:
     """Wait until another job's lock on the output folder is released or has expired.
 
@@ -291,7 +300,7 @@ def _wait_for_owner(
         RunLockedError: The owner is still running after `wait_s`.
         UsageError: The user stopped the run meanwhile, which also stops this job.
     """
-    stop_file = RunFolder(run).stop_file
+    stop_file = RunFolder(run).stop_request_file
     had_stop_file = stop_file.exists()
     start_s = time.monotonic()
     last, changes, silent_s, notified = _read_heartbeat(folder), 0, 0.0, False
@@ -326,12 +335,12 @@ def _wait_for_owner(
         notify(f"{run}: {owner} {silence}; this job takes over")
 
 
-def _try_create_lease(run: Path, number: int, me: LockOwner) -> bool:
+def _try_create_lock(run: Path, number: int, me: LockOwner) -> bool:
     """Try to lock the output folder by atomically creating the lock directory `number`.
 
     Returns False if another process has created it first.
     """
-    prepared, folder = run / LEASES_DIR / f".{me.token}", _lease_folder(run, number)
+    prepared, folder = run / LEASES_DIR / f".{me.token}", _lock_folder_path(run, number)
     try:
         prepared.mkdir()
         (prepared / "owner.json").write_text(me.to_json())
@@ -349,7 +358,7 @@ def _try_create_lease(run: Path, number: int, me: LockOwner) -> bool:
     return True
 
 
-def _lease_folder(run: Path, number: int) -> Path:
+def _lock_folder_path(run: Path, number: int) -> Path:
     return run / LEASES_DIR / f"{number:08d}"
 
 

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
-from hpctrain.runs.size_limited_read import read_bounded
-from hpctrain.runs.status import get_process_fields, get_start_ticks
+from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.status import get_process_identity, get_process_start_ticks
 
 PREDECESSOR_ENV = "HPCTRAIN_SUCCEEDS"
 """The environment variable in which job scripts pass the id of the job that this one continues."""
@@ -51,7 +51,7 @@ class LockOwner:
     ) -> LockOwner:
         """Describe the current process as a lock owner, with a new random token. Local."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
-        process = get_process_fields(environment)
+        process = get_process_identity(environment)
         process["restart"] = int(restart) if restart.isdigit() else 0
         return cls(uuid.uuid4().hex, machine=_get_machine_id(), folder=folder, **process)
 
@@ -65,7 +65,7 @@ class LockOwner:
             OSError: The file cannot be read.
         """
         try:
-            content = json.loads(read_bounded(path))
+            content = json.loads(read_with_size_limit(path))
             return cls(**{f.name: content[f.name] for f in fields(cls) if f.name in content})
         except OSError as error:
             if error.errno in FILE_GONE_ERRNOS:
@@ -93,9 +93,9 @@ class LockOwner:
             return None
         if (self.host, self.machine) != (socket.gethostname(), _get_machine_id()):
             return None
-        return get_start_ticks(self.pid) == self.pid_start
+        return get_process_start_ticks(self.pid) == self.pid_start
 
-    def is_succeeded_by(
+    def is_continued_by_job(
         self, other: LockOwner, environment: Mapping[str, str] = os.environ
     ) -> bool:
         """Return True if `other` is a restart or follow-up of the batch job that took the lock.

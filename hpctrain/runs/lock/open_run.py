@@ -11,11 +11,11 @@ from pathlib import Path
 
 from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.file_formats import check_run_formats
+from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.lock import lease as leases
-from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, Lease, RunLockedError
-from hpctrain.runs.lock.select_run_folder import RUNS_DIR, FolderChoice, select_run_folder
+from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, RunFolderLock, RunLockedError
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR, SelectedRunFolder, select_run_folder
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
@@ -23,7 +23,7 @@ from hpctrain.transport.communicator import Communicator
 
 
 @dataclass(frozen=True)
-class LockedRun:
+class LockedRunFolder:
     """A training output folder that this job has locked, and the checkpoint to resume from, if any.
 
     Identical on all ranks.
@@ -33,7 +33,7 @@ class LockedRun:
     note: str
     checkpoint: manifest.VerifiedCheckpoint | None
     check_lease: Callable[[], None] = lambda: None
-    """`Lease.check_held` on rank 0, which raises if the lease is lost. A no-op on other ranks."""
+    """`RunFolderLock.raise_if_lost` on rank 0, which raises if the lease is lost. A no-op on other ranks."""
 
     def check_writable(self) -> None:
         """Check that this job still holds the lock on the run folder. Local.
@@ -48,9 +48,9 @@ class LockedRun:
 
 
 @contextmanager
-def open_locked_run(
+def open_and_lock_run_folder(
     name: str, out: Path | None, resume: str, comm: Communicator, base: Path = RUNS_DIR
-) -> Iterator[LockedRun]:
+) -> Iterator[LockedRunFolder]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
     Rank 0 locks and searches, and broadcasts the result. Leaving the block closes the logs and
@@ -74,38 +74,42 @@ def open_locked_run(
     with ExitStack() as stack:
         payload = checkpoint = lease = None
         if comm.rank == 0:
-            choice, lease = _select_and_lock(name, out, resume, base)
-            stack.callback(_release_and_clean_up, lease)
-            check_run_formats(choice.folder.path)
-            manifest.remove_leftovers(choice.folder.checkpoints)
+            choice, lease = _select_and_lock_folder(name, out, resume, base)
+            stack.callback(_unlock_and_remove_if_unused, lease)
+            check_run_format_versions(choice.folder.path)
+            manifest.remove_partial_checkpoints(choice.folder.checkpoints)
             for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                 leftover.unlink(missing_ok=True)
-            checkpoint = manifest.find_latest(choice.folder.checkpoints) if choice.resumes else None
+            checkpoint = (
+                manifest.find_latest_checkpoint(choice.folder.checkpoints)
+                if choice.resumes
+                else None
+            )
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
         path, attempt, note = comm.broadcast_json(payload)
         folder = RunFolder(Path(path).absolute(), attempt)
-        run = LockedRun(folder, note, _broadcast_checkpoint(checkpoint, comm))
+        run = LockedRunFolder(folder, note, _broadcast_checkpoint_info(checkpoint, comm))
         if lease:
-            run = replace(run, check_lease=lease.check_held)
+            run = replace(run, check_lease=lease.raise_if_lost)
         log_file = folder.rank_log_path(comm.rank)
         stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
         yield run
 
 
-def resolve_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
+def find_and_broadcast_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
     """Find and verify the checkpoint at a user-given path on rank 0, and broadcast it. Collective.
 
     Raises:
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    local = manifest.find_at_path(path) if comm.rank == 0 else None
-    checkpoint = _broadcast_checkpoint(local, comm)
+    local = manifest.find_checkpoint_at_path(path) if comm.rank == 0 else None
+    checkpoint = _broadcast_checkpoint_info(local, comm)
     assert checkpoint is not None
     return checkpoint
 
 
-def _broadcast_checkpoint(
+def _broadcast_checkpoint_info(
     local: manifest.VerifiedCheckpoint | None, comm: Communicator
 ) -> manifest.VerifiedCheckpoint | None:
     """Broadcast rank 0's checkpoint description (path, step, world size), or None. Collective."""
@@ -118,7 +122,7 @@ def _broadcast_checkpoint(
     return manifest.VerifiedCheckpoint(Path(path).absolute(), step, size, rejected)
 
 
-def find_parent_run(path: Path) -> Path | None:
+def find_enclosing_run_folder(path: Path) -> Path | None:
     """Return the training output folder that is or contains `path`, or None. Local.
 
     Such a folder is recognized by its config.toml.
@@ -130,9 +134,9 @@ def find_parent_run(path: Path) -> Path | None:
 
 
 @warn_if_slow("locking the run folder")
-def _select_and_lock(
+def _select_and_lock_folder(
     name: str, out: Path | None, resume: str, base: Path
-) -> tuple[FolderChoice, Lease]:
+) -> tuple[SelectedRunFolder, RunFolderLock]:
     """Choose the output folder for this launch and lock it against other jobs. Local, rank 0.
 
     The folder is examined again under the lease, since another job may have written until then.
@@ -145,7 +149,7 @@ def _select_and_lock(
         choice = select_run_folder(name, out, resume, base, busy)
         path = choice.folder.path
         try:
-            lease = leases.acquire_lease(path.absolute(), warn_user, timing=timing)
+            lease = leases.acquire_folder_lock(path.absolute(), warn_user, timing=timing)
         except RunLockedError:
             if out is not None or resume != "auto":
                 raise
@@ -156,19 +160,21 @@ def _select_and_lock(
         try:
             if out is not None or choice.resumes:
                 choice = select_run_folder(name, path, resume)
-            choice.folder.stop_file.unlink(missing_ok=True)  # it was meant for an earlier attempt
+            choice.folder.stop_request_file.unlink(
+                missing_ok=True
+            )  # it was meant for an earlier attempt
         except BaseException:
             lease.release()
             raise
         return choice, lease
 
 
-def _release_and_clean_up(lease: Lease) -> None:
+def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:
     """Unlock the training output folder; remove it if the launch failed before writing to it."""
     run, resolved = lease.run, lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
-        if leases.latest_lease_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
+        if leases.latest_lock_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
             # Move the entries away first, so that a job that locks the folder now creates new ones.
             unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()

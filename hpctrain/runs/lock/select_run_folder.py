@@ -10,9 +10,9 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.lock.lease import LEASES_DIR, latest_lease_number
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
-from hpctrain.runs.run_folder import RunFolder, log_path, make_write_error
+from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
 from hpctrain.runs.status import RunStatus, is_running, read_status
 
 RUNS_DIR = Path("runs")
@@ -20,7 +20,7 @@ RUNS_DIR = Path("runs")
 
 
 @dataclass(frozen=True)
-class FolderChoice:
+class SelectedRunFolder:
     """The output folder chosen for a training launch, and whether it has a checkpoint to resume."""
 
     folder: RunFolder
@@ -32,7 +32,7 @@ class FolderChoice:
 
 def select_run_folder(
     name: str, out: Path | None, resume: str, base: Path = RUNS_DIR, busy: Collection[Path] = ()
-) -> FolderChoice:
+) -> SelectedRunFolder:
     """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
 
     The caller broadcasts the result. Another job may still be using the folder, so the caller
@@ -55,14 +55,14 @@ def select_run_folder(
         WriteError: The folder cannot be created.
     """
     if resume not in ("auto", "never"):
-        return _select_resume_path(Path(resume), out)
+        return _select_folder_to_resume(Path(resume), out)
     if out is None:
         old = find_resumable_run(name, base, busy) if resume == "auto" else None
         if old is not None:
-            return _make_folder_choice(old, True, f"continues {old}")
+            return _select_for_next_launch(old, True, f"continues {old}")
         new = _create_numbered_folder(name, base)
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
-        return FolderChoice(RunFolder(new), False, f"new run {new}{hint}")
+        return SelectedRunFolder(RunFolder(new), False, f"new run {new}{hint}")
     try:
         occupied = out.exists() and (not out.is_dir() or any(map(_is_user_file, os.listdir(out))))
     except OSError as error:
@@ -75,8 +75,8 @@ def select_run_folder(
             "folder (or remove this one)"
         )
     if occupied and has_checkpoint(out):
-        return _make_folder_choice(out, True, f"continues {out}")
-    if occupied and _had_checkpoints(out):
+        return _select_for_next_launch(out, True, f"continues {out}")
+    if occupied and _ever_wrote_checkpoint(out):
         raise UsageError(
             f"--out {out}: the checkpoints of this run are gone, so it cannot be resumed; "
             "give a new folder, or remove this one"
@@ -85,7 +85,7 @@ def select_run_folder(
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise make_write_error(out, error) from None
-    return _make_folder_choice(out, False, f"new run {out}")
+    return _select_for_next_launch(out, False, f"new run {out}")
 
 
 def _is_user_file(name: str) -> bool:
@@ -99,11 +99,11 @@ def has_checkpoint(path: Path) -> bool:
     return any((folder / manifest.MANIFEST_FILE).exists() for folder in folders)
 
 
-def _had_checkpoints(path: Path) -> bool:
+def _ever_wrote_checkpoint(path: Path) -> bool:
     """Return True if the run once wrote a checkpoint. A completed run may have written none."""
     metrics_path = RunFolder(path).metrics
     if metrics_path.exists():
-        lines = read_reversed(metrics_path, b'"checkpoint"')
+        lines = read_lines_reversed(metrics_path, b'"checkpoint"')
         return any(b'"ok": true' in line for _, line in lines)
     status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
     return status is not None and status.state in ("complete", "stopped") and status.step > 0
@@ -112,8 +112,8 @@ def _had_checkpoints(path: Path) -> bool:
 def _is_run_folder(path: Path) -> bool:
     # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
     # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
-    markers = (path / "status.json", path / "config.toml", log_path(path, 0))
-    return any(map(Path.exists, markers)) or latest_lease_number(path) > 0 or has_checkpoint(path)
+    markers = (path / "status.json", path / "config.toml", rank_log_file(path, 0))
+    return any(map(Path.exists, markers)) or latest_lock_number(path) > 0 or has_checkpoint(path)
 
 
 def _failed_before_first_step(path: Path) -> bool:
@@ -123,7 +123,7 @@ def _failed_before_first_step(path: Path) -> bool:
     return failed and not has_checkpoint(path)
 
 
-def _select_resume_path(path: Path, out: Path | None) -> FolderChoice:
+def _select_folder_to_resume(path: Path, out: Path | None) -> SelectedRunFolder:
     """Select the run folder that `--resume PATH` names, after checking that it has a checkpoint."""
     if out is not None and out.resolve() != path.resolve():
         raise UsageError(f"--resume {path} continues in that folder; omit --out {out}")
@@ -132,27 +132,27 @@ def _select_resume_path(path: Path, out: Path | None) -> FolderChoice:
             f"--resume {path}: not a run folder with a checkpoint; give the folder that holds "
             "config.toml and checkpoints/, or auto, or never"
         )
-    return _make_folder_choice(path, True, f"continues {path}")
+    return _select_for_next_launch(path, True, f"continues {path}")
 
 
-def _make_folder_choice(path: Path, resumes: bool, note: str) -> FolderChoice:
+def _select_for_next_launch(path: Path, resumes: bool, note: str) -> SelectedRunFolder:
     """Return `path` as the output folder of this launch, with its restart counter incremented.
 
     Raises `UsageError` if an older hpctrain release, which takes no lock, is still training there.
     """
     status = read_status(path)
-    if status and _is_running_without_lease(status):
+    if status and _is_running_without_lock(status):
         raise UsageError(
             f"{path}: this run is still running (process {status.pid} on {status.host}); stop it "
             f"with `hpctrain stop {path}`, or give another folder with --out"
         )
     # Without status.json, count leases: a dead attempt's temporary file names must not be reused.
-    attempt = status.attempt + 1 if status else max(latest_lease_number(path), 1)
+    attempt = status.attempt + 1 if status else max(latest_lock_number(path), 1)
     suffix = f", attempt {attempt}" if attempt > 1 else ""
-    return FolderChoice(RunFolder(path, attempt), resumes, note + suffix)
+    return SelectedRunFolder(RunFolder(path, attempt), resumes, note + suffix)
 
 
-def _is_running_without_lease(status: RunStatus) -> bool:
+def _is_running_without_lock(status: RunStatus) -> bool:
     """Return True if an older hpctrain release is still training in an output folder.
 
     Those releases did not lock the folder, so only its status.json shows them.
@@ -175,7 +175,7 @@ def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Pa
     """
     for _, path in _list_numbered_runs(name, base):
         status = read_status(path)
-        is_excluded = status and (status.state == "complete" or _is_running_without_lease(status))
+        is_excluded = status and (status.state == "complete" or _is_running_without_lock(status))
         if not is_excluded and path not in busy and has_checkpoint(path):
             return path
     return None

@@ -6,8 +6,8 @@ import logging
 import threading
 from collections.abc import Callable
 
-from hpctrain.runs.checkpoint.atomic_io import describe_error
-from hpctrain.runs.io_timeout import make_thread_waiter, wait_for_io
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
+from hpctrain.runs.io_timeout import make_timed_join, wait_for_io
 
 log = logging.getLogger(__name__)
 
@@ -25,15 +25,15 @@ def no_op() -> None:
     """
 
 
-def run_inline(work: Task) -> None:
+def run_synchronously(work: Task) -> None:
     """Run a file-writing function right away in the calling thread. Local.
 
-    It is the default where no `BackgroundWriter` thread is used.
+    It is the default where no `BackgroundFileWriter` thread is used.
     """
     work()
 
 
-class BackgroundWriter:
+class BackgroundFileWriter:
     """Runs file writes in a background thread, so that training never waits for the file system.
 
     Tasks run one at a time, in the order of submission.
@@ -89,7 +89,7 @@ class BackgroundWriter:
         wait_for_io(done, _ACTIVITY)
         self._raise_if_failed()
 
-    def __enter__(self) -> BackgroundWriter:
+    def __enter__(self) -> BackgroundFileWriter:
         self._thread.start()
         return self
 
@@ -97,7 +97,7 @@ class BackgroundWriter:
         with self._condition:
             self._closing = True
             self._condition.notify_all()
-        wait_for_io(make_thread_waiter(self._thread), _ACTIVITY)
+        wait_for_io(make_timed_join(self._thread), _ACTIVITY)
         if self._error is not error:
             self._raise_if_failed()
 
@@ -123,7 +123,7 @@ class BackgroundWriter:
             self._check_lease()
         except OSError as error:
             if not self._warned:
-                log.warning("the lease is not renewed: %s; writes wait", describe_error(error))
+                log.warning("the lease is not renewed: %s; writes wait", format_os_error(error))
             self._warned = True
             return
         except Exception as error:  # raised again in the training loop

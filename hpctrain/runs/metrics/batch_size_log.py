@@ -11,11 +11,11 @@ from pathlib import Path
 
 from hpctrain.batch.policy import Decision
 from hpctrain.runs.file_formats import FORMATS
-from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_inline
+from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_synchronously
 from hpctrain.runs.metrics.jsonl import JsonlWriter
 
 
-class BatchPlanWriter(JsonlWriter):
+class BatchSizeLogWriter(JsonlWriter):
     """Logs the global batch sizes chosen during training to batch_plan.jsonl.
 
     A context manager for rank 0 only.
@@ -31,11 +31,11 @@ class BatchPlanWriter(JsonlWriter):
     """
 
     def __init__(
-        self, path: Path, step: int, submit: Submit = run_inline, check_lease: Task = no_op
+        self, path: Path, step: int, submit: Submit = run_synchronously, check_lease: Task = no_op
     ) -> None:
         super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 
-    def write_decision(self, step: int, samples: int, decision: Decision) -> None:
+    def write_batch_size(self, step: int, samples: int, decision: Decision) -> None:
         """Log a chosen global batch size, with its learning-rate factor and its reason. Local.
 
         The line also holds the statistics that the choice was based on.

@@ -17,10 +17,10 @@ from typing import Any, TypeVar
 from pydantic_core import from_json
 
 from hpctrain.errors import WriteError
-from hpctrain.runs.checkpoint.atomic_io import describe_error, reopen_if_replaced, truncate_atomic
-from hpctrain.runs.lock.lease import LeaseLostError
-from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_inline
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, reopen_if_replaced, truncate_atomic
+from hpctrain.runs.lock.lease import FolderLockLostError
+from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_synchronously
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.run_folder import make_write_error
 from hpctrain.runs.size_limited_read import open_regular_file, read_lines
 
@@ -44,7 +44,7 @@ class JsonlWriter:
         path: The file.
         step: The step at which this attempt starts: 0, or that of the checkpoint it resumes from.
             Lines of later steps are removed.
-        submit: Schedules the writes, on a `BackgroundWriter` or by default immediately.
+        submit: Schedules the writes, on a `BackgroundFileWriter` or by default immediately.
         check_lease: Called before writing to or replacing a file that this object did not create.
             Raises if another job holds the run folder.
 
@@ -53,7 +53,12 @@ class JsonlWriter:
     """
 
     def __init__(
-        self, path: Path, *, step: int = 0, submit: Submit = run_inline, check_lease: Task = no_op
+        self,
+        path: Path,
+        *,
+        step: int = 0,
+        submit: Submit = run_synchronously,
+        check_lease: Task = no_op,
     ) -> None:
         self.path = path
         self._submit = submit
@@ -63,17 +68,17 @@ class JsonlWriter:
         self._n_dropped = 0
         self._warned = False
         try:
-            _truncate_after_step(path.resolve(), step, check_lease)
+            _drop_lines_after_step(path.resolve(), step, check_lease)
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         except OSError as error:
             raise make_write_error(path, error) from None
 
     def append(self, line: Line) -> None:
         """Buffer one line as JSON, and schedule its write to the file. Local."""
-        self._buffer_lines([], encode_line(line).encode() + b"\n")
-        self._submit(self.write_pending)
+        self._buffer_lines([], encode_json_line(line).encode() + b"\n")
+        self._submit(self.write_buffered_lines)
 
-    def write_pending(self) -> None:
+    def write_buffered_lines(self) -> None:
         """Write the buffered lines to the file, or keep them if that fails. Local, one thread."""
         with self._lock:
             lines, self._pending = self._pending, []
@@ -91,18 +96,18 @@ class JsonlWriter:
         except OSError as error:
             self._buffer_lines(lines)
             if not self._warned:
-                log.warning("%s: %s; lines wait in memory", self.path, describe_error(error))
+                log.warning("%s: %s; lines wait in memory", self.path, format_os_error(error))
             self._warned = True
         else:
             self._warned = False
 
     def flush_to_disk(self) -> None:
         """Write the buffered lines and fsync the file. Local, one thread."""
-        self.write_pending()
+        self.write_buffered_lines()
         try:
             os.fsync(self._file)
         except OSError as error:
-            log.warning("%s: %s", self.path, describe_error(error))
+            log.warning("%s: %s", self.path, format_os_error(error))
 
     def close(self) -> None:
         """Flush the buffered lines to the disk and close the file. Local.
@@ -122,7 +127,7 @@ class JsonlWriter:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, LeaseLostError):
+        if isinstance(error, FolderLockLostError):
             self._pending = []  # the file now belongs to another job
         try:
             self.close()
@@ -145,7 +150,7 @@ class JsonlWriter:
                 self._n_dropped += excess
 
 
-def encode_line(line: Line) -> str:
+def encode_json_line(line: Line) -> str:
     """Serialize a log record as one line of JSON. Local.
 
     JSON has no inf or NaN, so these become null and are listed under the key `non_finite`.
@@ -173,11 +178,11 @@ def read_jsonl(path: Path) -> Iterator[Line]:
     """
     with open_regular_file(path) as file:
         for raw in read_lines(file):
-            if (line := parse_line(raw)) is not None:
+            if (line := parse_json_line(raw)) is not None:
                 yield line
 
 
-def parse_line(raw: bytes) -> Line | None:
+def parse_json_line(raw: bytes) -> Line | None:
     """Parse one line of a JSON lines file; return None if it is incomplete or damaged. Local."""
     if not raw.endswith(b"\n"):
         return None
@@ -188,7 +193,7 @@ def parse_line(raw: bytes) -> Line | None:
     return line if isinstance(line, dict) and isinstance(line.get("step", 0), int) else None
 
 
-def _truncate_after_step(path: Path, step: int, check_lease: Task) -> None:
+def _drop_lines_after_step(path: Path, step: int, check_lease: Task) -> None:
     """Cut a JSON lines log back to `step`, since a resumed run will log the later steps again.
 
     Damaged lines among the later ones are removed too.
@@ -199,8 +204,8 @@ def _truncate_after_step(path: Path, step: int, check_lease: Task) -> None:
     if not path.exists():
         return
     end = path.stat().st_size
-    for start, raw in read_reversed(path):
-        line = parse_line(raw)
+    for start, raw in read_lines_reversed(path):
+        line = parse_json_line(raw)
         if line is not None and line.get("step", 0) <= step:
             break
         end = start

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpctrain.runs.text_escaping import escape_line
+from hpctrain.runs.text_escaping import escape_to_single_line
 
 MAX_NAMES = 10_000
 """The maximum number of distinct metric names in one launch of a run."""
@@ -22,14 +22,14 @@ class MetricNameFilter:
         self._warnings: dict[str, str] = {}
         """The first warning for each limit, or "" once `pop_warnings` has returned it."""
 
-    def accept_name(self, name: str) -> str | None:
+    def sanitize_or_reject(self, name: str) -> str | None:
         """Return a metric name with its control characters escaped, or None to reject it.
 
         A name is rejected if it is too long, or if there are too many distinct names already.
         """
         if name in self._accepted:
             return self._accepted[name]
-        plain = escape_line(name)
+        plain = escape_to_single_line(name)
         if len(plain) > MAX_NAME_LENGTH:
             self._warnings.setdefault(
                 "length",

@@ -131,7 +131,7 @@ def format_metric(name: str, value: float) -> str:
     return f"{100 * value:.2f} %" if name == "accuracy" else f"{value:.4g}"
 
 
-def sanitize_line(line: Line | None) -> Line | None:
+def drop_mistyped_fields(line: Line | None) -> Line | None:
     """Return a line of metrics.jsonl without its wrongly typed fields. Local.
 
     Users or later releases may have written such fields. Returns None if the line has no valid

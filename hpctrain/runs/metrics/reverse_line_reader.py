@@ -11,7 +11,7 @@ from hpctrain.runs.size_limited_read import check_line_length, open_regular_file
 _BLOCK_BYTES = 1 << 17
 
 
-def read_reversed(
+def read_lines_reversed(
     path: Path, substring: bytes = b"", last_bytes: int | None = None
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the byte offset and content of each line of a file, from the last to the first. Local.

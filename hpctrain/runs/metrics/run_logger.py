@@ -19,19 +19,19 @@ from typing import TYPE_CHECKING
 from hpctrain.batch.policy import Decision
 from hpctrain.clock import IntervalTrigger, TrainingProgress
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, WriteError
-from hpctrain.runs.checkpoint.atomic_io import describe_error, get_errno
-from hpctrain.runs.checkpoint.checkpointer import SaveOutcome
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno
+from hpctrain.runs.checkpoint.checkpointer import CheckpointSaveResult
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
-from hpctrain.runs.metrics.async_writer import BackgroundWriter
-from hpctrain.runs.metrics.batch_size_log import BatchPlanWriter
+from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
+from hpctrain.runs.metrics.batch_size_log import BatchSizeLogWriter
 from hpctrain.runs.metrics.metrics_file import LineKind, MetricsWriter
-from hpctrain.runs.metrics.run_totals import BYTE_FIELDS, TIME_FIELDS, read_totals
+from hpctrain.runs.metrics.run_totals import BYTE_FIELDS, TIME_FIELDS, read_time_and_bytes_totals
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
-from hpctrain.runs.model_export import BEST_MODEL_FILE, write_model
+from hpctrain.runs.model_export import BEST_MODEL_FILE, write_model_safetensors
 from hpctrain.runs.progress_display import ProgressDisplay, RunSummary
 from hpctrain.runs.run_folder import FinalState, RunFolder, relative_to_cwd
 from hpctrain.transport.communicator import BytesSource
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -68,9 +68,9 @@ class RunLogger:
         every_steps: int,
         run_folder: RunFolder | None = None,
         recorder: MetricsWriter | None = None,
-        plan: BatchPlanWriter | None = None,
+        plan: BatchSizeLogWriter | None = None,
         tensorboard: TensorBoardWriter | None = None,
-        writer: BackgroundWriter | None = None,
+        writer: BackgroundFileWriter | None = None,
         rank: int = 0,
     ) -> None:
         self._rank = rank
@@ -88,11 +88,11 @@ class RunLogger:
         self._best_lock = threading.Lock()
         self._best_errno = 0
         """The errno of the last failure to write the best model."""
-        self._logged_sums = SumStats()
+        self._logged_sums = SummedStepStats()
         """The all-reduced sums at the time of the last step line."""
         self._step_fields: dict[str, object] = {}
         """The last step's local fields: learning rate, batch size and the methods' metrics."""
-        self._unlogged_sums: SumStats | None = None
+        self._unlogged_sums: SummedStepStats | None = None
         """The newest all-reduced sums, until they have been logged."""
         self._n_steps = 0
         self._totals: dict[str, float] = {}
@@ -125,15 +125,15 @@ class RunLogger:
             changed: Descriptions of the settings that differ from the previous attempt's.
         """
         for entry in checkpoint.rejected:
-            self.log_note(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
+            self.log_message(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
         source = f"{checkpoint.path.name}, written by {checkpoint.size} rank(s)"
-        self.log_note(clock, f"continues after step {clock.step} from {source}")
+        self.log_message(clock, f"continues after step {clock.step} from {source}")
         self._pending_config, self._changed_settings = config, changed
 
     def log_step(
         self,
         clock: TrainingProgress,
-        sums: SumStats | None,
+        sums: SummedStepStats | None,
         batch_global: int,
         passes: int,
         lr: float,
@@ -159,7 +159,7 @@ class RunLogger:
             noise: Returns the gradient noise metrics. Called only if a line is written.
         """
         if self._pending_config:
-            self._commit_resumed_config(clock)
+            self._save_config_after_resume(clock)
         self._step_fields = {
             "lr": lr,
             "batch_global": batch_global,
@@ -172,17 +172,17 @@ class RunLogger:
         if sums is not None:
             self._unlogged_sums = sums
             if self._log_trigger.should_fire(clock.step) or self._n_steps == 0 or clock.done:
-                self._write_step(clock, noise)
+                self._write_step_metrics(clock, noise)
         self._n_steps += 1
         self._progress.update(clock.step, clock.progress)
         self.update_status(clock)
 
-    def log_custom_step(self, clock: TrainingProgress, **fields: object) -> None:
+    def log_custom_loop_step(self, clock: TrainingProgress, **fields: object) -> None:
         """Log one step's metrics to metrics.jsonl, for a training loop written by the user."""
-        self._log_line("step", clock, **fields)
+        self._log_metrics_record("step", clock, **fields)
 
     def log_final_step(
-        self, clock: TrainingProgress, sums: SumStats | None, noise: NoiseFn
+        self, clock: TrainingProgress, sums: SummedStepStats | None, noise: NoiseFn
     ) -> None:
         """Log the metrics of the last step when the run stops early.
 
@@ -190,9 +190,9 @@ class RunLogger:
         """
         if self._n_steps:
             self._unlogged_sums = sums or self._unlogged_sums
-            self._write_step(clock, noise)
+            self._write_step_metrics(clock, noise)
 
-    def _write_step(self, clock: TrainingProgress, noise: NoiseFn) -> None:
+    def _write_step_metrics(self, clock: TrainingProgress, noise: NoiseFn) -> None:
         """Log a training step's loss, accuracy, timings and traffic to metrics.jsonl.
 
         The values come from the newest all-reduced sums. Nothing is written if these are already
@@ -200,17 +200,17 @@ class RunLogger:
         """
         sums, self._unlogged_sums = self._unlogged_sums, None
         if self._recorder and sums and sums.samples:
-            self._log_line(
+            self._log_metrics_record(
                 "step",
                 clock,
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
                 **self._step_fields,
                 **noise(),
-                **self._compute_step_means(sums),
+                **self._mean_time_and_bytes(sums),
             )
 
-    def log_batch_decision(
+    def log_batch_size_choice(
         self, clock: TrainingProgress, decision: Decision, *, announce: bool
     ) -> None:
         """Record a newly chosen global batch size in batch_plan.jsonl.
@@ -218,9 +218,9 @@ class RunLogger:
         With `announce`, the reason for the choice is also logged as a message to the user.
         """
         if self._plan:
-            self._plan.write_decision(clock.step, clock.samples, decision)
+            self._plan.write_batch_size(clock.step, clock.samples, decision)
         if announce:
-            self.log_note(clock, f"batch: {decision.reason}")
+            self.log_message(clock, f"batch: {decision.reason}")
 
     def log_evaluation(
         self,
@@ -232,7 +232,7 @@ class RunLogger:
     ) -> None:
         """Log an evaluation's results, with user-defined metrics and the best value so far."""
         fields = {"eval_s": eval_s, "metrics": metrics or None}
-        self._log_line("eval", clock, **results, **fields, **best or {})
+        self._log_metrics_record("eval", clock, **results, **fields, **best or {})
 
     def save_best_model(self, tensors: Mapping[str, Tensor]) -> None:
         """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
@@ -246,10 +246,10 @@ class RunLogger:
         if not tensors or self._run_folder is None:
             return
         try:
-            write_model(tensors, self._run_folder.path / BEST_MODEL_FILE)
+            write_model_safetensors(tensors, self._run_folder.path / BEST_MODEL_FILE)
         except OSError as error:
             if not self._best_errno:
-                reason = describe_error(error)
+                reason = format_os_error(error)
                 log.warning("%s: %s; the model waits in memory", BEST_MODEL_FILE, reason)
             self._best_errno = get_errno(error)
             return
@@ -258,10 +258,10 @@ class RunLogger:
             if self._best is tensors:
                 self._best = {}
 
-    def log_checkpoint(self, clock: TrainingProgress, outcome: SaveOutcome | None) -> None:
+    def log_checkpoint(self, clock: TrainingProgress, outcome: CheckpointSaveResult | None) -> None:
         """Log the outcome of a finished checkpoint to metrics.jsonl. Does nothing for None."""
         if outcome is not None:
-            self._log_line(
+            self._log_metrics_record(
                 "checkpoint",
                 clock,
                 ok=outcome.ok,
@@ -272,9 +272,9 @@ class RunLogger:
                 reason=outcome.reason or None,
             )
 
-    def log_note(self, clock: TrainingProgress, text: str) -> None:
+    def log_message(self, clock: TrainingProgress, text: str) -> None:
         """Write a text message to metrics.jsonl, the log file and the progress display."""
-        self._log_line("note", clock, text=text)
+        self._log_metrics_record("note", clock, text=text)
         log.info("%s", text)
 
     def warn(self, clock: TrainingProgress, text: str) -> None:
@@ -283,33 +283,35 @@ class RunLogger:
             self._recorder.write("note", clock.step, epoch=clock.epoch, text=text)
             log.warning("warning: %s", text)
 
-    def _commit_resumed_config(self, clock: TrainingProgress) -> None:
+    def _save_config_after_resume(self, clock: TrainingProgress) -> None:
         """Write config.toml and log the changed settings, after a resumed run's first step."""
         if self._run_folder:
             self._run_folder.write_config(self._pending_config)
         self._pending_config = ""
         if self._changed_settings:
             text = f"{', '.join(self._changed_settings)} from step {clock.step}"
-            self._log_line("note", clock, text=text, settings=list(self._changed_settings))
+            self._log_metrics_record(
+                "note", clock, text=text, settings=list(self._changed_settings)
+            )
             log.info("%s", text)
 
     def print_lines(self, lines: Sequence[str]) -> None:
         """Print lines, such as the startup header, without writing them to metrics.jsonl."""
         self._progress.print_lines(lines)
 
-    def load_totals(self, clock: TrainingProgress) -> None:
+    def load_totals_before_resume(self, clock: TrainingProgress) -> None:
         """Read the training time and bytes sent before this restart, for the final summary.
 
         They are summed from metrics.jsonl. Call it before the first step.
         """
         if self._run_folder and self._rank == 0:
-            self._totals = read_totals(self._run_folder.metrics, clock)
+            self._totals = read_time_and_bytes_totals(self._run_folder.metrics, clock)
 
     def log_summary(
         self,
         clock: TrainingProgress,
         results: dict[str, float],
-        attempt: SumStats,
+        attempt: SummedStepStats,
         source: BytesSource,
         next_steps: Sequence[str],
     ) -> None:
@@ -404,13 +406,13 @@ class RunLogger:
             self.flush()
         except OSError as error:
             raise WriteError(
-                f"{self.folder}/{BEST_MODEL_FILE} is not written: {describe_error(error)}"
+                f"{self.folder}/{BEST_MODEL_FILE} is not written: {format_os_error(error)}"
             ) from None
         for lines in (self._recorder, self._plan):
             if lines:
                 lines.close()
 
-    def _compute_step_means(self, sums: SumStats) -> dict[str, float | None]:
+    def _mean_time_and_bytes(self, sums: SummedStepStats) -> dict[str, float | None]:
         """Return the mean time, bytes sent and throughput per step since the last logged step."""
         previous, self._logged_sums = self._logged_sums, sums
         steps = (sums.steps_timed - previous.steps_timed) / self._size
@@ -425,7 +427,9 @@ class RunLogger:
         means["samples_per_s"] = samples / step_s if step_s else None
         return means
 
-    def _log_line(self, kind: LineKind, clock: TrainingProgress, **values: object) -> None:
+    def _log_metrics_record(
+        self, kind: LineKind, clock: TrainingProgress, **values: object
+    ) -> None:
         if self._recorder is None:
             return
         samples = clock.samples if clock.samples or not clock.step else None  # without a loader

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpctrain.runs.metrics.jsonl import Line, parse_line
-from hpctrain.runs.metrics.metrics_file import sanitize_line
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.metrics.jsonl import Line, parse_json_line
+from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 
 if TYPE_CHECKING:
     from hpctrain.clock import TrainingProgress
@@ -26,7 +26,7 @@ START_FIELDS = ("after_step", "after_samples")
 """The fields of a totals line that give the step and sample count after which its sums begin."""
 
 
-def read_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
+def read_time_and_bytes_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
     """Sum the training time and bytes sent in metrics.jsonl, up to the step `reached`. Local.
 
     Returns the fields of a "totals" line. The file is read backwards, up to the last such line.
@@ -39,8 +39,8 @@ def read_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
             totals[name] += (line.get(name) or 0.0) * n_steps
 
     with suppress(OSError):  # a folder that has checkpoints only
-        for _, raw in read_reversed(path):
-            line = sanitize_line(parse_line(raw))
+        for _, raw in read_lines_reversed(path):
+            line = drop_mistyped_fields(parse_json_line(raw))
             if not line or line["kind"] not in ("step", "totals") or line["step"] > end:
                 continue
             if line["kind"] == "totals":

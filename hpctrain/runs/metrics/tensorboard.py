@@ -10,8 +10,8 @@ from collections import deque
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.checkpoint.atomic_io import describe_error
-from hpctrain.runs.metrics.async_writer import Submit, run_inline
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
+from hpctrain.runs.metrics.async_writer import Submit, run_synchronously
 from hpctrain.runs.metrics.jsonl import Line
 from hpctrain.runs.run_folder import make_write_error
 
@@ -33,14 +33,14 @@ class TensorBoardWriter:
         folder: The folder for the event files.
         step: The step at which this attempt starts. TensorBoard hides earlier attempts' later
             steps.
-        submit: Schedules the writes, on a `BackgroundWriter` or by default immediately.
+        submit: Schedules the writes, on a `BackgroundFileWriter` or by default immediately.
 
     Raises:
         BackendError: The package tensorboard is not installed.
         WriteError: The folder cannot be written.
     """
 
-    def __init__(self, folder: Path, step: int = 0, submit: Submit = run_inline) -> None:
+    def __init__(self, folder: Path, step: int = 0, submit: Submit = run_synchronously) -> None:
         try:
             from tensorboard.compat.proto.event_pb2 import Event, SessionLog
             from tensorboard.compat.proto.summary_pb2 import Summary
@@ -70,9 +70,9 @@ class TensorBoardWriter:
         Local.
         """
         self._pending.append(line)
-        self._submit(self._write_pending)
+        self._submit(self._write_queued_metrics)
 
-    def _write_pending(self) -> None:
+    def _write_queued_metrics(self) -> None:
         try:
             while self._pending:
                 self._write_scalars(self._pending.popleft())
@@ -96,7 +96,7 @@ class TensorBoardWriter:
 
     def _disable_after_error(self, error: OSError) -> None:
         if not self._is_disabled:
-            log.warning("%s: %s; no more is written there", self._folder, describe_error(error))
+            log.warning("%s: %s; no more is written there", self._folder, format_os_error(error))
         self._is_disabled = True
 
     def close(self) -> None:

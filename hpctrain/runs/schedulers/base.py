@@ -26,7 +26,7 @@ class PendingJob:
     """The working directory at submission."""
     cluster: str = ""
 
-    def targets_run(self, run: Path) -> bool:
+    def writes_to_run_folder(self, run: Path) -> bool:
         """Return True if this queued batch job will write to the given output folder. Local.
 
         The folder is read from the `out=` line of its job script.
@@ -62,7 +62,7 @@ class Scheduler(Protocol):
     resume_modes: tuple[ResumeMode, ...]
     """The supported actions of a job after an early stop, with the default first."""
 
-    def validate_script(self, script: str) -> str | None:
+    def validate_job_script(self, script: str) -> str | None:
         """Let the scheduler check a job script without submitting it; return its response. Local.
 
         The result is a warning if the scheduler does not respond, and None if it has no dry run.
@@ -116,10 +116,10 @@ class Scheduler(Protocol):
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         """Return the command line that cancels a job, without running it. Local, pure."""
 
-    def parse_cluster(self, script: str) -> str:
+    def parse_cluster_name(self, script: str) -> str:
         """Return the cluster name that a job script's directives request, or "". Local, pure."""
 
-    def detect_launcher(
+    def detect_mpi_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
         """Choose the MPI launcher (such as srun or mpirun) to use on this cluster. Local.
@@ -134,7 +134,7 @@ class Scheduler(Protocol):
             BackendError: A required command does not respond.
         """
 
-    def inspect_site(
+    def inspect_cluster(
         self, environment: Mapping[str, str]
     ) -> tuple[dict[str, object], Iterable[str]]:
         """Query the batch scheduler for this cluster's settings and a description of its queues.

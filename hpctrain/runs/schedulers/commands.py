@@ -68,7 +68,7 @@ def check_output(*argv: str, limit_s: float = _TIMEOUT_S) -> str:
     return stdout
 
 
-def try_query(*argv: str) -> list[str] | None:
+def try_query_scheduler(*argv: str) -> list[str] | None:
     """Run a scheduler query such as squeue or qstat, and return its output lines. Local.
 
     Returns None if it fails or exceeds a short timeout.
@@ -84,7 +84,7 @@ def try_query(*argv: str) -> list[str] | None:
     return [" ".join(line.split()) for line in stdout.splitlines()]
 
 
-def run_submit(command: tuple[str, ...], script: Path) -> str:
+def run_submit_command(command: tuple[str, ...], script: Path) -> str:
     """Run a submit command (sbatch, qsub) on a job script and return its stdout. Local.
 
     Raises:

@@ -15,8 +15,13 @@ from typing import Any
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import check_output, run_command, run_submit, try_query
-from hpctrain.units import parse_seconds
+from hpctrain.runs.schedulers.commands import (
+    check_output,
+    run_command,
+    run_submit_command,
+    try_query_scheduler,
+)
+from hpctrain.units import parse_duration_s
 
 _NEVER_RUNS_COMMENT = "Can Never Run"
 _COMMENT_DELAY_S = 3.0
@@ -32,11 +37,11 @@ class PbsScheduler:
     commands: tuple[str, ...] = ("qselect", "qstat")
     resume_modes: tuple[ResumeMode, ...] = ("chain", "exit")
 
-    def validate_script(self, script: str) -> str | None:
+    def validate_job_script(self, script: str) -> str | None:
         return None  # PBS has no dry run
 
     def submit(self, script: Path) -> tuple[str, str]:
-        return run_submit(("qsub",), script), ""
+        return run_submit_command(("qsub",), script), ""
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Return advice if PBS marks the job "Can Never Run", else None.
@@ -45,7 +50,7 @@ class PbsScheduler:
         closed for the day.
         """
         time.sleep(_COMMENT_DELAY_S)
-        jobs = _query_jobs(job_id).values()
+        jobs = _query_job_attributes(job_id).values()
         comment = " ".join(str(job.get("comment", "")) for job in jobs).strip()
         if _NEVER_RUNS_COMMENT not in comment:
             return None
@@ -56,25 +61,25 @@ class PbsScheduler:
         )
 
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
-        jobs = [job_id] if job_id else try_query("qselect", *_select_by_name(name))
-        lines = jobs and try_query("qstat", jobs[-1])
+        jobs = [job_id] if job_id else try_query_scheduler("qselect", *_qselect_args_for_name(name))
+        lines = jobs and try_query_scheduler("qstat", jobs[-1])
         if lines is None:
             return None
         line = "".join(lines[-1:])  # id, name, user, time, state, queue
         return "" if line.split()[-2:-1] == [_SUBJOB_FINISHED] else line
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
-        if not check_output("qselect", *_select_by_name(name)).strip():
+        if not check_output("qselect", *_qselect_args_for_name(name)).strip():
             return None
-        running = check_output("qselect", *_select_by_name(name), "-s", f"RE{_ARRAY_BEGUN}")
+        running = check_output("qselect", *_qselect_args_for_name(name), "-s", f"RE{_ARRAY_BEGUN}")
         return "running" if running.strip() else "waiting"
 
     def list_user_jobs(self) -> list[QueuedJob]:
         jobs: dict[str, dict[str, Any]] = {}
-        for job_id in try_query("qselect", "-u", getpass.getuser()) or ():
-            entry = _query_jobs(job_id)
+        for job_id in try_query_scheduler("qselect", "-u", getpass.getuser()) or ():
+            entry = _query_job_attributes(job_id)
             begun = any(job.get("job_state") == _ARRAY_BEGUN for job in entry.values())
-            jobs |= _query_jobs(job_id, "-t") if begun else entry
+            jobs |= _query_job_attributes(job_id, "-t") if begun else entry
         return [
             QueuedJob(
                 job_id,
@@ -87,8 +92,10 @@ class PbsScheduler:
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         pending = []
-        for job_id in try_query("qselect", *_select_by_name(name), "-s", "HQW") or ():
-            for job in _query_jobs(job_id).values():
+        for job_id in (
+            try_query_scheduler("qselect", *_qselect_args_for_name(name), "-s", "HQW") or ()
+        ):
+            for job in _query_job_attributes(job_id).values():
                 argv = str(job.get("Submit_arguments", "")).split()
                 folder = dict(job.get("Variable_List", {})).get("PBS_O_WORKDIR")
                 if argv and folder:
@@ -101,7 +108,7 @@ class PbsScheduler:
         try:
             job = next(iter(json.loads(stdout)["Jobs"].values()))
             used = job.get("resources_used", {}).get("walltime", "0")
-            left_s = parse_seconds(job["Resource_List"]["walltime"]) - parse_seconds(used)
+            left_s = parse_duration_s(job["Resource_List"]["walltime"]) - parse_duration_s(used)
         except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
             left_s = math.inf
         if not math.isfinite(left_s):
@@ -111,10 +118,10 @@ class PbsScheduler:
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["qdel", job_id]
 
-    def parse_cluster(self, script: str) -> str:
+    def parse_cluster_name(self, script: str) -> str:
         return ""
 
-    def detect_launcher(
+    def detect_mpi_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
         """Select the MPI launcher: mpiexec if it is HPE Cray's (PALS), and mpirun otherwise."""
@@ -124,30 +131,32 @@ class PbsScheduler:
                 return {"launcher": "mpiexec", "mpi": "mpich"}
         return {"launcher": "mpirun", "mpi": mpi or "openmpi"}
 
-    def inspect_site(
+    def inspect_cluster(
         self, environment: Mapping[str, str]
     ) -> tuple[dict[str, object], Iterator[str]]:
-        width = _max_array_size()
+        width = _max_job_array_size()
         return {"at_once": width} if width else {}, _describe_queues()
 
 
-def _select_by_name(name: str) -> tuple[str, ...]:
+def _qselect_args_for_name(name: str) -> tuple[str, ...]:
     return ("-u", getpass.getuser(), "-N", name)
 
 
-def _query_jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
+def _query_job_attributes(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
     """Return a job's qstat attributes by job id; with the option -t, also those of its subjobs.
 
     The result is empty if the job has ended, or if this PBS has no JSON.
     """
     try:
-        listed = json.loads("".join(try_query("qstat", *options, "-f", "-F", "json", job_id) or ()))
+        listed = json.loads(
+            "".join(try_query_scheduler("qstat", *options, "-f", "-F", "json", job_id) or ())
+        )
         return {name: dict(job) for name, job in listed["Jobs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return {}
 
 
-def _max_array_size() -> int:
+def _max_job_array_size() -> int:
     """Return the largest job array that this PBS server will run, or 0 if there is no limit.
 
     That is the per-user limit of queued jobs in the queues that routing queues forward to.

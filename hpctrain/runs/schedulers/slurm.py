@@ -11,7 +11,12 @@ from pathlib import Path
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import check_output, run_command, run_submit, try_query
+from hpctrain.runs.schedulers.commands import (
+    check_output,
+    run_command,
+    run_submit_command,
+    try_query_scheduler,
+)
 from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
@@ -34,7 +39,7 @@ class SlurmScheduler:
     commands: tuple[str, ...] = ("squeue", "sinfo")
     resume_modes: tuple[ResumeMode, ...] = ("requeue", "chain", "exit")
 
-    def validate_script(self, script: str) -> str | None:
+    def validate_job_script(self, script: str) -> str | None:
         if not shutil.which("sbatch"):
             return None
         try:
@@ -50,7 +55,7 @@ class SlurmScheduler:
         return output
 
     def submit(self, script: Path) -> tuple[str, str]:
-        job_id, _, cluster = run_submit(("sbatch", "--parsable"), script).partition(";")
+        job_id, _, cluster = run_submit_command(("sbatch", "--parsable"), script).partition(";")
         return job_id, cluster
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
@@ -61,7 +66,9 @@ class SlurmScheduler:
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
         columns = "--format=%A %i %T, start %S, %r"
-        lines = try_query("squeue", "--noheader", *filters, *_cluster_args(cluster), columns)
+        lines = try_query_scheduler(
+            "squeue", "--noheader", *filters, *_cluster_args(cluster), columns
+        )
         if lines is None:
             return None
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the
@@ -78,7 +85,7 @@ class SlurmScheduler:
         return "waiting" if states.strip() else None
 
     def list_user_jobs(self) -> list[QueuedJob]:
-        lines = try_query("squeue", "--noheader", "--me", "--format=%A %T %j") or []
+        lines = try_query_scheduler("squeue", "--noheader", "--me", "--format=%A %T %j") or []
         rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
         active = ("RUNNING", "COMPLETING")
         return [QueuedJob(i, name, "running" if s in active else "waiting") for i, s, name in rows]
@@ -86,7 +93,9 @@ class SlurmScheduler:
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         filters = ["--me", f"--name={name}", "--states=PENDING", *_cluster_args(cluster)]
         pending = []
-        for line in try_query("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ():
+        for line in (
+            try_query_scheduler("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ()
+        ):
             if line.startswith("CLUSTER: "):  # the heading of the following jobs
                 cluster = line.partition(" ")[2]
                 continue
@@ -106,10 +115,10 @@ class SlurmScheduler:
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["scancel", *_cluster_args(cluster), job_id]
 
-    def parse_cluster(self, script: str) -> str:
+    def parse_cluster_name(self, script: str) -> str:
         return "".join(re.findall(r"(?:^|\s)(?:--clusters?[= ]|-M ?)(\S+)", script)[-1:])
 
-    def detect_launcher(
+    def detect_mpi_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
         """Select srun as the launcher if it supports this MPI's PMI interface, else mpirun.
@@ -125,7 +134,7 @@ class SlurmScheduler:
             return {"launcher": "mpirun", "mpi": mpi}
         return {"launcher": "srun", "mpi": mpi, "srun_mpi": plugin}
 
-    def inspect_site(
+    def inspect_cluster(
         self, environment: Mapping[str, str]
     ) -> tuple[dict[str, object], Iterator[str]]:
         rows = _list_partitions(environment)
@@ -135,7 +144,7 @@ class SlurmScheduler:
             keys["gpu_kind"] = kinds.pop()
         if cluster := environment.get("SLURM_CLUSTERS"):  # so that it applies in other shells too
             keys["directives"] = [f"--clusters={cluster}"]
-        return keys, _describe_site(rows, environment)
+        return keys, _describe_cluster(rows, environment)
 
 
 def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
@@ -166,10 +175,12 @@ def _explain_pending_reason(queued: str, cluster: str) -> str:
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued
     job = f"--jobs={queued.split()[0]}"
-    request = try_query("squeue", "--noheader", job, *_cluster_args(cluster), "--format=%D %P")
+    request = try_query_scheduler(
+        "squeue", "--noheader", job, *_cluster_args(cluster), "--format=%D %P"
+    )
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
     filters = [f"--partition={partition}", *_cluster_args(cluster)]
-    counts = try_query("sinfo", "--noheader", *filters, "--format=%D")
+    counts = try_query_scheduler("sinfo", "--noheader", *filters, "--format=%D")
     nodes = sum(int(line) for line in counts or () if line.isdecimal())
     if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued
@@ -206,7 +217,7 @@ def _list_clusters() -> list[str]:
     return _query_sacctmgr("clusters", "format=cluster")
 
 
-def _describe_site(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
+def _describe_cluster(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield lines that describe a SLURM cluster: partitions, limits, GPUs, accounts and QOS.
 
     Other clusters that share its accounting database are named too.

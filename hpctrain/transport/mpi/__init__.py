@@ -18,18 +18,18 @@ import numpy as np
 
 from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.transport import openmpi_tuning as algorithm
-from hpctrain.transport.abort import AbortGuard
+from hpctrain.transport.abort import AbortAllRanksGuard
 from hpctrain.transport.communicator import TrafficCounter
-from hpctrain.transport.compile_caches import use_private_cache_dirs
-from hpctrain.transport.launcher_env import check_launch, launch_from_environment
+from hpctrain.transport.compile_caches import use_private_compile_caches
+from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.load_library import MPI
-from hpctrain.transport.mpi.resource_cleanup import free_unused
-from hpctrain.transport.node_heartbeat import NODE_TIMEOUT_S, NodeHeartbeat
+from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
+from hpctrain.transport.node_heartbeat import NODE_TIMEOUT_S, NodeFailureDetector
 from hpctrain.transport.topology import Topology
 from hpctrain.transport.watchdog import stop_all_watchdogs
 
-__all__ = ["MPI", "begin_training", "get_mpi_info", "get_abort_guard", "start"]
+__all__ = ["MPI", "free_previous_communicators", "get_abort_guard", "get_mpi_info", "start"]
 
 _EXIT_TIMEOUT_S = 3.0
 """Time that a rank exiting with an error waits for the other ranks to exit too."""
@@ -43,8 +43,8 @@ class _MpiState:
     """Process-wide state set by MPI initialization: world communicator, error handler and so on."""
 
     world: MpiCommunicator | None = None
-    guard: AbortGuard | None = None
-    heartbeat: NodeHeartbeat | None = None
+    guard: AbortAllRanksGuard | None = None
+    heartbeat: NodeFailureDetector | None = None
     allreduce: str = "unknown: MPI was started before hpctrain"
     launcher: str = ""
     comm: MPI.Intracomm | None = None
@@ -65,24 +65,24 @@ def start() -> MpiCommunicator:
     """
     if _MpiState.world is not None:
         return _MpiState.world
-    use_private_cache_dirs()
-    launch = launch_from_environment()
+    use_private_compile_caches()
+    launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
     if not MPI.Is_initialized():
         files = algorithm.find_mca_param_files(os.environ, algorithm.find_loaded_library())
         bridges = algorithm.find_virtual_bridges()
-        algorithm.check_session_dir(os.environ)
+        algorithm.check_session_dir_owner(os.environ)
         memory = algorithm.private_shm_dir()
-        choice = algorithm.choose_tuning(library, os.environ, files, bridges, memory)
-        with algorithm.apply_tuning(choice):
+        choice = algorithm.choose_mca_params(library, os.environ, files, bridges, memory)
+        with algorithm.set_mca_params_in_env(choice):
             MPI.Init_thread(MPI.THREAD_MULTIPLE)
         if launch.family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
             # A rank that is still inside MPI_Init crashes when a message of a faster one arrives
             # (open-mpi/ompi issue 12495); ranks that srun started leave it at different times.
             time.sleep(_INIT_DELAY_S)
-        atexit.register(_finalize)
-        _MpiState.allreduce = algorithm.describe_allreduce(choice, os.environ)
-    check_launch(launch, MPI.COMM_WORLD.Get_size(), library)
+        atexit.register(_finalize_mpi)
+        _MpiState.allreduce = algorithm.describe_mpi_allreduce(choice, os.environ)
+    check_launcher_matches_mpi(launch, MPI.COMM_WORLD.Get_size(), library)
     _MpiState.launcher = launch.title
 
     comm = MPI.COMM_WORLD.Dup()
@@ -90,35 +90,35 @@ def start() -> MpiCommunicator:
     node_leader = node.bcast(comm.Get_rank())
     node.Free()
     leaders, hosts = zip(*comm.allgather((node_leader, socket.gethostname())), strict=True)
-    topology = Topology.from_labels(leaders, hosts)
+    topology = Topology.from_node_labels(leaders, hosts)
     world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce)
     exit_comm = comm.Dup()
     _MpiState.world, _MpiState.comm = world, comm
-    _MpiState.guard = AbortGuard(
+    _MpiState.guard = AbortAllRanksGuard(
         label=f"rank {world.rank}/{world.size} {topology.hosts[world.rank]}",
         rank=world.rank,
         abort_all=os._exit if launch.family == "none" else lambda code: MPI.COMM_WORLD.Abort(code),
-        all_ranks_exit=lambda text: _all_ranks_exit(exit_comm, text),
+        all_ranks_exit=lambda text: _all_ranks_exit_same_error(exit_comm, text),
     )
-    _MpiState.guard.install()
-    _MpiState.heartbeat = NodeHeartbeat(world, _abort_on_node_loss)
+    _MpiState.guard.install_excepthooks()
+    _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
     atexit.register(_MpiState.heartbeat.close)
-    atexit.register(stop_all_watchdogs)  # runs before `_finalize`, which was registered earlier
+    atexit.register(stop_all_watchdogs)  # runs before `_finalize_mpi`, which was registered earlier
     return world
 
 
-def begin_training() -> None:
+def free_previous_communicators() -> None:
     """Free the MPI communicators and shared memory left by earlier training runs of this process.
 
     Call it whenever a training run starts. Collective over all ranks.
     """
     assert _MpiState.comm is not None, "mpi.start() comes first"
     if _MpiState.has_trained:
-        free_unused(_MpiState.comm)
+        free_unused_mpi_resources(_MpiState.comm)
     _MpiState.has_trained = True
 
 
-def get_abort_guard() -> AbortGuard:
+def get_abort_guard() -> AbortAllRanksGuard:
     """Return the exception handler that aborts all MPI ranks when one of them fails. Local.
 
     It is installed when MPI is initialized.
@@ -162,10 +162,10 @@ def _abort_on_node_loss(reason: str) -> None:
     devnull = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_ABORT_TIMEOUT_S, exit=True, file=devnull)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
-    get_abort_guard().abort(EXIT_PROCESS_LOST, text)
+    get_abort_guard().abort_all_ranks(EXIT_PROCESS_LOST, text)
 
 
-def _all_ranks_exit(comm: MPI.Intracomm, text: str) -> bool:
+def _all_ranks_exit_same_error(comm: MPI.Intracomm, text: str) -> bool:
     """Return whether all ranks are exiting with the same error text, so none need be aborted.
 
     Returns False if the texts differ, or if some rank does not call this before the timeout.
@@ -182,6 +182,6 @@ def _all_ranks_exit(comm: MPI.Intracomm, text: str) -> bool:
     return bool(minima[0] == -minima[1])
 
 
-def _finalize() -> None:
+def _finalize_mpi() -> None:
     if not MPI.Is_finalized():
         MPI.Finalize()

@@ -13,12 +13,12 @@ import numpy as np
 
 from hpctrain.transport.communicator_base import (
     CommunicatorBase,
-    as_bytes,
-    check_buffer,
+    as_uint8_view,
+    check_contiguous_array,
     time_communication,
 )
 from hpctrain.transport.mpi.load_library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register_resource
+from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 
 _Message = tuple[int, np.ndarray]
 
@@ -32,26 +32,26 @@ class MpiMailbox:
     """
 
     def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm) -> None:
-        self._owner, self._channel = owner, _MessageQueue(comm)
-        register_resource(comm, [self], self._channel.close)
+        self._owner, self._channel = owner, _PendingMpiMessages(comm)
+        register_for_cleanup(comm, [self], self._channel.close)
 
-    def post(self, dest: int, payload: np.ndarray) -> None:
-        check_buffer(payload)
-        copy = as_bytes(payload).copy()
+    def start_send(self, dest: int, payload: np.ndarray) -> None:
+        check_contiguous_array(payload)
+        copy = as_uint8_view(payload).copy()
         with time_communication(self._owner.ledger):
-            self._channel.post(dest, copy)
-        self._owner.count_message(dest, payload.nbytes)
+            self._channel.start_send(dest, copy)
+        self._owner.count_p2p_bytes_sent(dest, payload.nbytes)
 
-    def poll(self) -> list[_Message]:
+    def poll_received(self) -> list[_Message]:
         with time_communication(self._owner.ledger):
-            return self._channel.poll()
+            return self._channel.poll_received()
 
-    def drain(self) -> list[_Message]:
+    def wait_for_all_messages(self) -> list[_Message]:
         with time_communication(self._owner.ledger):
-            return self._channel.drain()
+            return self._channel.wait_for_all_messages()
 
 
-class _MessageQueue:
+class _PendingMpiMessages:
     """The unfinished MPI sends and receives of a non-blocking message queue between ranks.
 
     They are kept alive until all ranks close the queue together.
@@ -64,29 +64,29 @@ class _MessageQueue:
         self._n_posted = np.zeros(comm.Get_size(), np.int64)
         self._n_arrived = np.zeros(comm.Get_size(), np.int64)
 
-    def post(self, dest: int, payload: np.ndarray) -> None:
+    def start_send(self, dest: int, payload: np.ndarray) -> None:
         self._sends = [send for send in self._sends if not send[0].Test()]
         self._sends.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
         self._n_posted[dest] += 1
 
-    def poll(self) -> list[_Message]:
+    def poll_received(self) -> list[_Message]:
         self._sends = [send for send in self._sends if not send[0].Test()]
-        return self._receive_available()
+        return self._receive_arrived_messages()
 
-    def drain(self) -> list[_Message]:
+    def wait_for_all_messages(self) -> list[_Message]:
         expected = np.empty_like(self._n_posted)
         self._comm.Alltoall(self._n_posted, expected)
-        messages = self._receive_available()
+        messages = self._receive_arrived_messages()
         while self._sends or (self._n_arrived < expected).any():
-            messages += self.poll()
+            messages += self.poll_received()
         return messages
 
     def close(self) -> None:
         """Discard all unread messages, and free the communicator. Collective."""
-        self.drain()
+        self.wait_for_all_messages()
         self._comm.Free()
 
-    def _receive_available(self) -> list[_Message]:
+    def _receive_arrived_messages(self) -> list[_Message]:
         """Start receiving any new MPI messages, and return those that have fully arrived.
 
         Messages from the same rank are returned in the order in which they were sent.

@@ -13,29 +13,29 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Handle, ReduceOp, TrafficCounter
+from hpctrain.transport.communicator import AsyncOpHandle, ReduceOp, TrafficCounter
 from hpctrain.transport.communicator_base import (
     CommunicatorBase,
-    as_bytes,
-    check_buffer,
-    check_reduction,
+    as_uint8_view,
+    check_contiguous_array,
+    check_reduce_op_and_dtype,
     check_send_recv_buffers,
     time_communication,
 )
 from hpctrain.transport.mpi.load_library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register_resource
+from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
     from hpctrain.transport.mpi.async_mailbox import MpiMailbox
-    from hpctrain.transport.mpi.shared_window import MpiWindow
+    from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow
 
 _RELAY_TAG, _FIRST_USER_TAG = 0, 1
 _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
 
 
-class MpiHandle:
+class MpiRequestHandle:
     """Handle of a non-blocking MPI request, which keeps its buffers alive until it completes.
 
     Args:
@@ -59,15 +59,15 @@ class MpiHandle:
     def test(self) -> bool:
         if not self._done:
             with time_communication(self._ledger):
-                self._complete_request(wait=False)
+                self._test_or_wait_request(wait=False)
         return self._done
 
     def wait(self) -> None:
         if not self._done:
             with time_communication(self._ledger):
-                self._complete_request(wait=True)
+                self._test_or_wait_request(wait=True)
 
-    def _complete_request(self, *, wait: bool) -> None:
+    def _test_or_wait_request(self, *, wait: bool) -> None:
         status = MPI.Status()
         try:
             if wait:
@@ -117,14 +117,14 @@ class MpiCommunicator(CommunicatorBase):
         self.any_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self._comm = comm
         self._untimed = TrafficCounter()
-        self._resource = register_resource(comm, [self], comm.Free)
+        self._resource = register_for_cleanup(comm, [self], comm.Free)
 
     def barrier(self) -> None:
         with time_communication(self.ledger):
             self._comm.Barrier()
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
-        check_reduction(buffer, op)
+        check_reduce_op_and_dtype(buffer, op)
         chunk_size = self.size * EAGER_BYTES // buffer.itemsize
         with time_communication(self.ledger):
             # Use chunks whose ring steps are sent eagerly. After a rendezvous handshake, two ranks
@@ -132,49 +132,53 @@ class MpiCommunicator(CommunicatorBase):
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
                 self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
-        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
+        self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
 
-    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
-        check_reduction(buffer, op)
+    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
+        check_reduce_op_and_dtype(buffer, op)
         with time_communication(self.ledger):
             request = self._comm.Iallreduce(MPI.IN_PLACE, buffer, _OPS[op])
-        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
-        return MpiHandle(request, self.ledger, buffer)
+        self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
+        return MpiRequestHandle(request, self.ledger, buffer)
 
-    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
         with time_communication(self.ledger):
-            request = self._comm.Iallgather(_mpi_bytes(send), _mpi_bytes(recv))
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size))
-        return MpiHandle(request, self.ledger, send, recv)
+            request = self._comm.Iallgather(_as_mpi_buffer(send), _as_mpi_buffer(recv))
+        self._count_collective_bytes(
+            self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size)
+        )
+        return MpiRequestHandle(request, self.ledger, send, recv)
 
-    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         with time_communication(self.ledger):
-            request = self._comm.Ialltoall(_mpi_bytes(send), _mpi_bytes(recv))
-        self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
-        return MpiHandle(request, self.ledger, send, recv)
+            request = self._comm.Ialltoall(_as_mpi_buffer(send), _as_mpi_buffer(recv))
+        self._count_collective_bytes(
+            self.topology.alltoall_bytes(self.rank, send.nbytes // self.size)
+        )
+        return MpiRequestHandle(request, self.ledger, send, recv)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
-        check_reduction(buffer, "sum")
-        flat, counts, start = self._shard_layout(buffer)
+        check_reduce_op_and_dtype(buffer, "sum")
+        flat, counts, start = self._shard_counts_and_offset(buffer)
         with time_communication(self.ledger):
             shard = np.empty(counts[self.rank], buffer.dtype)
             self._comm.Reduce_scatter(flat, shard, counts, MPI.SUM)
             flat[start : start + len(shard)] = shard
         nbytes = [count * buffer.itemsize for count in counts]
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
 
     def allgather(self, buffer: np.ndarray) -> None:
-        check_buffer(buffer)
-        flat, counts, _ = self._shard_layout(buffer)
+        check_contiguous_array(buffer)
+        flat, counts, _ = self._shard_counts_and_offset(buffer)
         nbytes = [count * buffer.itemsize for count in counts]
         starts = [0, *accumulate(nbytes)][:-1]
         with time_communication(self.ledger):
-            self._comm.Allgatherv(MPI.IN_PLACE, [as_bytes(flat), (nbytes, starts), MPI.BYTE])
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+            self._comm.Allgatherv(MPI.IN_PLACE, [as_uint8_view(flat), (nbytes, starts), MPI.BYTE])
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
 
-    def _shard_layout(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
+    def _shard_counts_and_offset(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
         """Return the flattened buffer, every rank's shard length, and this rank's shard offset."""
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         counts = [stop - start for start, stop in bounds]
@@ -188,22 +192,22 @@ class MpiCommunicator(CommunicatorBase):
             starts = [0, *accumulate(counts)]
             gathered = bytearray(starts[-1])
             self._comm.Allgatherv([payload, MPI.BYTE], [gathered, (counts, starts[:-1]), MPI.BYTE])
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, counts))
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, counts))
         return [bytes(gathered[start:stop]) for start, stop in pairwise(starts)]
 
-    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
+    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
         with time_communication(self.ledger):
             return self._start_send(buffer, dest, tag + _FIRST_USER_TAG)
 
-    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
+    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
         with time_communication(self.ledger):
             return self._start_recv(buffer, source, tag + _FIRST_USER_TAG)
 
-    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
+    def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
         return self._start_send(buffer, dest, _RELAY_TAG, self._untimed)
 
-    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
+    def irecv_broadcast_chunk(self, buffer: np.ndarray, source: int) -> AsyncOpHandle:
         return self._start_recv(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> MpiCommunicator | None:
@@ -220,13 +224,15 @@ class MpiCommunicator(CommunicatorBase):
         if color is None:
             return None
         assert isinstance(comm, MPI.Intracomm)
-        return MpiCommunicator(comm, self.topology.subset(members), self.ledger, self.algorithm)
+        return MpiCommunicator(
+            comm, self.topology.for_rank_subset(members), self.ledger, self.algorithm
+        )
 
-    def window(self, nbytes: int) -> MpiWindow:
-        from hpctrain.transport.mpi.shared_window import MpiWindow
+    def window(self, nbytes: int) -> MpiSharedMemoryWindow:
+        from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow
 
         self._check_single_node()
-        return MpiWindow(self, self._comm, nbytes)
+        return MpiSharedMemoryWindow(self, self._comm, nbytes)
 
     def mailbox(self) -> MpiMailbox:
         from hpctrain.transport.mpi.async_mailbox import MpiMailbox
@@ -235,21 +241,23 @@ class MpiCommunicator(CommunicatorBase):
 
     def _start_send(
         self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> MpiHandle:
-        check_buffer(buffer)
-        self.count_message(dest, buffer.nbytes)
-        request = self._comm.Isend(_mpi_bytes(buffer), dest, tag)
+    ) -> MpiRequestHandle:
+        check_contiguous_array(buffer)
+        self.count_p2p_bytes_sent(dest, buffer.nbytes)
+        request = self._comm.Isend(_as_mpi_buffer(buffer), dest, tag)
         self._resource.unmatched += 1
-        return MpiHandle(request, ledger or self.ledger, buffer)
+        return MpiRequestHandle(request, ledger or self.ledger, buffer)
 
     def _start_recv(
         self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> MpiHandle:
-        check_buffer(buffer)
-        request = self._comm.Irecv(_mpi_bytes(buffer), source, tag)
+    ) -> MpiRequestHandle:
+        check_contiguous_array(buffer)
+        request = self._comm.Irecv(_as_mpi_buffer(buffer), source, tag)
         self._resource.unmatched -= 1
-        return MpiHandle(request, ledger or self.ledger, buffer, expected_bytes=buffer.nbytes)
+        return MpiRequestHandle(
+            request, ledger or self.ledger, buffer, expected_bytes=buffer.nbytes
+        )
 
 
-def _mpi_bytes(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:
-    return as_bytes(buffer), MPI.BYTE
+def _as_mpi_buffer(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:
+    return as_uint8_view(buffer), MPI.BYTE

@@ -2,7 +2,7 @@
 
 MPI has a limited number of communicators (2,048 in MPICH), and freeing one is collective, so the
 garbage collector cannot do it. Each is registered here with the objects that use it, and
-`free_unused` frees those whose users are gone on all of their ranks.
+`free_unused_mpi_resources` frees those whose users are gone on all of their ranks.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from hpctrain.transport.mpi.load_library import MPI
 Key = tuple[int, int]
 """The world rank of a resource's first member, and a serial number of that rank."""
 
-_RESOURCES: dict[Key, MpiResource] = {}
+_RESOURCES: dict[Key, FreeableMpiResource] = {}
 _serial = count()
 
 
 @dataclass
-class MpiResource:
+class FreeableMpiResource:
     """An MPI communicator or shared-memory window that is tracked, to be freed once unused."""
 
     key: Key
@@ -44,9 +44,9 @@ class MpiResource:
             self.release()
 
 
-def register_resource(
+def register_for_cleanup(
     comm: MPI.Intracomm, users: Iterable[object], release: Callable[[], None]
-) -> MpiResource:
+) -> FreeableMpiResource:
     """Register an MPI communicator or window to be freed once it is unused. Collective.
 
     Args:
@@ -55,11 +55,11 @@ def register_resource(
         release: Frees it collectively; must not refer to the users.
     """
     key: Key = comm.bcast((MPI.COMM_WORLD.Get_rank(), next(_serial)))
-    _RESOURCES[key] = MpiResource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
+    _RESOURCES[key] = FreeableMpiResource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
     return _RESOURCES[key]
 
 
-def free_unused(world: MPI.Intracomm) -> None:
+def free_unused_mpi_resources(world: MPI.Intracomm) -> None:
     """Free the MPI communicators and windows that no rank uses any more. Collective."""
     gc.collect()  # the objects of a training refer to each other
     unused = [r for r in _RESOURCES.values() if all(user() is None for user in r.users)]

@@ -16,7 +16,7 @@ import numpy as np
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator_base import CommunicatorBase, time_communication
 from hpctrain.transport.mpi.load_library import MPI
-from hpctrain.transport.mpi.resource_cleanup import register_resource
+from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 from hpctrain.units import format_memory
 
 _SHM = Path("/dev/shm")
@@ -31,7 +31,7 @@ def shared_memory_dirs() -> list[Path]:
     return [_SHM, Path(configured)] if configured else [_SHM]
 
 
-class MpiWindow:
+class MpiSharedMemoryWindow:
     """MPI shared-memory window with one slice per rank of a node. Creating one is collective.
 
     Args:
@@ -45,7 +45,7 @@ class MpiWindow:
 
     def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm, nbytes: int) -> None:
         self._owner, self._comm = owner, comm
-        _check_free_space(comm, nbytes)
+        _check_shm_free_space(comm, nbytes)
         self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
         # One long passive epoch, in which MPI_Win_sync orders plain loads and stores.
         self._window.Lock_all(MPI.MODE_NOCHECK)
@@ -53,7 +53,7 @@ class MpiWindow:
         self.slices: Sequence[np.ndarray] = [array.view(np.uint8) for array in memory]
         # Every view of a slice keeps its array alive.
         release = partial(_free_window, self._window)
-        self._resource = register_resource(comm, [self, *memory], release)
+        self._resource = register_for_cleanup(comm, [self, *memory], release)
 
     def fence(self) -> None:
         with time_communication(self._owner.ledger):
@@ -71,7 +71,7 @@ def _free_window(window: MPI.Win) -> None:
     window.Free()
 
 
-def _check_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
+def _check_shm_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
     """Check that /dev/shm has enough free space for an MPI shared-memory window.
 
     Collective, so that either all ranks raise `BackendError` or none.

@@ -17,13 +17,17 @@ import torch
 
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.half_allreduce import (
-    BucketAllreduce,
     BucketOrderChecker,
+    CpuBucketAllreduce,
     WireDtype,
-    describe_algorithm,
+    describe_allreduce_algorithm,
 )
-from hpctrain.transport.threads.communicator import ThreadCommunicator, ThreadGroup
-from hpctrain.transport.threads.rank_thread_scheduler import DeadlockError, RankError, RankScheduler
+from hpctrain.transport.threads.communicator import SharedThreadCommState, ThreadCommunicator
+from hpctrain.transport.threads.rank_thread_scheduler import (
+    DeadlockError,
+    RankError,
+    RankThreadScheduler,
+)
 from hpctrain.transport.topology import Topology
 
 __all__ = ["DeadlockError", "RankError", "ThreadCommunicator", "ThreadReducer", "run_threads"]
@@ -47,7 +51,7 @@ def run_threads(
         size: Number of ranks.
         fn: The function that each rank runs.
         node_of: The label of each rank's simulated node; by default all share one node.
-        interleave: Ranks to prefer at successive context switches; see `RankScheduler`.
+        interleave: Ranks to prefer at successive context switches; see `RankThreadScheduler`.
         only_waits: Switch ranks only when one must wait or polls, not at every communicator
             call. This is much faster, and gives the same results unless they depend on timing.
 
@@ -61,14 +65,16 @@ def run_threads(
             f"run_threads needs at least one rank and a node for each; got size {size} and "
             f"node_of {node_of}"
         )
-    scheduler = RankScheduler(size, interleave, only_waits=only_waits)
-    group = ThreadGroup(scheduler, Topology.from_labels(node_of or [0] * size), tuple(range(size)))
+    scheduler = RankThreadScheduler(size, interleave, only_waits=only_waits)
+    group = SharedThreadCommState(
+        scheduler, Topology.from_node_labels(node_of or [0] * size), tuple(range(size))
+    )
     results: list[Any] = [None] * size
 
     def run_rank(rank: int) -> None:
         results[rank] = fn(ThreadCommunicator(group, rank, TrafficCounter()))
 
-    scheduler.run([partial(run_rank, rank) for rank in range(size)])
+    scheduler.run_all_ranks([partial(run_rank, rank) for rank in range(size)])
     return results
 
 
@@ -95,23 +101,23 @@ class ThreadReducer:
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
     ) -> None:
-        self.algorithm = describe_algorithm(comm, wire_dtype)
-        self.current = -1
+        self.algorithm = describe_allreduce_algorithm(comm, wire_dtype)
+        self.awaited_bucket_index = -1
         self._order = BucketOrderChecker(names)
-        self._allreduce = BucketAllreduce(comm, wire_dtype, scatter=scatter)
+        self._allreduce = CpuBucketAllreduce(comm, wire_dtype, scatter=scatter)
         self._started: list[torch.Tensor] = []
 
-    def start(self, index: int, bucket: torch.Tensor) -> None:
-        self._order.check(index, bucket)
+    def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
+        self._order.check_next_bucket(index, bucket)
         self._started.append(bucket)
 
-    def finish(self) -> None:
+    def wait_for_all_buckets(self) -> None:
         for index, bucket in enumerate(self._started):
-            self.current = index
-            self._allreduce.run(bucket)
+            self.awaited_bucket_index = index
+            self._allreduce.sum_over_ranks(bucket)
         self._started.clear()
-        self._order.reset()
-        self.current = -1
+        self._order.reset_for_next_step()
+        self.awaited_bucket_index = -1
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         self._allreduce.all_gather(vectors)

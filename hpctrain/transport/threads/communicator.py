@@ -10,16 +10,22 @@ from typing import Any
 import numpy as np
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Handle, Mailbox, ReduceOp, SharedWindow, TrafficCounter
+from hpctrain.transport.communicator import (
+    AsyncMailbox,
+    AsyncOpHandle,
+    ReduceOp,
+    SharedMemoryWindow,
+    TrafficCounter,
+)
 from hpctrain.transport.communicator_base import (
     CommunicatorBase,
-    as_bytes,
-    check_buffer,
-    check_reduction,
+    as_uint8_view,
+    check_contiguous_array,
+    check_reduce_op_and_dtype,
     check_send_recv_buffers,
     time_communication,
 )
-from hpctrain.transport.threads.rank_thread_scheduler import RankScheduler
+from hpctrain.transport.threads.rank_thread_scheduler import RankThreadScheduler
 from hpctrain.transport.topology import Topology
 
 _RELAY_TAG = -1
@@ -27,7 +33,7 @@ _UFUNCS: dict[ReduceOp, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np
 
 
 @dataclass
-class _CollectiveCall:
+class _PendingCollective:
     """An unfinished collective among simulated ranks: each rank's input, and the shared result."""
 
     name: str
@@ -37,7 +43,7 @@ class _CollectiveCall:
 
 
 @dataclass
-class _Message:
+class _PostedSendOrRecv:
     """A posted send or receive between simulated ranks, which waits for its matching call."""
 
     buffer: np.ndarray
@@ -45,23 +51,23 @@ class _Message:
     error: str = ""
 
 
-_Queues = dict[tuple[int, int, int], deque[_Message]]
+_Queues = dict[tuple[int, int, int], deque[_PostedSendOrRecv]]
 """Posted messages in posting order, keyed by (source, destination, tag)."""
 
 
 @dataclass
-class ThreadGroup:
+class SharedThreadCommState:
     """State shared by the simulated ranks of one communicator: pending collectives and messages."""
 
-    scheduler: RankScheduler
+    scheduler: RankThreadScheduler
     topology: Topology
     world_ranks: tuple[int, ...]
-    collectives: dict[int, _CollectiveCall] = field(default_factory=dict)
+    collectives: dict[int, _PendingCollective] = field(default_factory=dict)
     sends: _Queues = field(default_factory=dict)
     receives: _Queues = field(default_factory=dict)
 
 
-class _ThreadHandle:
+class _SimulatedRequest:
     """Stand-in for an MPI request among ranks that are simulated as threads.
 
     The operation completes when the other ranks make their matching calls.
@@ -72,7 +78,7 @@ class _ThreadHandle:
         comm: ThreadCommunicator,
         ready: Callable[[], bool],
         describe: Callable[[], str],
-        message: _Message | None = None,
+        message: _PostedSendOrRecv | None = None,
         ledger: TrafficCounter | None = None,
     ) -> None:
         self._comm, self._ready, self._describe, self._message = comm, ready, describe, message
@@ -87,7 +93,7 @@ class _ThreadHandle:
 
     def wait(self) -> None:
         with time_communication(self._ledger):
-            self._comm.wait_for(self._ready, self._describe)
+            self._comm.block_until_ready(self._ready, self._describe)
         self._raise_if_failed()
 
     def _raise_if_failed(self) -> None:
@@ -101,7 +107,7 @@ class ThreadCommunicator(CommunicatorBase):
     any_thread = False
     algorithm = "sum in rank order"
 
-    def __init__(self, group: ThreadGroup, rank: int, ledger: TrafficCounter) -> None:
+    def __init__(self, group: SharedThreadCommState, rank: int, ledger: TrafficCounter) -> None:
         self.rank = rank
         self.size = group.topology.size
         self.topology = group.topology
@@ -118,22 +124,24 @@ class ThreadCommunicator(CommunicatorBase):
         """
         self._group.scheduler.yield_to_other_ranks(self._group.world_ranks[self.rank], polls=polls)
 
-    def wait_for(self, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
+    def block_until_ready(self, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
         """Block this rank until `ready()` is true, running the other ranks meanwhile. Local."""
-        self._group.scheduler.wait(self._group.world_ranks[self.rank], ready, describe)
+        self._group.scheduler.block_rank_until(self._group.world_ranks[self.rank], ready, describe)
 
     def barrier(self) -> None:
-        self.run_collective("barrier", None, lambda inputs: None)
+        self.simulate_collective("barrier", None, lambda inputs: None)
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         self._start_allreduce("allreduce", buffer, op).wait()
 
-    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
+    def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         return self._start_allreduce("iallreduce", buffer, op)
 
-    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size))
+        self._count_collective_bytes(
+            self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size)
+        )
 
         def gather(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
             parts = [part.reshape(-1).copy() for part, _ in inputs]
@@ -143,9 +151,11 @@ class ThreadCommunicator(CommunicatorBase):
         name = f"iallgather of {send.size} {send.dtype}"
         return self._start_collective(name, (send, recv), gather)[0]
 
-    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
+    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
-        self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
+        self._count_collective_bytes(
+            self.topology.alltoall_bytes(self.rank, send.nbytes // self.size)
+        )
 
         def exchange(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
             sent = [part.reshape(self.size, -1).copy() for part, _ in inputs]
@@ -156,7 +166,7 @@ class ThreadCommunicator(CommunicatorBase):
         return self._start_collective(name, (send, recv), exchange)[0]
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
-        check_reduction(buffer, "sum")
+        check_reduce_op_and_dtype(buffer, "sum")
 
         def reduce(inputs: list[np.ndarray]) -> None:
             total = inputs[0].copy()
@@ -165,11 +175,11 @@ class ThreadCommunicator(CommunicatorBase):
             for (start, stop), target in zip(bounds, inputs, strict=True):
                 target.reshape(-1)[start:stop] = total.reshape(-1)[start:stop]
 
-        bounds = self._count_shards(buffer)
-        self.run_collective(f"reduce_scatter of {buffer.size} {buffer.dtype}", buffer, reduce)
+        bounds = self._shard_and_count_bytes(buffer)
+        self.simulate_collective(f"reduce_scatter of {buffer.size} {buffer.dtype}", buffer, reduce)
 
     def allgather(self, buffer: np.ndarray) -> None:
-        check_buffer(buffer)
+        check_contiguous_array(buffer)
 
         def gather(inputs: list[np.ndarray]) -> None:
             pairs = zip(inputs, bounds, strict=True)
@@ -177,10 +187,10 @@ class ThreadCommunicator(CommunicatorBase):
             for target in inputs:
                 target.reshape(-1)[:] = joined
 
-        bounds = self._count_shards(buffer)
-        self.run_collective(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
+        bounds = self._shard_and_count_bytes(buffer)
+        self.simulate_collective(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
 
-    def _count_shards(self, buffer: np.ndarray) -> list[tuple[int, int]]:
+    def _shard_and_count_bytes(self, buffer: np.ndarray) -> list[tuple[int, int]]:
         """Return the (start, stop) of every rank's shard of `buffer`.
 
         The bytes that a ring collective would send for these shards are added to the traffic
@@ -188,63 +198,67 @@ class ThreadCommunicator(CommunicatorBase):
         """
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         nbytes = [(stop - start) * buffer.itemsize for start, stop in bounds]
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
         return bounds
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
-        parts: list[bytes] = self.run_collective("allgather_bytes", bytes(payload), list)
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
-        self._count_bytes(self.topology.allgather_sent_bytes(self.rank, list(map(len, parts))))
+        parts: list[bytes] = self.simulate_collective("allgather_bytes", bytes(payload), list)
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
+        self._count_collective_bytes(
+            self.topology.allgather_sent_bytes(self.rank, list(map(len, parts)))
+        )
         return list(parts)
 
-    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
+    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
         self.yield_to_other_ranks()
         return self._start_send(buffer, dest, tag)
 
-    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
+    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
         self.yield_to_other_ranks()
         return self._start_recv(buffer, source, tag)
 
-    def send_segment(self, buffer: np.ndarray, dest: int) -> Handle:
+    def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
         return self._start_send(buffer, dest, _RELAY_TAG, self._untimed)
 
-    def recv_segment(self, buffer: np.ndarray, source: int) -> Handle:
+    def irecv_broadcast_chunk(self, buffer: np.ndarray, source: int) -> AsyncOpHandle:
         return self._start_recv(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> ThreadCommunicator | None:
-        def make_groups(inputs: list[tuple[int | None, int]]) -> dict[int, tuple[ThreadGroup, int]]:
-            placement: dict[int, tuple[ThreadGroup, int]] = {}
+        def make_groups(
+            inputs: list[tuple[int | None, int]],
+        ) -> dict[int, tuple[SharedThreadCommState, int]]:
+            placement: dict[int, tuple[SharedThreadCommState, int]] = {}
             for chosen in {value for value, _ in inputs if value is not None}:
                 members = [rank for rank, (value, _) in enumerate(inputs) if value == chosen]
                 members.sort(key=lambda rank: (inputs[rank][1], rank))
-                group = ThreadGroup(
+                group = SharedThreadCommState(
                     self._group.scheduler,
-                    self.topology.subset(members),
+                    self.topology.for_rank_subset(members),
                     tuple(self._group.world_ranks[rank] for rank in members),
                 )
                 placement.update({rank: (group, index) for index, rank in enumerate(members)})
             return placement
 
-        assignment = self.run_collective("split", (color, key), make_groups).get(self.rank)
+        assignment = self.simulate_collective("split", (color, key), make_groups).get(self.rank)
         if assignment is None:
             return None
         group, rank = assignment
         return ThreadCommunicator(group, rank, self.ledger)
 
-    def window(self, nbytes: int) -> SharedWindow:
+    def window(self, nbytes: int) -> SharedMemoryWindow:
         self._check_single_node()
-        slices = self.run_collective(
+        slices = self.simulate_collective(
             "window", nbytes, lambda ns: [np.zeros(n, np.uint8) for n in ns]
         )
-        return ThreadWindow(self, slices)
+        return ThreadSharedMemoryWindow(self, slices)
 
-    def mailbox(self) -> Mailbox:
-        boxes = self.run_collective("mailbox", None, lambda inputs: [deque() for _ in inputs])
+    def mailbox(self) -> AsyncMailbox:
+        boxes = self.simulate_collective("mailbox", None, lambda inputs: [deque() for _ in inputs])
         return ThreadMailbox(self, boxes)
 
-    def _start_allreduce(self, name: str, buffer: np.ndarray, op: ReduceOp) -> Handle:
-        check_reduction(buffer, op)
-        self._count_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
+    def _start_allreduce(self, name: str, buffer: np.ndarray, op: ReduceOp) -> AsyncOpHandle:
+        check_reduce_op_and_dtype(buffer, op)
+        self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
 
         def reduce(inputs: list[np.ndarray]) -> None:
             total = inputs[0].copy()
@@ -256,7 +270,7 @@ class ThreadCommunicator(CommunicatorBase):
         name += f"({op}) of {buffer.size} {buffer.dtype}"
         return self._start_collective(name, buffer, reduce)[0]
 
-    def run_collective(
+    def simulate_collective(
         self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
     ) -> Any:
         """Simulate a blocking collective among the threads that act as ranks. Collective.
@@ -270,11 +284,11 @@ class ThreadCommunicator(CommunicatorBase):
 
     def _start_collective(
         self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
-    ) -> tuple[Handle, _CollectiveCall]:
+    ) -> tuple[AsyncOpHandle, _PendingCollective]:
         self.yield_to_other_ranks()
         number, self._calls = self._calls, self._calls + 1
         calls = self._group.collectives
-        call = calls.setdefault(number, _CollectiveCall(name))
+        call = calls.setdefault(number, _PendingCollective(name))
         if call.name != name:
             others = ", ".join(map(str, sorted(call.inputs)))
             raise RuntimeError(
@@ -291,46 +305,46 @@ class ThreadCommunicator(CommunicatorBase):
             missing = [rank for rank in range(self.size) if rank not in call.inputs]
             return f"in {name} (call {number}) for rank(s) {', '.join(map(str, missing))}"
 
-        return _ThreadHandle(self, lambda: call.done, describe), call
+        return _SimulatedRequest(self, lambda: call.done, describe), call
 
     def _start_send(
         self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> Handle:
-        message = self._make_message(buffer, dest)
-        self.count_message(dest, buffer.nbytes)
+    ) -> AsyncOpHandle:
+        message = self._make_p2p_message(buffer, dest)
+        self.count_p2p_bytes_sent(dest, buffer.nbytes)
         key = (self.rank, dest, tag)
-        if partner := _pop_message(self._group.receives, key):
+        if partner := _pop_matching_message(self._group.receives, key):
             _deliver_message(message, partner)
         else:
             self._group.sends.setdefault(key, deque()).append(message)
         label = f"for rank {dest} to receive {buffer.nbytes} bytes (tag {tag})"
-        return _ThreadHandle(self, lambda: message.done, lambda: label, None, ledger)
+        return _SimulatedRequest(self, lambda: message.done, lambda: label, None, ledger)
 
     def _start_recv(
         self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> Handle:
-        message = self._make_message(buffer, source)
+    ) -> AsyncOpHandle:
+        message = self._make_p2p_message(buffer, source)
         key = (source, self.rank, tag)
-        if partner := _pop_message(self._group.sends, key):
+        if partner := _pop_matching_message(self._group.sends, key):
             _deliver_message(partner, message)
         else:
             self._group.receives.setdefault(key, deque()).append(message)
         label = f"for {buffer.nbytes} bytes from rank {source} (tag {tag})"
-        return _ThreadHandle(self, lambda: message.done, lambda: label, message, ledger)
+        return _SimulatedRequest(self, lambda: message.done, lambda: label, message, ledger)
 
-    def _make_message(self, buffer: np.ndarray, peer: int) -> _Message:
-        check_buffer(buffer)
+    def _make_p2p_message(self, buffer: np.ndarray, peer: int) -> _PostedSendOrRecv:
+        check_contiguous_array(buffer)
         if not 0 <= peer < self.size:
             raise ValueError(f"ranks of this communicator are 0 to {self.size - 1}; got {peer}")
-        return _Message(as_bytes(buffer))
+        return _PostedSendOrRecv(as_uint8_view(buffer))
 
 
-def _pop_message(queues: _Queues, key: tuple[int, int, int]) -> _Message | None:
+def _pop_matching_message(queues: _Queues, key: tuple[int, int, int]) -> _PostedSendOrRecv | None:
     queue = queues.get(key)
     return queue.popleft() if queue else None
 
 
-def _deliver_message(sent: _Message, received: _Message) -> None:
+def _deliver_message(sent: _PostedSendOrRecv, received: _PostedSendOrRecv) -> None:
     if sent.buffer.size == received.buffer.size:
         received.buffer[...] = sent.buffer
     else:
@@ -341,7 +355,7 @@ def _deliver_message(sent: _Message, received: _Message) -> None:
     sent.done = received.done = True
 
 
-class ThreadWindow:
+class ThreadSharedMemoryWindow:
     """Stand-in for an MPI shared-memory window among ranks that are simulated as threads.
 
     Threads share their memory anyway, so it consists of ordinary arrays.
@@ -356,10 +370,10 @@ class ThreadWindow:
         self._comm = comm
 
     def fence(self) -> None:
-        self._comm.run_collective("window fence", None, lambda inputs: None)
+        self._comm.simulate_collective("window fence", None, lambda inputs: None)
 
     def close(self) -> None:
-        self._comm.run_collective("window close", None, lambda inputs: None)
+        self._comm.simulate_collective("window close", None, lambda inputs: None)
         self.slices = []
 
 
@@ -376,21 +390,21 @@ class ThreadMailbox:
     ) -> None:
         self._comm, self._boxes = comm, boxes
 
-    def post(self, dest: int, payload: np.ndarray) -> None:
+    def start_send(self, dest: int, payload: np.ndarray) -> None:
         self._comm.yield_to_other_ranks(polls=True)
-        check_buffer(payload)
-        self._comm.count_message(dest, payload.nbytes)
-        self._boxes[dest].append((self._comm.rank, as_bytes(payload).copy()))
+        check_contiguous_array(payload)
+        self._comm.count_p2p_bytes_sent(dest, payload.nbytes)
+        self._boxes[dest].append((self._comm.rank, as_uint8_view(payload).copy()))
 
-    def poll(self) -> list[tuple[int, np.ndarray]]:
+    def poll_received(self) -> list[tuple[int, np.ndarray]]:
         self._comm.yield_to_other_ranks(polls=True)
-        return self._pop_all()
+        return self._pop_received_messages()
 
-    def drain(self) -> list[tuple[int, np.ndarray]]:
-        self._comm.run_collective("mailbox drain", None, lambda inputs: None)
-        return self._pop_all()
+    def wait_for_all_messages(self) -> list[tuple[int, np.ndarray]]:
+        self._comm.simulate_collective("mailbox drain", None, lambda inputs: None)
+        return self._pop_received_messages()
 
-    def _pop_all(self) -> list[tuple[int, np.ndarray]]:
+    def _pop_received_messages(self) -> list[tuple[int, np.ndarray]]:
         box = self._boxes[self._comm.rank]
         arrived = list(box)
         box.clear()

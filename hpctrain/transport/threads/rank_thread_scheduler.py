@@ -53,14 +53,14 @@ class _NumpyRngState:
         self._generator = copy.deepcopy(mtrand.get_bit_generator())
         self._gauss_state: dict[str, Any] | None = None
         self._last_bytes: bytes | None = None
-        self._save_gauss_cache()
+        self._save_cached_gaussian()
 
     def save(self) -> None:
         """Save numpy's global RNG state before the scheduler runs another simulated rank."""
         self._generator = mtrand.get_bit_generator()
-        bits = self._generator_bytes()
+        bits = self._mt19937_state_bytes()
         if bits is None or bits != self._last_bytes or self._gauss_state is not None:
-            self._save_gauss_cache()
+            self._save_cached_gaussian()
 
     def restore(self) -> None:
         """Make this simulated rank's saved numpy RNG state the global one, before it runs."""
@@ -68,16 +68,16 @@ class _NumpyRngState:
         if self._gauss_state is not None:
             np.random.set_state(self._gauss_state)  # noqa: NPY002 - user code may use it
 
-    def _save_gauss_cache(self) -> None:
+    def _save_cached_gaussian(self) -> None:
         """Save numpy's full RNG state if it includes a cached Gaussian sample.
 
         That sample would be lost when the bit generator is swapped for another rank's.
         """
         state: dict[str, Any] = np.random.get_state(legacy=False)  # noqa: NPY002
         self._gauss_state = state if state["has_gauss"] else None
-        self._last_bytes = self._generator_bytes()
+        self._last_bytes = self._mt19937_state_bytes()
 
-    def _generator_bytes(self) -> bytes | None:
+    def _mt19937_state_bytes(self) -> bytes | None:
         """Return the raw state of numpy's random generator, to detect if numbers were drawn.
 
         Returns None if the generator is not an MT19937.
@@ -87,7 +87,7 @@ class _NumpyRngState:
         return ctypes.string_at(self._generator.ctypes.state_address, self._MT19937_BYTES)
 
 
-class _RngStates:
+class _PerRankRngStates:
     """One simulated rank's global RNG states of torch (CPU only), Python and numpy."""
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ def _make_acquired_lock() -> Lock:
 
 
 @dataclass
-class _WaitCondition:
+class _RankWakeupCondition:
     """The condition under which a blocked simulated rank may run again.
 
     It includes a description of what the rank waits for, which is shown if the ranks deadlock.
@@ -125,7 +125,7 @@ class _WaitCondition:
     describe: Callable[[], str]
 
 
-class RankScheduler:
+class RankThreadScheduler:
     """Cooperative scheduler that runs the threads of `size` simulated ranks one at a time.
 
     Args:
@@ -143,21 +143,23 @@ class RankScheduler:
         self.failure: BaseException | None = None
         self._script = iter(interleave)
         self._gates = [_make_acquired_lock() for _ in range(size)]
-        self._waiting: list[_WaitCondition | None] = [None] * size
+        self._waiting: list[_RankWakeupCondition | None] = [None] * size
         self._finished = [False] * size
-        self._states = [_RngStates() for _ in range(size)]
+        self._states = [_PerRankRngStates() for _ in range(size)]
         self._all_done = Event()
 
-    def run(self, bodies: list[Callable[[], None]]) -> None:
+    def run_all_ranks(self, bodies: list[Callable[[], None]]) -> None:
         """Run one function per rank to completion, each in a thread; re-raise the first failure.
 
         Raises:
             RankError: a body raised.
             DeadlockError: all unfinished ranks waited.
         """
-        before = _RngStates()
+        before = _PerRankRngStates()
         threads = [
-            Thread(target=self._run_rank, args=(rank, body), name=f"rank-{rank}", daemon=True)
+            Thread(
+                target=self._rank_thread_main, args=(rank, body), name=f"rank-{rank}", daemon=True
+            )
             for rank, body in enumerate(bodies)
         ]
         for thread in threads:
@@ -182,20 +184,22 @@ class RankScheduler:
             polls: True if it is polling for something that other ranks may do meanwhile.
         """
         if polls or not self.only_waits:
-            self._switch_rank(rank)
+            self._switch_to_next_rank(rank)
 
-    def wait(self, rank: int, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
+    def block_rank_until(
+        self, rank: int, ready: Callable[[], bool], describe: Callable[[], str]
+    ) -> None:
         """Block a simulated rank until `ready()` is true, and run the other ranks meanwhile.
 
         `describe()` says what it waits for, in the error message if the ranks deadlock.
         """
         if self.only_waits and self.failure is None and ready():
             return
-        self._waiting[rank] = _WaitCondition(ready, describe)
-        self._switch_rank(rank)
+        self._waiting[rank] = _RankWakeupCondition(ready, describe)
+        self._switch_to_next_rank(rank)
         self._waiting[rank] = None
 
-    def _run_rank(self, rank: int, body: Callable[[], None]) -> None:
+    def _rank_thread_main(self, rank: int, body: Callable[[], None]) -> None:
         self._gates[rank].acquire()
         try:
             if self.failure is None:
@@ -214,7 +218,7 @@ class RankScheduler:
         else:
             self._gates[next_rank].release()
 
-    def _switch_rank(self, rank: int) -> None:
+    def _switch_to_next_rank(self, rank: int) -> None:
         """Pause this simulated rank's thread, and run the next rank that is not blocked.
 
         The global RNG states are swapped too. Returns when this rank is scheduled again.

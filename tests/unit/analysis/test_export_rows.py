@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 import hpctrain
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
-from hpctrain.analysis.report.run_history import load_histories
+from hpctrain.analysis.report.run_history import load_run_histories
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import UsageError
 from hpctrain.runs.find_runs import unique_run_names
@@ -75,7 +75,7 @@ def test_a_row_for_each_evaluation_with_the_settings_that_differ(tmp_path, monke
 def test_a_setting_that_changed_is_that_of_the_step(tmp_path):
     run = configured(configured(tmp_path / "a", last=10), base=0.01, attempt=2)
     assert [row["lr.base"] for row in hpctrain.read(run)] == [0.1, 0.01]
-    heads, (row,) = build_comparison_table(load_histories([run]))
+    heads, (row,) = build_comparison_table(load_run_histories([run]))
     assert dict(zip(heads, row, strict=True))["lr.base"] == "0.1 -> 0.01"
 
 
@@ -172,7 +172,7 @@ def test_reading_loads_no_torch(tmp_path):
 
 def test_a_table_fits_the_terminal(tmp_path):
     runs = [configured(tmp_path / f"run-of-a-sweep-{n:02}", base=n + 1) for n in range(12)]
-    heads, rows = build_comparison_table(load_histories(runs))
+    heads, rows = build_comparison_table(load_run_histories(runs))
     for width in (60, 80, 160):
         lines = format_text_table(heads, rows, width).splitlines()
         assert max(map(len, lines)) <= width
@@ -181,7 +181,7 @@ def test_a_table_fits_the_terminal(tmp_path):
 
 
 def test_runs_are_compared_by_a_custom_metric(tmp_path):
-    histories = load_histories([script(tmp_path / name) for name in ("a", "b")])
+    histories = load_run_histories([script(tmp_path / name) for name in ("a", "b")])
     heads, rows = build_comparison_table(histories, "f1")
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.3", "30")
     heads, rows = build_comparison_table(histories, "-f1")

@@ -9,26 +9,31 @@ import pytest
 from typer.testing import CliRunner
 
 from hpctrain.analysis.plan import scaling_planner
-from hpctrain.analysis.plan.communication_trace import CallTrace, CommCall, RankGroups, TraceEvent
+from hpctrain.analysis.plan.communication_trace import (
+    CommunicationCall,
+    CommunicationEvent,
+    CommunicationTrace,
+    RankGroups,
+)
 from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
 from hpctrain.analysis.plan.network_cost_model import (
-    Link,
-    NetworkModel,
-    parse_link,
-    read_doctor_report,
+    NetworkCostModel,
+    NetworkLink,
+    load_measured_network,
+    parse_network_link,
 )
 from hpctrain.analysis.plan.scaling_planner import (
     METHODS,
-    Forecast,
+    ScalingForecast,
     fastest_per_node_count,
     max_efficient_nodes,
 )
-from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_steps
+from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_training_steps
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
 from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
-from hpctrain.trainer.train_step import BlockingStep
+from hpctrain.trainer.train_step import BlockingStepRunner
 from hpctrain.transport.threads import run_threads
 
 OTHERS = {
@@ -45,7 +50,7 @@ OTHERS = {
         'sync=[{kind="leader"}]',
     ),
 }
-NETWORK = NetworkModel(Link(1e-6, 5e9), Link(5e-5, 1.25e8), 2)
+NETWORK = NetworkCostModel(NetworkLink(1e-6, 5e9), NetworkLink(5e-5, 1.25e8), 2)
 
 
 @pytest.mark.parametrize("name", [*METHODS, *OTHERS])
@@ -59,50 +64,50 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
         )
         return run_step(runner, *step)
 
-    run_step = BlockingStep.run
-    monkeypatch.setattr(BlockingStep, "run", noting)
-    loaded = scaling_planner.make_trial_config(load_config(None, (METHODS | OTHERS)[name]), 64)
+    run_step = BlockingStepRunner.run_step
+    monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
+    loaded = scaling_planner.make_profiling_config(load_config(None, (METHODS | OTHERS)[name]), 64)
     run_threads(
-        4, lambda comm: scaling_planner.run_trial_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
+        4, lambda comm: scaling_planner.profile_training_steps(loaded, comm, CommunicationTrace()), node_of=[0, 0, 1, 1],
         only_waits=True,
     )  # fmt: skip
     # From the first step that counts to the last one.
     steps = len(counted[0]) - 1 - scaling_planner.WARMUP_STEPS
     real = sum(sent[-1] - sent[scaling_planner.WARMUP_STEPS] for sent in counted.values()) / 2
 
-    trace = CallTrace()
-    fake = FakeCommunicator.for_cluster(2, 2, trace)
-    traced, held_bytes, _ = scaling_planner.run_trial_steps(loaded, fake, trace)
-    assert simulate_steps(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
-        real, rel=0.02
-    )
+    trace = CommunicationTrace()
+    fake = FakeCommunicator.for_simulated_cluster(2, 2, trace)
+    traced, held_bytes, _ = scaling_planner.profile_training_steps(loaded, fake, trace)
+    assert simulate_training_steps(
+        traced[:steps], trace.calls, 4, NETWORK
+    ).node_bytes == pytest.approx(real, rel=0.02)
     assert held_bytes > 0
 
 
 def test_positions_in_its_part_exist_in_every_other():
     """The fake rank's message stands in for every node's, so its indices must fit all parts."""
-    fake = FakeCommunicator.for_cluster(5, 2, CallTrace())
+    fake = FakeCommunicator.for_simulated_cluster(5, 2, CommunicationTrace())
     parts, n = BlockCyclicPartition(1013, 5), 1013
     assert parts.part_length(0) > parts.part_length(4)
     last = np.array([parts.part_length(fake.topology.node_of[fake.rank]) - 1])
-    assert all(parts.to_global(part, last)[0] < n for part in range(5))
+    assert all(parts.local_to_global_indices(part, last)[0] < n for part in range(5))
 
 
-def event(call: int, begins: bool, thread: int, at_s: float) -> TraceEvent:
-    return TraceEvent(call, begins, thread, at_s, at_s)
+def event(call: int, begins: bool, thread: int, at_s: float) -> CommunicationEvent:
+    return CommunicationEvent(call, begins, thread, at_s, at_s)
 
 
 def test_only_communication_that_outlasts_backward_adds_time():
     everyone = RankGroups(np.zeros(2, np.intp), np.arange(2))
     # A sum of 1.25 MB takes 10 ms at 1 Gbit/s, and two latencies.
-    calls = [CommCall("sum", 1_250_000, everyone)] * 2
+    calls = [CommunicationCall("sum", 1_250_000, everyone)] * 2
     step_s = 0.010 + 2 * 5e-5
 
     def took(*starts_s: float) -> float:
         events = [event(n, True, 7, at_s) for n, at_s in enumerate(starts_s)]
         events += [event(n, False, 1, 0.1) for n in range(len(starts_s))]
         step = TracedStep(events, 1, 0.0, 0.1)
-        return simulate_steps([step], calls, 2, NETWORK).seconds
+        return simulate_training_steps([step], calls, 2, NETWORK).seconds
 
     assert took(0.02) == pytest.approx(0.1)
     assert took(0.099) == pytest.approx(0.099 + step_s)
@@ -118,9 +123,9 @@ def test_many_ranks_wait_for_the_slowest():
             )
             for n, compute_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
         ]
-        network = NetworkModel(Link(0.0, 1e12), Link(0.0, 1e12), 1)
-        return simulate_steps(
-            steps, [CommCall("barrier", 0, everyone)] * 20, ranks, network
+        network = NetworkCostModel(NetworkLink(0.0, 1e12), NetworkLink(0.0, 1e12), 1)
+        return simulate_training_steps(
+            steps, [CommunicationCall("barrier", 0, everyone)] * 20, ranks, network
         ).seconds
 
     assert took(1) == pytest.approx(2.0, rel=0.03)
@@ -128,8 +133,8 @@ def test_many_ranks_wait_for_the_slowest():
 
 
 def test_groups_are_cut_as_communicators_are():
-    trace = CallTrace()
-    world = FakeCommunicator.for_cluster(3, 2, trace)
+    trace = CommunicationTrace()
+    world = FakeCommunicator.for_simulated_cluster(3, 2, trace)
     node, cross = world.node(), world.cross()
     assert (node.size, cross.size, cross.topology.n_nodes) == (2, 3, 3)
     node.barrier()
@@ -138,8 +143,8 @@ def test_groups_are_cut_as_communicators_are():
     assert (inside.size, inside.nodes, inside.groups_per_node) == (2, 1, 1)
     assert (across.size, across.nodes, across.groups_per_node) == (3, 3, 2)
     clocks = np.array([1.0, 2, 3, 4, 5, 6])
-    assert inside.group_max(clocks).tolist() == [2, 2, 4, 4, 6, 6]
-    assert across.group_max(clocks).tolist() == [5, 6, 5, 6, 5, 6]
+    assert inside.max_within_groups(clocks).tolist() == [2, 2, 4, 4, 6, 6]
+    assert across.max_within_groups(clocks).tolist() == [5, 6, 5, 6, 5, 6]
 
 
 @pytest.mark.parametrize(
@@ -157,9 +162,9 @@ def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
     Noise requires (B_S + B) / (B_S + first) times the samples, however the length is given.
     """
     monkeypatch.setattr(scaling_planner, "METHODS", {})
-    request = scaling_planner.PlanRequest([1], 1, [64, 256], noise)
+    request = scaling_planner.ForecastOptions([1], 1, [64, 256], noise)
     settings = ["model.kind=mlp", "model.widths=[8]", length]
-    result = scaling_planner.iter_forecasts(None, settings, request, NETWORK, print)
+    result = scaling_planner.iter_scaling_forecasts(None, settings, request, NETWORK, print)
     assert [forecast.run_s / forecast.step_s for forecast in result] == pytest.approx(steps)
 
 
@@ -171,41 +176,44 @@ def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_pa
         sizes.append(batch.batch_global)
         return run_step(runner, batch, *step)
 
-    run_step = BlockingStep.run
-    monkeypatch.setattr(BlockingStep, "run", noting)
+    run_step = BlockingStepRunner.run_step
+    monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
     monkeypatch.setattr(scaling_planner, "METHODS", {})
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
     extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
     settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{extra}}}']
-    request = scaling_planner.PlanRequest([1], 1, [512])
-    assert len(list(scaling_planner.iter_forecasts(None, settings, request, NETWORK, print))) == 1
+    request = scaling_planner.ForecastOptions([1], 1, [512])
+    assert (
+        len(list(scaling_planner.iter_scaling_forecasts(None, settings, request, NETWORK, print)))
+        == 1
+    )
     assert set(sizes) == {512, 1438 % 512}
 
 
 def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
-    assert parse_link("25gbit,2us").inter == Link(2e-6, 25e9 / 8)
-    assert parse_link("100 Mbit").inter.bytes_per_s == 12.5e6
+    assert parse_network_link("25gbit,2us").inter == NetworkLink(2e-6, 25e9 / 8)
+    assert parse_network_link("100 Mbit").inter.bytes_per_s == 12.5e6
     for wrong in ("25", "gbit", "25gbit,fast", "0gbit", "25gbit,2ms"):
         with pytest.raises(UsageError, match="give a rate, as in 25gbit"):
-            parse_link(wrong)
+            parse_network_link(wrong)
     file = tmp_path / "doctor.json"
     seconds = {"8": 1e-4, str(1 << 20): 0.01, str(4 << 20): 0.04}
     finding = {"check": "allreduce_cross", "values": {"ranks": 2, "seconds": seconds}}
     file.write_text(json.dumps({"nodes": 2, "findings": [finding]}))
-    result = read_doctor_report(file)
+    result = load_measured_network(file)
     assert (result.nodes, result.inter.latency_s) == (2, 1e-4)
     assert result.inter.bytes_per_s == pytest.approx((3 << 20) / 0.03)
     file.write_text('{"nodes": 1, "findings": []}')
     with pytest.raises(UsageError, match="measured no network"):
-        read_doctor_report(file)
+        load_measured_network(file)
     file.write_text("host a is fine")
     with pytest.raises(UsageError, match="not what .* prints"):
-        read_doctor_report(file)
+        load_measured_network(file)
 
 
 def test_where_more_nodes_waste_the_allocation():
-    def on(nodes: int, run_s: float, method: str = "dense") -> Forecast:
-        return Forecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
+    def on(nodes: int, run_s: float, method: str = "dense") -> ScalingForecast:
+        return ScalingForecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
 
     result = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
     assert [forecast.method for forecast in fastest_per_node_count(result)] == [

@@ -15,8 +15,8 @@ from hpctrain.analysis.experiment_trackers import (
     STATE_FILE,
     ExperimentTracker,
     connect_tracker,
-    publish_run,
-    publish_until_done,
+    upload_run_metrics,
+    upload_until_run_ends,
 )
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
@@ -61,7 +61,7 @@ def test_a_running_run_is_uploaded_incrementally(tmp_path):
     append(folder, ("step", 2, {"loss": 1.0, "sync": {"0_leader.leader": 1}}))
     state(folder, "running")
     tracker = FakeTracker()
-    assert publish_run(folder, "mlflow", tracker) == (1, "there-1")
+    assert upload_run_metrics(folder, "mlflow", tracker) == (1, "there-1")
     assert tracker.calls[0][:2] == ("begin", "mine")
     assert tracker.calls[0][2] > 30, "settings"
     assert tracker.calls[1:] == [("send", [(1, {"train/loss": 2.0})]), ("end", "running")]
@@ -69,7 +69,7 @@ def test_a_running_run_is_uploaded_incrementally(tmp_path):
     append(folder, ("eval", 2, {"loss": 1.5, "metrics": {"f1": 0.5}}), ("step", 3, {"loss": 0.5}))
     state(folder, "complete")
     tracker = FakeTracker()
-    assert publish_run(folder, "mlflow", tracker) == (2, "there-1")
+    assert upload_run_metrics(folder, "mlflow", tracker) == (2, "there-1")
     second = {"train/loss": 1.0, "train/0_leader.leader": 1.0, "eval/loss": 1.5, "eval/f1": 0.5}
     assert tracker.calls[0][3] == "there-1"
     assert tracker.calls[1:] == [
@@ -77,8 +77,8 @@ def test_a_running_run_is_uploaded_incrementally(tmp_path):
         ("end", "complete"),
     ]
     tracker = FakeTracker()
-    assert publish_run(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
-    assert publish_run(folder, "mlflow", FakeTracker())[0] == 0
+    assert upload_run_metrics(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
+    assert upload_run_metrics(folder, "mlflow", FakeTracker())[0] == 0
 
 
 def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
@@ -86,25 +86,25 @@ def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
     run.mkdir()
     append(run, ("step", 1, {"loss": 2.0}))
     state(run, "complete")
-    assert publish_run(run, "mlflow", FakeTracker())[0] == 1
+    assert upload_run_metrics(run, "mlflow", FakeTracker())[0] == 1
     run.rename(moved)
     tracker = FakeTracker()
-    assert publish_run(moved, "mlflow", tracker)[0] == 0
+    assert upload_run_metrics(moved, "mlflow", tracker)[0] == 0
     shutil.copytree(moved, copy)
-    assert [publish_run(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
+    assert [upload_run_metrics(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
     assert [call[3] for call in tracker.calls if call[0] == "begin"] == ["there-1", None, "there-1"]
 
 
 def test_missing_metrics_and_bad_upload_state_are_rejected(tmp_path):
     with pytest.raises(UsageError, match="no run with a metrics.jsonl"):
-        publish_run(tmp_path, "mlflow", FakeTracker())
+        upload_run_metrics(tmp_path, "mlflow", FakeTracker())
     append(tmp_path, ("step", 1, {"loss": 2.0}))
     (tmp_path / STATE_FILE).write_text('{"format": 99}')
     with pytest.raises(NewerFormatError):
-        publish_run(tmp_path, "mlflow", FakeTracker())
+        upload_run_metrics(tmp_path, "mlflow", FakeTracker())
     (tmp_path / STATE_FILE).write_text('{"mlflow": ')
     with pytest.raises(DataError, match=r"published.json: is damaged, so"):
-        publish_run(tmp_path, "mlflow", FakeTracker())
+        upload_run_metrics(tmp_path, "mlflow", FakeTracker())
 
 
 class FailingTracker(FakeTracker):
@@ -139,9 +139,9 @@ def test_the_upload_resumes_after_a_tracker_error(tmp_path, monkeypatch):
         tracker.left = left
         if left < 9:
             with pytest.raises(BackendError, match=r"^--to mlflow: Set `RETRIES=9` to wait longer"):
-                publish_run(tmp_path, "mlflow", tracker)
+                upload_run_metrics(tmp_path, "mlflow", tracker)
         else:
-            publish_run(tmp_path, "mlflow", tracker)
+            upload_run_metrics(tmp_path, "mlflow", tracker)
     known = [call[3] for call in tracker.calls if call[0] == "begin"]
     assert known == [None, "there-1", "there-1", "there-1", "there-1"]
     assert [call[0] for call in tracker.calls].count("describe") == 1
@@ -154,7 +154,7 @@ def test_a_tracker_that_replaces_history_gets_the_whole_run(tmp_path):
     tracker = FakeTracker()
     tracker.replaces_history = True
     for _ in range(2):
-        publish_run(tmp_path, "wandb", tracker)
+        upload_run_metrics(tmp_path, "wandb", tracker)
     assert sent_steps(tracker) == [1, 2, 1, 2]
 
 
@@ -172,7 +172,7 @@ def test_following_a_run_outlasts_an_error(tmp_path):
     state(tmp_path, "running")
     tracker, lines = FailingTracker(), []
     with pytest.raises(BackendError):
-        publish_until_done(tmp_path, "mlflow", lambda: tracker, 0.001, lines.append)
+        upload_until_run_ends(tmp_path, "mlflow", lambda: tracker, 0.001, lines.append)
     tracker.left = 2
 
     def log(text):
@@ -180,7 +180,7 @@ def test_following_a_run_outlasts_an_error(tmp_path):
         state(tmp_path, "complete")
         tracker.left = 1 if "again" in text else 0
 
-    publish_until_done(tmp_path, "mlflow", lambda: tracker, 0.001, log)
+    upload_until_run_ends(tmp_path, "mlflow", lambda: tracker, 0.001, log)
     assert lines[0] == lines[-1] == "1 steps sent"
     assert "RETRIES=9` to wait longer; tried again in 0.001 s" in lines[1]
     assert sent_steps(tracker) == [1, 2]

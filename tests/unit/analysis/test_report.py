@@ -18,15 +18,15 @@ from typer.testing import CliRunner
 
 from hpctrain.analysis.report import charts as draw
 from hpctrain.analysis.report import metrics_reader
-from hpctrain.analysis.report.chart_titles import sync_metric_titles
-from hpctrain.analysis.report.charts import MAX_POINTS, downsample, moving_average
-from hpctrain.analysis.report.html_page import STYLE, render_page
+from hpctrain.analysis.report.chart_titles import replica_sync_chart_titles
+from hpctrain.analysis.report.charts import MAX_POINTS, downsample_curve, moving_average
+from hpctrain.analysis.report.html_page import STYLE, render_html_report
 from hpctrain.analysis.report.run_comparison import build_comparison_table
-from hpctrain.analysis.report.run_history import best_common_value, load_history
+from hpctrain.analysis.report.run_history import best_metric_reached_by_all, load_run_history
 from hpctrain.cli.main import app
 from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
-from hpctrain.runs.status import get_start_ticks
+from hpctrain.runs.status import get_process_start_ticks
 
 STEPS = 40
 
@@ -54,20 +54,22 @@ def write(folder: Path, *, best: float = 0.9, lines: str = "") -> Path:
 
 
 def test_cumulative_sums_follow_from_the_metrics(tmp_path):
-    run = load_history(write(tmp_path / "a"))
+    run = load_run_history(write(tmp_path / "a"))
     assert (run.steps["seconds"][-1], run.steps["gigabytes"][-1]) == pytest.approx((20.0, 0.04))
     assert run.metrics == ["loss", "accuracy", "f1 <b>&"]
     assert run.cost_to_reach("accuracy", 0.6) == pytest.approx(
         {"step": 30, "samples": 240, "seconds": 15.0, "gigabytes": 0.03}
     )
     assert run.cost_to_reach("loss", 0.5) is None
-    shares = run.time_fractions()
+    shares = run.step_time_breakdown()
     assert (shares["compute"], shares["sync"], shares["other"]) == pytest.approx((0.6, 0.0, 0.1))
 
 
 def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
-    runs = [load_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))]
-    assert best_common_value(runs, "accuracy") == pytest.approx(0.6)
+    runs = [
+        load_run_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))
+    ]
+    assert best_metric_reached_by_all(runs, "accuracy") == pytest.approx(0.6)
     heads, (first, second) = build_comparison_table(runs)
     assert heads[-3:] == [f"{axis} to accuracy 60.00 %" for axis in ("steps", "time", "sent")]
     assert first[-3:] == ["30", "15 s", "30 MB"]
@@ -77,7 +79,7 @@ def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
 def test_a_run_without_steps_and_a_custom_metric_are_compared(tmp_path):
     (tmp_path / "new").mkdir()
     (tmp_path / "new/metrics.jsonl").touch()
-    runs = [load_history(write(tmp_path / "a")), load_history(tmp_path / "new")]
+    runs = [load_run_history(write(tmp_path / "a")), load_run_history(tmp_path / "new")]
     heads, (_, new) = build_comparison_table(runs)
     assert "highest f1 <b>&" in heads
     assert set(new[1:]) == {"-"}
@@ -86,21 +88,21 @@ def test_a_run_without_steps_and_a_custom_metric_are_compared(tmp_path):
     worse = json.dumps({"kind": "eval", "step": STEPS, "metrics": {"f1 <b>&": 0.75}})
     with open(tmp_path / "a/metrics.jsonl", "a") as record_file:
         record_file.write(worse + "\n")
-    heads, (row,) = build_comparison_table([load_history(tmp_path / "a")])
+    heads, (row,) = build_comparison_table([load_run_history(tmp_path / "a")])
     assert dict(zip(heads, row, strict=True))["best f1 <b>&"] == "0.5"
 
 
 def test_corrupt_and_sparse_metrics_files_are_read(tmp_path):
     odd = '{"kind": "step", "ste\n{"kind": "step", "step": 41, "loss": "high"}\n{"kind": "note", '
-    run = load_history(write(tmp_path / "a", lines=odd))
+    run = load_run_history(write(tmp_path / "a", lines=odd))
     assert (len(run.steps["step"]), np.isnan(run.steps["loss"][-1])) == (STEPS + 1, True)
     (tmp_path / "own").mkdir()
     custom = [{"kind": "step", "step": n, "attempt": 1, "time_s": 3.0 * n} for n in (10, 20, 30)]
     text = "".join(json.dumps(line) + "\n" for line in custom)
     (tmp_path / "own/metrics.jsonl").write_text(text)
-    assert load_history(tmp_path / "own").steps["seconds"].tolist() == [0.0, 30.0, 60.0]
+    assert load_run_history(tmp_path / "own").steps["seconds"].tolist() == [0.0, 30.0, 60.0]
     with pytest.raises(UsageError, match="no run with a metrics.jsonl; no runs are nearby"):
-        load_history(tmp_path)
+        load_run_history(tmp_path)
 
 
 def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
@@ -115,18 +117,20 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
                 "step", step, loss=1 / step, step_s=0.5, batch_global=8, metrics=custom,
                 **dict.fromkeys(names),
             )  # fmt: skip
-    history = load_history(run)
+    history = load_run_history(run)
     heads, (row,) = build_comparison_table([history])
     cells = dict(zip(heads, row, strict=True))
     assert (cells["steps"], cells["samples"], cells["sent"]) == ("30", "-", "-")
     assert (cells["last loss"], cells["last f1"]) == ("0.03333", "0.3")
-    text = Elements(render_page([history], [""])).text
+    text = Elements(render_html_report([history], [""])).text
     for title in ("Training loss", "Recorded f1", "Recorded step"):
         assert title in text
     for untrue in ("Where the time went", "sent", "samples ", "Batch", "accuracy"):
         assert untrue not in text.partition("Against")[2]
     history.steps["batch_global"][:] = np.nan  # as without a loader
-    assert "Batch size" in render_page([history, load_history(write(tmp_path / "a"))], ["", ""])
+    assert "Batch size" in render_html_report(
+        [history, load_run_history(write(tmp_path / "a"))], ["", ""]
+    )
 
 
 def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
@@ -151,7 +155,7 @@ def test_parser_processes_exit_when_the_report_is_killed():
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)
     assert done.returncode == -signal.SIGKILL
     until = time.monotonic() + 10
-    while get_start_ticks(int(done.stdout)) is not None:
+    while get_process_start_ticks(int(done.stdout)) is not None:
         assert time.monotonic() < until
         time.sleep(0.05)
 
@@ -160,14 +164,16 @@ def test_a_thinned_line_keeps_its_peaks():
     x = np.arange(100_000.0)
     y = np.zeros(100_000)
     y[12_345], y[77_777] = 9.0, -4.0
-    at, mean, least, upper = downsample(x, y)
+    at, mean, least, upper = downsample_curve(x, y)
     assert len(at) <= MAX_POINTS
     assert (upper.max(), least.min()) == (9.0, -4.0)
     assert mean.mean() == pytest.approx(5.0 / 100_000, rel=0.01)
 
 
 def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
-    text = render_page([load_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""])
+    text = render_html_report(
+        [load_run_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""]
+    )
     figures = {
         caption: part
         for part in text.split("<figure")[1:]
@@ -191,24 +197,24 @@ def test_a_smooth_line_is_the_mean_of_its_surroundings():
 
 
 def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
-    run = load_history(write(tmp_path / "a"))
+    run = load_run_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan
     run.steps["batch_global"][9::10] = 3.0
-    assert ">Batch size<" in render_page([run], [""])
+    assert ">Batch size<" in render_html_report([run], [""])
     run.settings[1] = {"batch.kind": "fixed"}
-    assert ">Batch size<" not in render_page([run], [""])
+    assert ">Batch size<" not in render_html_report([run], [""])
 
 
 def test_the_batch_size_is_the_planned_one(tmp_path):
     folder = write(tmp_path / "a")
-    script = load_history(folder)
+    script = load_run_history(folder)
     script.steps["epoch"][:] = script.steps["step"] / 10
     script.steps["batch_global"][20:] = 4.0
     script.steps["batch_global"][9::10] = 3.0
-    assert script.planned_batch_sizes().tolist() == [8] * 20 + [4] * 20
+    assert script.nominal_batch_sizes().tolist() == [8] * 20 + [4] * 20
     plan = [{"step": 0, "batch_global": 128}, {"step": 30, "batch_global": 256}]
     (folder / "batch_plan.jsonl").write_text("".join(json.dumps(line) + "\n" for line in plan))
-    assert load_history(folder).planned_batch_sizes().tolist() == [128] * 30 + [256] * 10
+    assert load_run_history(folder).nominal_batch_sizes().tolist() == [128] * 30 + [256] * 10
 
 
 @pytest.fixture
@@ -223,17 +229,17 @@ def charts(monkeypatch):
 
 
 def test_results_come_first_and_titles_are_words(tmp_path, charts):
-    runs = [load_history(write(tmp_path / name)) for name in ("a", "b")]
+    runs = [load_run_history(write(tmp_path / name)) for name in ("a", "b")]
     for run, ranks in zip(runs, (1, 2), strict=True):
         run.settings[1] = {"ranks": ranks}
     heads, _ = build_comparison_table(runs)
     assert (heads[:3], heads[-1]) == (["run", "best loss", "best accuracy"], "ranks")
-    text = render_page(runs, ["", ""])
+    text = render_html_report(runs, ["", ""])
     assert text.index("best loss") < text.index("Settings that differ") < text.index(">ranks<")
     assert ">Replica that leads<" in text
     assert "0_leader" not in text
     assert [curves[0].y[:3].tolist() for curves in charts if curves[0].labels] == [[1, 0, 1]]
-    assert list(sync_metric_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
+    assert list(replica_sync_chart_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
         "Replica that leads (rule 1: leader)",
         "Step norm (rule 2: Mine)",
     ]
@@ -242,7 +248,7 @@ def test_results_come_first_and_titles_are_words(tmp_path, charts):
 def test_leaders_are_points_and_never_averaged():
     axes = Figure().add_subplot()
     steps = np.arange(10_000.0)
-    draw._draw_curve(axes, draw.Curve(steps, 3 * (steps % 2), 0, labels=True))
+    draw._draw_curve(axes, draw.ChartCurve(steps, 3 * (steps % 2), 0, labels=True))
     (points,) = axes.lines
     assert (points.get_linestyle(), set(points.get_ydata())) == ("None", {0, 3})
     assert len(points.get_ydata()) <= 2 * (MAX_POINTS + 1)
@@ -252,7 +258,7 @@ def test_a_page_draws_a_bounded_number_of_charts_and_names_the_rest(tmp_path, ch
     with MetricsWriter(tmp_path / "metrics.jsonl") as recorder:
         for step in (1, 2):
             recorder.write("step", step, metrics={f"m{n}": step for n in range(4000)})
-    text = render_page([load_history(tmp_path)], [""], by="m3999")
+    text = render_html_report([load_run_history(tmp_path)], [""], by="m3999")
     assert len(charts) == 24 + 4, "against steps, and four against seconds too"
     assert ">Recorded m3999<" in text
     assert re.search(r"Not drawn: m23, m24, .* and 3,956 more", text)
@@ -277,8 +283,8 @@ class Elements(HTMLParser):
 def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
     name = "<script>alert(1)< & $x^2$"
     note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
-    run = load_history(write(tmp_path / name, lines=note))
-    parsed = Elements(render_page([run], ["title = '</pre></script>'"]))
+    run = load_run_history(write(tmp_path / name, lines=note))
+    parsed = Elements(render_html_report([run], ["title = '</pre></script>'"]))
     assert not {"script", "img", "link", "b"} & set(parsed.tags)
     assert parsed.links == []
     for text in (name, "</table><img src=x>", "</pre></script>", "Held-out f1 <b>&"):

@@ -25,7 +25,7 @@ from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import State
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 from tests.batch_inputs import make_noise
 
@@ -65,7 +65,7 @@ def make_controller(
 def constant_controller(batch: int) -> BatchController:
     """Return a controller whose policy keeps one batch size and receives step times."""
     controller = make_controller(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
-    controller.next_batch(TrainingClock(10_000, 100_000, None))
+    controller.next_batch_size(TrainingClock(10_000, 100_000, None))
     return controller
 
 
@@ -82,7 +82,7 @@ def test_all_ranks_decide_by_the_measurements_of_rank_0():
 
     def decided(comm):
         controller = make_controller(table, FakeNoiseMonitor(1001.0 + comm.rank, comm), lr=lr)
-        return controller.next_batch(TrainingClock(10_000, 100_000, None, step=1)).decision
+        return controller.next_batch_size(TrainingClock(10_000, 100_000, None, step=1)).decision
 
     first, second = run_threads(2, decided)
     assert first == second
@@ -90,10 +90,10 @@ def test_all_ranks_decide_by_the_measurements_of_rank_0():
 
 
 def advance_sums(
-    before: SumStats, steps: int, samples: int, step_s: float, sync_s: float = 0.0
-) -> SumStats:
+    before: SummedStepStats, steps: int, samples: int, step_s: float, sync_s: float = 0.0
+) -> SummedStepStats:
     """Return the reduced sums after all ranks took more steps with more samples."""
-    return SumStats(
+    return SummedStepStats(
         steps_timed=before.steps_timed + RANKS * steps,
         samples_timed=before.samples_timed + samples,
         step_s=before.step_s + RANKS * (steps * step_s + sync_s),
@@ -103,10 +103,10 @@ def advance_sums(
 
 
 def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
-    controller, sums = constant_controller(64), SumStats()
+    controller, sums = constant_controller(64), SummedStepStats()
     for short in (0, 3, 40):
         sums = advance_sums(sums, 16, 16 * 64 - short, 0.15)
-        controller.record_reduced_stats(1, sums)
+        controller.record_loss_and_step_times(1, sums)
     times = controller._time_model.step_times
     assert times is not None
     assert (times.fixed_s, times.per_sample_s) == pytest.approx((0.05, 0.1 / 64))
@@ -114,10 +114,10 @@ def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
 
 def test_rare_sync_rounds_are_amortized_into_the_step_time():
     """One of 4 intervals has a sync round of 3.2 s, which is 0.05 s for each of 64 steps."""
-    controller, sums = constant_controller(64), SumStats()
+    controller, sums = constant_controller(64), SummedStepStats()
     for turn in range(8):
         sums = advance_sums(sums, 16, 16 * 64, 0.15, sync_s=3.2 if turn % 4 == 3 else 0.0)
-        controller.record_reduced_stats(1, sums)
+        controller.record_loss_and_step_times(1, sums)
     times = controller._time_model.step_times
     assert times is not None
     fixed_s = times.fixed_s
@@ -138,13 +138,13 @@ def test_other_settings_hold_from_the_first_step_after_a_resume():
         make_controller(table, FakeNoiseMonitor(1001.0)),
         TrainingClock(10**6, 10**7, None, step=100),
     )
-    assert first.next_batch(clock).decision.batch_global > 64
+    assert first.next_batch_size(clock).decision.batch_global > 64
     clock.step = 101
-    assert not resumed(first, table).next_batch(clock).should_log
+    assert not resumed(first, table).next_batch_size(clock).should_log
     lowered = NormTest(batch_global=32, batch_max=64, check_every=100)
-    assert resumed(first, lowered).next_batch(clock).decision.batch_global == 64
+    assert resumed(first, lowered).next_batch_size(clock).decision.batch_global == 64
     adascale = LrConfig(base=0.1, kind="adascale", reference_batch=32)
-    assert resumed(first, table, lr=adascale).next_batch(clock).decision.gain < 1.0
+    assert resumed(first, table, lr=adascale).next_batch_size(clock).decision.gain < 1.0
 
 
 class CustomPolicy:
@@ -181,22 +181,22 @@ def test_a_run_resumes_with_another_policy(after):
     flat, clock = FlatModel(nn.Linear(2, 2)), TrainingClock(10**6, 10**7, None, step=7)
     for before in TABLES:
         first = make_controller(before, flat=flat)
-        first.next_batch(clock)
+        first.next_batch_size(clock)
         saved = first.state()
         if before.kind == "fixed":
             del saved.counters["kind"]  # as earlier releases left it
         again = make_controller(after, flat=flat)
         again.load_state(saved)
-        assert again.next_batch(clock).decision.batch_global == 32
+        assert again.next_batch_size(clock).decision.batch_global == 32
 
 
 def test_the_diversity_of_the_last_epoch_is_known_after_a_resume():
     clock = TrainingClock(640, 6400, None, step=20, samples=640)
     first = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)), exact_diversity=lambda: math.inf)
-    first.next_batch(clock)
+    first.next_batch_size(clock)
     again = make_controller(OWN, flat=FlatModel(nn.Linear(2, 2)))
     again.load_state(first.state())
-    assert again.next_batch(clock).decision.reason == "inf"
+    assert again.next_batch_size(clock).decision.reason == "inf"
 
 
 @pytest.mark.parametrize("every", [1, 16])
@@ -210,13 +210,13 @@ def test_goodput_waits_for_the_delayed_times_of_a_trial(every):
         make_controller(table, FakeNoiseMonitor(1001.0), replicas=4),
         TrainingClock(10**7, 10**8, None),
     )
-    sums = [SumStats(), SumStats()]
+    sums = [SummedStepStats(), SummedStepStats()]
     for _ in range(300):
-        batch = controller.next_batch(clock).decision.batch_global
-        clock.advance(batch, batch // RANKS)
+        batch = controller.next_batch_size(clock).decision.batch_global
+        clock.count_step(batch, batch // RANKS)
         step_s = 0.011 + 1e-4 * batch
         sums.append(
-            SumStats(
+            SummedStepStats(
                 loss=batch,
                 samples=batch,
                 steps_timed=sums[-1].steps_timed + RANKS,
@@ -226,5 +226,5 @@ def test_goodput_waits_for_the_delayed_times_of_a_trial(every):
             )
         )
         if clock.step % every == 0 and clock.step > every:
-            controller.record_reduced_stats(clock.step, sums[-every])
+            controller.record_loss_and_step_times(clock.step, sums[-every])
     assert batch == 256  # B* = 332

@@ -8,21 +8,21 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hpctrain.batch.budget_lr_schedule import BudgetSchedule
+from hpctrain.batch.budget_lr_schedule import NodeHourBudgetLrSchedule
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.runs.node_hours import (
     ALLOCATION_ENV,
-    AttemptUsage,
+    JobNodeUsage,
     NodeHourMeter,
-    current_job_usage,
-    read_node_seconds,
+    current_job_node_usage,
+    read_used_node_seconds,
     sum_node_seconds,
 )
 from hpctrain.trainer import stop_request
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 
@@ -46,15 +46,15 @@ def simulate_run(seed, batch=512):
         evaluation_s = rng.uniform(5, 120)
         step_S = speed_s * batch * np.exp(rng.normal(0, 0.01, 20_000).cumsum() / 10)
         step_S += 300 * rng.random(len(step_S)) * (rng.random(len(step_S)) < 0.001)
-        job = AttemptUsage(str(len(starts)), nodes, now_s, now_s)
+        job = JobNodeUsage(str(len(starts)), nodes, now_s, now_s)
         used_s = sum_node_seconds(starts)
-        spending = BudgetSchedule(BUDGET_S, 0.2, 0.0)
-        spending.load_counters(saved)
+        spending = NodeHourBudgetLrSchedule(BUDGET_S, 0.2, 0.0)
+        spending.load_checkpoint_counters(saved)
         at_s = saved_s = rng.uniform(30, 600)
         done = stops = False
         current = samples
         for step_s in step_S:
-            spending.update_plan(current, batch, used_s + nodes * at_s)
+            spending.update_lr_decay_plan(current, batch, used_s + nodes * at_s)
             height = spending.segment.lr_factor_at(current, 0.0)
             current, at_s = current + batch, at_s + step_s
             done = current >= (spending.segment.end or np.inf)
@@ -62,10 +62,10 @@ def simulate_run(seed, batch=512):
             if done or at_s > killed_s:
                 break
             if current % every == 0:
-                spending.mark_evaluation(current)
+                spending.mark_evaluation_start(current)
                 at_s += evaluation_s
             if stops or at_s > saved_s + 600:
-                saved, samples, saved_s = spending.counters(), current, at_s
+                saved, samples, saved_s = spending.checkpoint_counters(), current, at_s
             if stops:
                 break
         at_s += 60 + evaluation_s if done else 30 * stops
@@ -94,7 +94,7 @@ def tables(**overrides):
 @pytest.fixture
 def train(monkeypatch):
     """Trains on a simulated clock: a job begins after 5 s, and a step takes one."""
-    decide, jobs = NodeHourBudget.update_schedule, []
+    decide, jobs = NodeHourBudget.update_lr_schedule, []
 
     def decide_later(self, following, clock):
         self.seconds = getattr(self, "seconds", 0) + 1
@@ -105,16 +105,19 @@ def train(monkeypatch):
         self.polls = getattr(self, "polls", 0) + 1
         return stop_request.USR1 if self.polls == jobs[-1] else stop_request.NONE
 
-    monkeypatch.setattr(NodeHourBudget, "update_schedule", decide_later)
+    monkeypatch.setattr(NodeHourBudget, "update_lr_schedule", decide_later)
     monkeypatch.setattr(
         NodeHourMeter, "total_node_seconds", lambda _: sum(jobs[:-1]) + 5.0 * len(jobs)
     )
-    monkeypatch.setattr(stop_request.StopRequest, "poll", poll)
+    monkeypatch.setattr(stop_request.StopRequestWatcher, "poll_stop_reason", poll)
 
     def train(folder, tree, steps=0):
         """One job, which is told to stop after so many steps."""
         jobs.append(steps)
-        options, loaded = StartOptions(out=folder, resume="auto"), load_config_from_dict(tree)
+        options, loaded = (
+            TrainCommandOptions(out=folder, resume="auto"),
+            load_config_from_dict(tree),
+        )
         outcomes = run_threads(
             2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
         )
@@ -176,7 +179,7 @@ def test_settings_incompatible_with_a_budget_are_rejected(tree, parts):
 
 
 def test_jobs_are_charged_from_their_start_to_their_last_heartbeat():
-    first = AttemptUsage("7", 4, 1000.0, 1600.0)
+    first = JobNodeUsage("7", 4, 1000.0, 1600.0)
     assert sum_node_seconds([first]) == 4 * 600
     again = replace(first, began_s=1001.0, seen_s=2000.0)  # in the same allocation
     assert sum_node_seconds([again, first]) == 4 * 1000
@@ -187,12 +190,12 @@ def test_jobs_are_charged_from_their_start_to_their_last_heartbeat():
 
 def test_a_job_script_passes_on_what_the_job_costs():
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2"}
-    environment = current_job_usage(50.0, 2, job | {ALLOCATION_ENV: "7 3 20"})
+    environment = current_job_node_usage(50.0, 2, job | {ALLOCATION_ENV: "7 3 20"})
     assert (environment.job, environment.nodes, environment.began_s) == ("7", 3, 20.0)
     for other in ("", "6 3 20", "7 x 20", "7 3"):  # such as that of a job around this one
-        result = current_job_usage(50.0, 2, job | {ALLOCATION_ENV: other})
+        result = current_job_node_usage(50.0, 2, job | {ALLOCATION_ENV: other})
         assert (result.job, result.nodes, result.began_s) == ("7", 2, 50.0)
-    assert current_job_usage(50.0, 2, {}).job == ""
+    assert current_job_node_usage(50.0, 2, {}).job == ""
 
 
 def test_a_damaged_count_is_left_out(tmp_path):
@@ -200,4 +203,4 @@ def test_a_damaged_count_is_left_out(tmp_path):
         claim = tmp_path / "claims" / f"{number:08}"
         claim.mkdir(parents=True)
         (claim / "node_hours.json").write_text(text)
-    assert read_node_seconds(tmp_path) == 0
+    assert read_used_node_seconds(tmp_path) == 0

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from hpctrain.batch import Fixed, Goodput, StepTimes
 from hpctrain.batch.scaling_efficiency import (
+    calibrate_gradient_noise_scale,
     candidate_batch_sizes,
     compute_goodput,
-    max_efficient_batch,
+    max_efficient_batch_size,
     optimal_batch_size,
-    rescale_noise_scale,
     statistical_efficiency,
 )
 from hpctrain.batch.step_time_model import StepTimeEstimator
@@ -53,7 +53,7 @@ def test_efficiency_is_adascales_gain_over_its_scale(batch, b_s):
 
 @given(st.floats(1.0, 1e6), st.floats(0.01, 0.99))
 def test_the_floor_batch_has_the_efficiency_of_the_floor(b_s, floor):
-    assert statistical_efficiency(max_efficient_batch(b_s, floor), b_s) == pytest.approx(floor)
+    assert statistical_efficiency(max_efficient_batch_size(b_s, floor), b_s) == pytest.approx(floor)
 
 
 def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
@@ -68,9 +68,9 @@ def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
 
 
 def test_the_factor_scales_what_lies_above_one():
-    assert rescale_noise_scale(101.0, 3.0) == 301.0
-    assert rescale_noise_scale(1.0, 50.0) == 1.0
-    assert rescale_noise_scale(math.inf, 2.0) == math.inf
+    assert calibrate_gradient_noise_scale(101.0, 3.0) == 301.0
+    assert calibrate_gradient_noise_scale(1.0, 50.0) == 1.0
+    assert calibrate_gradient_noise_scale(math.inf, 2.0) == math.inf
 
 
 # goodput
@@ -223,7 +223,7 @@ def test_goodput_finds_the_slope_that_one_size_hides():
             else {}
         )
         batch = policy.decide(make_inputs(step, ranks=4 if step < 50 else 8, **known)).batch_global
-        fit.record_step(batch, 0.001 + 0.04 + 1e-4 * batch, 0.04 + 1e-4 * batch)
+        fit.record_step_time(batch, 0.001 + 0.04 + 1e-4 * batch, 0.04 + 1e-4 * batch)
     assert batch in (512, 1024)  # B* = 640
 
 

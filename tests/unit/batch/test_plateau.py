@@ -23,32 +23,34 @@ def losses(slope: float, seed: int = 0, count: int = WINDOW) -> list[tuple[int, 
 @pytest.mark.parametrize(("slope", "stands"), [(0.0, True), (0.01, True), (-0.02, False)])
 def test_a_falling_loss_is_no_plateau(slope, stands):
     history = losses(slope)
-    assert PlateauTest().detect_plateau(history, WINDOW, 1000) == stands
-    assert not PlateauTest().detect_plateau(history[1:], WINDOW, 1000), "too few to say"
-    assert not PlateauTest().detect_plateau(history, WINDOW - 1, 1000), (
+    assert PlateauTest().detect_loss_plateau(history, WINDOW, 1000) == stands
+    assert not PlateauTest().detect_loss_plateau(history[1:], WINDOW, 1000), "too few to say"
+    assert not PlateauTest().detect_loss_plateau(history, WINDOW - 1, 1000), (
         "one of them is of another batch"
     )
 
 
 def test_not_again_before_twice_the_samples():
     plateau, history = PlateauTest(), losses(0.0)
-    assert plateau.start_test(256, history, 1000) == 128
-    assert not plateau.finish_test(history)
-    assert not plateau.detect_plateau(history, WINDOW, 1999)
-    assert plateau.detect_plateau(history, WINDOW, 2000)
+    assert plateau.start_half_batch_trial(256, history, 1000) == 128
+    assert not plateau.finish_half_batch_trial(history)
+    assert not plateau.detect_loss_plateau(history, WINDOW, 1999)
+    assert plateau.detect_loss_plateau(history, WINDOW, 2000)
 
 
 @pytest.mark.parametrize(("fall", "fell"), [(0.0, False), (0.05, False), (0.3, True)])
 def test_verdict_by_the_noise_of_the_losses(fall, fell):
     plateau = PlateauTest()
-    plateau.start_test(256, losses(0.0), 1000)
-    assert not plateau.is_test_finished(losses(0.0), TEST_STEPS - 1)
-    assert plateau.is_test_finished(losses(0.0), TEST_STEPS)
+    plateau.start_half_batch_trial(256, losses(0.0), 1000)
+    assert not plateau.is_half_batch_trial_done(losses(0.0), TEST_STEPS - 1)
+    assert plateau.is_half_batch_trial_done(losses(0.0), TEST_STEPS)
     seldom = [(5 * step, loss) for step, loss in losses(0.0)]  # as replicas are told
-    assert not plateau.is_test_finished(seldom, TEST_STEPS)
-    assert plateau.is_test_finished(seldom, 5 * TEST_LOSSES)
+    assert not plateau.is_half_batch_trial_done(seldom, TEST_STEPS)
+    assert plateau.is_half_batch_trial_done(seldom, 5 * TEST_LOSSES)
     assert (
-        plateau.finish_test([(step, loss - fall) for step, loss in losses(0.0, 1, TEST_LOSSES)])
+        plateau.finish_half_batch_trial(
+            [(step, loss - fall) for step, loss in losses(0.0, 1, TEST_LOSSES)]
+        )
         == fell
     )
     assert plateau.tested is None
@@ -59,15 +61,15 @@ def test_noise_alone_is_seldom_taken_for_a_fall():
     result = 0
     for seed in range(1000):
         plateau = PlateauTest()
-        plateau.start_test(256, losses(0.0, 2 * seed), 1000)
-        result += plateau.finish_test(losses(0.0, 2 * seed + 1, TEST_LOSSES))
+        plateau.start_half_batch_trial(256, losses(0.0, 2 * seed), 1000)
+        result += plateau.finish_half_batch_trial(losses(0.0, 2 * seed + 1, TEST_LOSSES))
     assert result <= 5
 
 
 def test_state_round_trip():
     guard = BatchGrowthGuard()
-    guard.rollback.record_change(32, 128, 90.0, 300)
-    guard.plateau.start_test(128, losses(0.0), 1000)
+    guard.rollback.record_batch_size_change(32, 128, 90.0, 300)
+    guard.plateau.start_half_batch_trial(128, losses(0.0), 1000)
     again = BatchGrowthGuard()
     again.load_state(guard.state())
     assert again == guard

@@ -12,16 +12,16 @@ from hpctrain.batch.retreat import (
     BASELINE_LOSSES,
     RECENT_LOSSES,
     RECOVERY_STEPS,
-    GrowthRollback,
+    BatchIncreaseRollback,
 )
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from tests.batch_inputs import make_inputs, make_noise, make_times
 
 
-def grown() -> GrowthRollback:
-    retreat = GrowthRollback()
-    retreat.record_change(32, 128, 90.0, 300)
-    retreat.record_change(128, 512, 400.0, 600)
+def grown() -> BatchIncreaseRollback:
+    retreat = BatchIncreaseRollback()
+    retreat.record_batch_size_change(32, 128, 90.0, 300)
+    retreat.record_batch_size_change(128, 512, 400.0, 600)
     return retreat
 
 
@@ -29,23 +29,23 @@ def test_a_drop_of_the_noise_scale_is_detected():
     retreat = grown()
     assert not retreat.noise_scale_dropped(201.0)
     assert retreat.noise_scale_dropped(199.0)
-    assert retreat.undo_last_growth(512, 1000) == 128
+    assert retreat.undo_last_batch_increase(512, 1000) == 128
     assert not retreat.noise_scale_dropped(199.0), "the growth before went by less"
     assert retreat.noise_scale_dropped(44.0)
-    assert not GrowthRollback().noise_scale_dropped(0.0)
+    assert not BatchIncreaseRollback().noise_scale_dropped(0.0)
 
 
 def test_a_batch_size_is_blocked_for_the_backoff_period():
     retreat = grown()
-    retreat.undo_last_growth(512, 1000)
-    assert retreat.is_batch_allowed(256, 1000)
-    assert not retreat.is_batch_allowed(512, 1000)
-    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000 - 1)
-    assert retreat.is_batch_allowed(512, BACKOFF_FACTOR * 1000)
-    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000), "one after the other"
-    retreat.record_change(128, 512, 400.0, BACKOFF_FACTOR * 1000)
-    assert not retreat.is_batch_allowed(1024, BACKOFF_FACTOR * 1000)
-    assert retreat.is_batch_allowed(1024, BACKOFF_FACTOR * BACKOFF_FACTOR * 1000)
+    retreat.undo_last_batch_increase(512, 1000)
+    assert retreat.is_batch_size_allowed(256, 1000)
+    assert not retreat.is_batch_size_allowed(512, 1000)
+    assert not retreat.is_batch_size_allowed(1024, BACKOFF_FACTOR * 1000 - 1)
+    assert retreat.is_batch_size_allowed(512, BACKOFF_FACTOR * 1000)
+    assert not retreat.is_batch_size_allowed(1024, BACKOFF_FACTOR * 1000), "one after the other"
+    retreat.record_batch_size_change(128, 512, 400.0, BACKOFF_FACTOR * 1000)
+    assert not retreat.is_batch_size_allowed(1024, BACKOFF_FACTOR * 1000)
+    assert retreat.is_batch_size_allowed(1024, BACKOFF_FACTOR * BACKOFF_FACTOR * 1000)
 
 
 @pytest.mark.parametrize(("rise", "rose"), [(0.0, False), (-0.5, False), (0.5, True)])
@@ -55,7 +55,7 @@ def test_a_significant_rise_of_the_loss_is_detected(rise, rose):
     after = 1.0 + rise + 0.1 * random.standard_normal(RECENT_LOSSES)
     losses = list(enumerate([*before, *after], start=1))
     assert grown().loss_increased(losses, RECENT_LOSSES) == rose
-    assert not GrowthRollback().loss_increased(losses, RECENT_LOSSES), "nothing to take back"
+    assert not BatchIncreaseRollback().loss_increased(losses, RECENT_LOSSES), "nothing to take back"
     assert not grown().loss_increased(losses[:4], RECENT_LOSSES), "too few to say"
 
 
@@ -69,8 +69,8 @@ def test_loss_falls_by_chance_at_most_seldom():
 
 def test_state_round_trip():
     retreat = grown()
-    retreat.undo_last_growth(512, 1000)
-    again = GrowthRollback()
+    retreat.undo_last_batch_increase(512, 1000)
+    again = BatchIncreaseRollback()
     again.load_state(retreat.state())
     assert again == retreat
 

@@ -28,16 +28,16 @@ def row(batch, *, slow=1.0):
 def fitted(rows):
     fit = StepTimeEstimator()
     for entry in rows:
-        fit.record_step(*entry)
+        fit.record_step_time(*entry)
     return fit
 
 
 def test_nothing_before_the_third_step_and_then_the_one_size_rule():
     fit = StepTimeEstimator()
     assert fit.step_times is None
-    assert fit.record_step(*row(128)) is None
-    assert fit.record_step(*row(128)) is None
-    line = fit.record_step(*row(128))
+    assert fit.record_step_time(*row(128)) is None
+    assert fit.record_step_time(*row(128)) is None
+    line = fit.record_step_time(*row(128))
     assert line.fixed_s == pytest.approx(FIXED)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE + PER_PASS / 128)
     assert line.b_half < (FIXED + PER_PASS) / PER_SAMPLE, "too small rather than too large"
@@ -120,7 +120,7 @@ def test_a_restored_estimator_continues_identically(before, after):
     fresh.load_state(half.state())
     assert fresh.step_times == uninterrupted.step_times
     for entry in after:
-        assert fresh.record_step(*entry) == uninterrupted.record_step(*entry)
+        assert fresh.record_step_time(*entry) == uninterrupted.record_step_time(*entry)
 
 
 def test_another_number_of_ranks_starts_afresh():

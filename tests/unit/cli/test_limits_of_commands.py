@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from data_files import load
 
-from hpctrain.batch.replay_policy import MAX_PLAN_BYTES, read_plan
+from hpctrain.batch.replay_policy import MAX_PLAN_BYTES, read_batch_plan_file
 from hpctrain.cli import main
 from hpctrain.data import ArrayFiles, Libsvm, NamedColumns, Text
 from hpctrain.errors import ConfigError, DataError
@@ -50,7 +50,7 @@ def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, mon
     assert message in refusal(monkeypatch, command, run)
 
 
-@pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_line_reader.read_reversed])
+@pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_line_reader.read_lines_reversed])
 def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
     monkeypatch.setattr(size_limited_read, "MAX_JSON_BYTES", 1024)
     replace(tmp_path / "metrics.jsonl", 1 << 20)
@@ -62,7 +62,7 @@ def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
 def test_a_batch_plan(n_bytes, tmp_path):
     replace(tmp_path / "plan.jsonl", n_bytes)
     with pytest.raises(ConfigError, match="a regular file of at most 256 MiB"):
-        read_plan(tmp_path / "plan.jsonl")
+        read_batch_plan_file(tmp_path / "plan.jsonl")
 
 
 def test_a_pipe_is_no_data_file(tmp_path):

@@ -7,12 +7,12 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk_select import TopkSelector
 
 N, BLOCK = 230, 64
 RULES = [
-    LocalUpdateRule(momentum, nesterov, weight_decay, feedback, masking)
+    PreTopkUpdateRule(momentum, nesterov, weight_decay, feedback, masking)
     for momentum, nesterov, weight_decay, feedback, masking in product(
         (0.0, 0.9), (False, True), (0.0, 0.01), (True, False), (False, True)
     )
@@ -28,7 +28,7 @@ NAMED = {"argvalues": RULES, "ids": lambda r: (
 class Textbook:
     """The formulas of `compress/error_feedback.py` in float64."""
 
-    def __init__(self, rule: LocalUpdateRule) -> None:
+    def __init__(self, rule: PreTopkUpdateRule) -> None:
         self.rule = rule
         self.residual, self.velocity = np.zeros(N), np.zeros(N)
 
@@ -54,7 +54,7 @@ class Textbook:
 class FeedbackFixture:
     """An `ErrorFeedback` together with the buffers that it works on."""
 
-    def __init__(self, rule: LocalUpdateRule, neighbours: int = 0, *, waits: bool = True) -> None:
+    def __init__(self, rule: PreTopkUpdateRule, neighbours: int = 0, *, waits: bool = True) -> None:
         self.grads = [np.zeros(N, np.float32) for _ in range(neighbours + 1)]
         self.params = np.random.default_rng(1).standard_normal(N).astype(np.float32)
         self.sums = None if waits else np.zeros(N, np.float32)
@@ -98,7 +98,7 @@ def test_many_steps_follow_the_formulas(rule, neighbours):
         close(sampled, book.acc)
         close(feedback.sample_accumulator(slice(3, None, 17)), book.acc[3::17])
         if step % 2:
-            assert feedback.accumulate_all()
+            assert feedback.compute_accumulator()
         picked = feedback.select_topk(selector, 20)
         assert picked.finite
         close(feedback.acc_N, book.acc)
@@ -106,7 +106,7 @@ def test_many_steps_follow_the_formulas(rule, neighbours):
         indices = pick(feedback.acc_N, 20)
         np.testing.assert_array_equal(picked.indices_K, indices)
         sent = feedback.acc_N[indices].astype(np.float16).astype(np.float32)
-        feedback.subtract_sent(indices, sent)
+        feedback.subtract_sent_values(indices, sent)
         dense = step == 7
         feedback.commit_step(sent_all=dense)
         book.commit(indices, sent, sent_all=dense)
@@ -114,7 +114,7 @@ def test_many_steps_follow_the_formulas(rule, neighbours):
         if rule.momentum:
             close(feedback.velocity_N, book.velocity)
         expected_sq = float(np.dot(book.residual, book.residual))
-        assert feedback.residual_sq == pytest.approx(expected_sq, rel=1e-3, abs=1e-6)
+        assert feedback.residual_norm_sq == pytest.approx(expected_sq, rel=1e-3, abs=1e-6)
 
 
 @pytest.mark.parametrize("rule", **NAMED)
@@ -127,25 +127,25 @@ def test_without_a_residual_everything_is_sent(rule):
         feedback.begin_step(0.3)
         book.accumulate(total, piece.params, 0.3, 1.0)
         close(feedback.sample_accumulator(slice(0, N)), book.acc)
-        assert feedback.accumulate_all()
+        assert feedback.compute_accumulator()
         close(feedback.acc_N, book.acc)
-        feedback.publish_accumulator()
+        feedback.copy_accumulator_to_shm()
         np.testing.assert_array_equal(piece.sums, feedback.acc_N)
         feedback.commit_step(sent_all=True)
         book.commit(np.empty(0, int), np.empty(0), sent_all=True)
         if rule.momentum:
             close(feedback.velocity_N, book.velocity)
-        assert feedback.residual_sq == 0.0
+        assert feedback.residual_norm_sq == 0.0
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_publish_copies_the_accumulator_to_the_gradient(momentum):
-    piece = FeedbackFixture(LocalUpdateRule(momentum))
+    piece = FeedbackFixture(PreTopkUpdateRule(momentum))
     for step in range(3):
         piece.fill(step)
         piece.feedback.begin_step(0.5)
-        piece.feedback.accumulate_all()
-        piece.feedback.publish_accumulator()
+        piece.feedback.compute_accumulator()
+        piece.feedback.copy_accumulator_to_shm()
         np.testing.assert_array_equal(piece.grads[0], piece.feedback.acc_N)
         piece.feedback.commit_step()
 
@@ -158,12 +158,12 @@ def test_no_rounding_is_lost(rule):
     for step in range(4):
         piece.fill(step)
         feedback.begin_step(0.1)
-        feedback.accumulate_all()
+        feedback.compute_accumulator()
         acc = feedback.acc_N.copy()
         indices = pick(acc, 50)
         # Half precision of a float32 leaves a difference that float32 holds exactly.
         sent = acc[indices].astype(np.float16).astype(np.float32)
-        feedback.subtract_sent(indices, sent)
+        feedback.subtract_sent_values(indices, sent)
         feedback.commit_step()
         if rule.feedback:
             rebuilt = feedback.residual_N.copy()
@@ -181,15 +181,15 @@ def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):
     def take_step(piece: FeedbackFixture, step: int) -> None:
         piece.fill(step)
         piece.feedback.begin_step(0.1, 0.5)
-        piece.feedback.accumulate_all()
+        piece.feedback.compute_accumulator()
         indices = pick(piece.feedback.acc_N, 30)
-        piece.feedback.subtract_sent(indices, piece.feedback.acc_N[indices])
+        piece.feedback.subtract_sent_values(indices, piece.feedback.acc_N[indices])
         piece.feedback.commit_step()
 
     for step in range(3):
         take_step(piece, step)
         take_step(twin, step)
-    before, norm = piece.state_bytes(), piece.feedback.residual_sq
+    before, norm = piece.state_bytes(), piece.feedback.residual_norm_sq
     for at in (0, BLOCK, N - 1):
         for rank in (0, 1):
             piece.fill(99)
@@ -197,16 +197,16 @@ def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):
             piece.feedback.begin_step(10.0 if at or value == 3e38 else 0.0)
             piece.feedback.sample_accumulator(slice(None))
             if rank:
-                assert not piece.feedback.accumulate_all()
+                assert not piece.feedback.compute_accumulator()
             assert not piece.feedback.select_topk(TopkSelector(N, BLOCK), 9).finite
             assert piece.state_bytes() == before
     # A finite step that another group skips, after values were already subtracted:
     piece.fill(98)
     piece.feedback.begin_step(0.1)
-    assert piece.feedback.accumulate_all()
-    piece.feedback.subtract_sent(np.arange(9, dtype=np.uint32), np.ones(9, np.float32))
+    assert piece.feedback.compute_accumulator()
+    piece.feedback.subtract_sent_values(np.arange(9, dtype=np.uint32), np.ones(9, np.float32))
     assert piece.state_bytes() == before
-    assert piece.feedback.residual_sq == norm
+    assert piece.feedback.residual_norm_sq == norm
     take_step(piece, 5)
     take_step(twin, 5)
     assert piece.state_bytes() == twin.state_bytes()
@@ -215,14 +215,14 @@ def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize("masking", [False, True])
 def test_masking_sets_the_velocity_to_zero_where_something_was_sent(nesterov, masking):
-    piece = FeedbackFixture(LocalUpdateRule(0.9, nesterov, masking=masking))
+    piece = FeedbackFixture(PreTopkUpdateRule(0.9, nesterov, masking=masking))
     feedback = piece.feedback
     for step in range(3):
         piece.fill(step)
         feedback.begin_step(0.1)
-        feedback.accumulate_all()
+        feedback.compute_accumulator()
         indices = pick(feedback.acc_N, 40)
-        feedback.subtract_sent(indices, feedback.acc_N[indices])
+        feedback.subtract_sent_values(indices, feedback.acc_N[indices])
         feedback.commit_step()
         assert feedback.velocity_N[indices].any() != masking
         others = np.setdiff1d(np.arange(N), indices)
@@ -231,11 +231,11 @@ def test_masking_sets_the_velocity_to_zero_where_something_was_sent(nesterov, ma
 
 
 def test_a_warm_up_step_keeps_the_velocity_and_empties_the_residual():
-    piece = FeedbackFixture(LocalUpdateRule(0.9))
+    piece = FeedbackFixture(PreTopkUpdateRule(0.9))
     feedback = piece.feedback
     piece.fill(0)
     feedback.begin_step(0.1)
-    feedback.accumulate_all()
+    feedback.compute_accumulator()
     feedback.commit_step(sent_all=True)
     drawn = np.random.default_rng(0).standard_normal(N).astype(np.float32)
     np.testing.assert_array_equal(feedback.velocity_N, drawn)
@@ -245,23 +245,25 @@ def test_a_warm_up_step_keeps_the_velocity_and_empties_the_residual():
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_loaded_memory_continues_bitwise(momentum):
     first, second = (
-        FeedbackFixture(LocalUpdateRule(momentum)),
-        FeedbackFixture(LocalUpdateRule(momentum)),
+        FeedbackFixture(PreTopkUpdateRule(momentum)),
+        FeedbackFixture(PreTopkUpdateRule(momentum)),
     )
 
     def take_step(piece: FeedbackFixture, step: int) -> None:
         piece.fill(step)
         piece.feedback.begin_step(0.1)
-        piece.feedback.accumulate_all()
+        piece.feedback.compute_accumulator()
         indices = pick(piece.feedback.acc_N, 30)
-        piece.feedback.subtract_sent(indices, piece.feedback.acc_N[indices])
+        piece.feedback.subtract_sent_values(indices, piece.feedback.acc_N[indices])
         piece.feedback.commit_step()
 
     for step in range(5):
         take_step(first, step)
     velocity = first.feedback.velocity_N.copy() if momentum else None
-    second.feedback.load_state_tensors(first.feedback.residual_N.copy(), velocity)
-    assert second.feedback.residual_sq == pytest.approx(first.feedback.residual_sq, rel=1e-4)
+    second.feedback.load_residual_and_momentum(first.feedback.residual_N.copy(), velocity)
+    assert second.feedback.residual_norm_sq == pytest.approx(
+        first.feedback.residual_norm_sq, rel=1e-4
+    )
     for step in range(5, 9):
         take_step(first, step)
         take_step(second, step)
@@ -269,27 +271,27 @@ def test_loaded_memory_continues_bitwise(momentum):
 
 
 def test_without_track_norm_only_the_norm_differs():
-    watched, unwatched = FeedbackFixture(LocalUpdateRule()), FeedbackFixture(LocalUpdateRule())
+    watched, unwatched = FeedbackFixture(PreTopkUpdateRule()), FeedbackFixture(PreTopkUpdateRule())
     for step in range(3):
         for piece, watch in ((watched, True), (unwatched, False)):
             piece.fill(step)
             piece.feedback.begin_step(0.1, track_norm=watch)
             picked = piece.feedback.select_topk(TopkSelector(N, BLOCK), 30)
-            piece.feedback.subtract_sent(picked.indices_K, picked.values_K)
+            piece.feedback.subtract_sent_values(picked.indices_K, picked.values_K)
             piece.feedback.commit_step()
         assert watched.state_bytes() == unwatched.state_bytes()
         norm = float(np.dot(watched.feedback.residual_N, watched.feedback.residual_N))
-        assert watched.feedback.residual_sq == pytest.approx(norm, rel=1e-4)
-        assert np.isnan(unwatched.feedback.residual_sq)
+        assert watched.feedback.residual_norm_sq == pytest.approx(norm, rel=1e-4)
+        assert np.isnan(unwatched.feedback.residual_norm_sq)
 
 
 def test_residuals_are_never_rescaled():
     """The residual is in units of the update, so another learning rate does not change it."""
-    piece = FeedbackFixture(LocalUpdateRule())
+    piece = FeedbackFixture(PreTopkUpdateRule())
     waiting = np.zeros(N)
     for step, lr in enumerate((1.0, 1e-3, 7.0, 0.0, 0.5)):
         waiting += lr * piece.fill(step)
         piece.feedback.begin_step(lr)
-        piece.feedback.accumulate_all()
+        piece.feedback.compute_accumulator()
         piece.feedback.commit_step()
         np.testing.assert_allclose(piece.feedback.residual_N, waiting, rtol=1e-5, atol=1e-5)

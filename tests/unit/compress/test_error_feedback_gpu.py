@@ -7,22 +7,22 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk.topk_exchange import UpdateTarget
+from hpctrain.exchange.topk.topk_exchange import SummedUpdateWriter
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.transport.threads import run_threads
 
 N, K = 2_000, 20
 RULES = [
-    LocalUpdateRule(),
-    LocalUpdateRule(momentum=0.9, nesterov=True, weight_decay=0.01),
-    LocalUpdateRule(momentum=0.9, feedback=False),
-    LocalUpdateRule(momentum=0.9, masking=True),
+    PreTopkUpdateRule(),
+    PreTopkUpdateRule(momentum=0.9, nesterov=True, weight_decay=0.01),
+    PreTopkUpdateRule(momentum=0.9, feedback=False),
+    PreTopkUpdateRule(momentum=0.9, masking=True),
 ]
 
 
@@ -45,23 +45,25 @@ def test_it_follows_the_rule_of_the_host(rule):
             feedback.begin_step(0.1 + 0.01 * step, 0.7)
             picked = feedback.select_topk(selector, K)
             assert picked.finite
-            feedback.subtract_sent(picked.indices_K, picked.values_K * np.float32(0.99))
+            feedback.subtract_sent_values(picked.indices_K, picked.values_K * np.float32(0.99))
             if step != 5:
                 feedback.commit_step(sent_all=step == 8)
-        for on_device, theirs in zip(host.state_tensors(), device.state_tensors(), strict=True):
+        for on_device, theirs in zip(
+            host.residual_and_momentum(), device.residual_and_momentum(), strict=True
+        ):
             torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=1e-7)
-        assert device.residual_sq == pytest.approx(host.residual_sq, rel=1e-4)
+        assert device.residual_norm_sq == pytest.approx(host.residual_norm_sq, rel=1e-4)
 
 
 def test_values_that_are_not_finite_are_seen():
     tensor_N = torch.zeros(N)
     tensor_N[3] = torch.nan
     feedback = GpuErrorFeedback(
-        LocalUpdateRule(), tensor_N, torch.zeros(N), np.zeros(N, np.float32), has_residual=True
+        PreTopkUpdateRule(), tensor_N, torch.zeros(N), np.zeros(N, np.float32), has_residual=True
     )
     feedback.begin_step(1.0)
     assert not feedback.select_topk(TopkSelector(N), K).finite
-    assert not feedback.accumulate_all()
+    assert not feedback.compute_accumulator()
 
 
 def test_a_resumed_run_picks_the_same_entries():
@@ -70,7 +72,7 @@ def test_a_resumed_run_picks_the_same_entries():
     grad_N = torch.zeros(n)
     for first in (0, 3):
         feedback = GpuErrorFeedback(
-            LocalUpdateRule(), grad_N, torch.zeros(n), np.zeros(n, np.float32), has_residual=True
+            PreTopkUpdateRule(), grad_N, torch.zeros(n), np.zeros(n, np.float32), has_residual=True
         )
         for step in range(first, 5):
             grad_N.copy_(torch.arange(n) % 7 == 0)
@@ -131,9 +133,9 @@ def test_on_a_gpu_ranks_send_and_no_kernel_is_compiled(monkeypatch):
 
 def test_results_reach_a_vector_of_any_device():
     vector_P = torch.zeros(10)
-    target = UpdateTarget(vector_P, "update")
+    target = SummedUpdateWriter(vector_P, "update")
     target._host_P = None  # as on a GPU
-    target.apply_sparse(2, np.array([0, 3]), np.array([1.0, 2.0], np.float32))
-    target.apply_dense(8, 10, np.ones(2, np.float32))
-    target.flush()
+    target.write_sparse_values(2, np.array([0, 3]), np.array([1.0, 2.0], np.float32))
+    target.write_dense_sum(8, 10, np.ones(2, np.float32))
+    target.flush_sparse_values_to_gpu()
     assert vector_P.tolist() == [0, 0, -1, 0, 0, -2, 0, 0, -1, -1]

@@ -13,7 +13,7 @@ def read_back(x):
     code, read = Int4Codec(len(x)), torch.full((len(x),), torch.nan)
     message = np.empty(code.message_bytes(len(x)), np.uint8)
     code.encode(x.clone(), message)
-    code.decode_add(message, read, overwrite=True)
+    code.decode_and_add(message, read, overwrite=True)
     return read
 
 
@@ -29,7 +29,7 @@ def test_nothing_is_lost_and_the_error_is_half_a_level(n):
     message = np.empty(code.message_bytes(n), np.uint8)
     code.encode(left, message)
     read = torch.zeros(n)
-    code.decode_add(message, read)
+    code.decode_and_add(message, read)
     torch.testing.assert_close(read + left, x, rtol=0, atol=1e-6 * x.abs().max().item())
     for chunk, rest in zip(x.split(CHUNK), left.split(CHUNK), strict=True):
         assert rest.abs().max() <= chunk.abs().max() / 6 * 1.0001
@@ -83,7 +83,7 @@ def test_a_message_that_does_not_fit_its_vector_is_refused(code, flaw):
     message = np.full(2 * nbytes, 63, np.int8 if flaw == "int8" else np.uint8)
     message = message[::2] if flaw == "strided message" else message[:nbytes]
     with pytest.raises(ValueError, match="contiguous"):
-        code.decode_add(message, vector)
+        code.decode_and_add(message, vector)
     with pytest.raises(ValueError, match="contiguous"):
         code.encode(vector, message)
     assert (memory == 1).all()
@@ -98,6 +98,6 @@ def test_the_kernels_check_their_lengths_themselves(n, rows, width):
     vector, scales = np.ones(2 * CHUNK, np.float32)[:n], np.ones(2, np.int16)
     codes = np.ones(2 * CODE_BYTES, np.uint8)[: rows * width].reshape(rows, width)
     with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.encode_chunks(vector, scales, codes)
+        int4_numba.encode_int4_chunks(vector, scales, codes)
     with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.decode_add_chunks(vector, scales, codes, False)
+        int4_numba.decode_add_int4_chunks(vector, scales, codes, False)

@@ -19,7 +19,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 if sys.version_info >= (3, 11):
@@ -104,7 +104,7 @@ def test_no_kernel_is_cached_on_disk():
 )
 def test_a_configured_run_reports_the_fallback(tables, expected, tmp_path, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "numba", None)
-    loaded, options = load_config_from_dict(RUN | tables), StartOptions(out=tmp_path / "run")
+    loaded, options = load_config_from_dict(RUN | tables), TrainCommandOptions(out=tmp_path / "run")
     run_threads(
         2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), node_of=[0, 1]
     )

@@ -24,8 +24,8 @@ def round_trip(levels, x, seed=0):
     message = np.zeros(levels.message_bytes, np.uint8)
     levels.encode(padded(levels, x), message, random_for(seed))
     read = np.full(levels.padded_length, np.nan, np.float32)
-    for chunks in levels.chunk_blocks():
-        levels.decode_block(message, chunks, read[levels.element_slice(chunks)])
+    for chunks in levels.cache_sized_chunk_ranges():
+        levels.decode_block(message, chunks, read[levels.chunks_to_element_slice(chunks)])
     assert not read[levels.n :].any()
     return read[: levels.n], message
 
@@ -40,7 +40,7 @@ def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chu
     read, message = round_trip(levels, random_for(n).standard_normal(n))
     assert message.size == levels.message_bytes
     assert np.isfinite(read).all()
-    assert len(np.unique(np.abs(read))) <= chunks * (levels.max_level + 1)
+    assert len(np.unique(np.abs(read))) <= chunks * (levels.max_quantization_level + 1)
 
 
 @pytest.mark.parametrize("n", LENGTHS)
@@ -95,8 +95,12 @@ def test_the_error_has_a_smaller_norm_than_the_input(scheme, bits, tail):
 @pytest.mark.parametrize("unbiased", [False, True])
 def test_vectors_made_of_levels_are_kept_exactly(scheme, bits, unbiased):
     levels = Quantiser(64, scheme, bits, 32, unbiased)
-    x = random_for(0).integers(-levels.max_level, levels.max_level + 1, 64).astype(np.float32)
-    x[::32] = levels.max_level
+    x = (
+        random_for(0)
+        .integers(-levels.max_quantization_level, levels.max_quantization_level + 1, 64)
+        .astype(np.float32)
+    )
+    x[::32] = levels.max_quantization_level
     if scheme == "sign":
         x = np.where(x >= 0, 1, -1)
     for scale in (1.0, 0.25, 2.0**-60):
@@ -127,7 +131,7 @@ def test_a_draw_next_to_one_does_not_leave_the_levels():
     message = np.zeros(levels.message_bytes, np.uint8)
     levels.encode(np.full(32, -5, np.float32), message, Draws())
     read = np.empty(32, np.float32)
-    levels.decode_block(message, levels.chunk_blocks()[0], read)
+    levels.decode_block(message, levels.cache_sized_chunk_ranges()[0], read)
     np.testing.assert_allclose(read, -5, rtol=1e-6)
 
 
@@ -138,7 +142,7 @@ def test_messages_add_up_in_rank_order(scheme, bits):
     xs = [random_for(rank).standard_normal(n) for rank in range(3)]
     read, messages = zip(*(round_trip(levels, x, rank) for rank, x in enumerate(xs)), strict=True)
     total, acc = np.empty(levels.padded_length, np.float32), padded(levels, xs[1])
-    assert levels.sum_messages(np.stack(messages), total, 1, acc)
+    assert levels.decode_and_sum(np.stack(messages), total, 1, acc)
     np.testing.assert_array_equal(total[:n], read[0] + read[1] + read[2])
     np.testing.assert_array_equal(acc[:n], xs[1].astype(np.float32) - read[1])
     assert not acc[n:].any()
@@ -148,7 +152,7 @@ def test_a_sum_out_of_range_is_refused_and_nothing_changes():
     levels = Quantiser(32, "qsgd", 8, 32)
     _, message = round_trip(levels, np.full(32, 1e38))
     total, acc = np.zeros(32, np.float32), np.ones(32, np.float32)
-    assert not levels.sum_messages(np.stack([message] * 4), total, 0, acc)
+    assert not levels.decode_and_sum(np.stack([message] * 4), total, 0, acc)
     assert not total.any()
     assert (acc == 1).all()
-    assert levels.sum_messages(np.stack([message] * 3), total, 0, acc)
+    assert levels.decode_and_sum(np.stack([message] * 3), total, 0, acc)

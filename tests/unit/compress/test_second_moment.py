@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress.adam_second_moment import AdamScaling, AdamSecondMoment
-from hpctrain.compress.error_feedback import ErrorFeedback, LocalUpdateRule
+from hpctrain.compress.adam_second_moment import AdamHyperparams, AdamSecondMoment
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
 
 SIZES = [70, 40, 30]
@@ -24,8 +24,8 @@ def test_matches_torch_adamw_with_sometimes_unused_parameters(on_host, betas):
     params_N = torch.cat([part.detach() for part in expected])
     adamw = torch.optim.AdamW(expected, lr=0.1, betas=betas, eps=1e-3, weight_decay=0.0)
     updates, grad_N = np.zeros(len(SIZES)), torch.zeros(N)
-    second = AdamSecondMoment(AdamScaling(betas, 1e-3, 1), params_N, updates, np.array(SIZES))
-    rule, sums = LocalUpdateRule(betas[0]), np.zeros(N, np.float32)
+    second = AdamSecondMoment(AdamHyperparams(betas, 1e-3, 1), params_N, updates, np.array(SIZES))
+    rule, sums = PreTopkUpdateRule(betas[0]), np.zeros(N, np.float32)
     feedback = (
         ErrorFeedback(rule, grad_N.numpy(), [], params_N.numpy(), second_moment=second, block=64)
         if on_host

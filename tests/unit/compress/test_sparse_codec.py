@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from hpctrain.compress.sparse_codec import (
     HEADER_BYTES,
+    CorruptMessageError,
     IndexFormat,
-    MessageHeader,
-    MessageSlot,
     SparseEncoding,
+    SparseMessageBuffer,
+    SparseMessageHeader,
     ValueFormat,
-    WireError,
 )
 from hpctrain.compress.topk_select import SparseEntries
 
@@ -35,9 +35,11 @@ def entries(n: int, count: int, seed: int = 0, scale: float = 1.0) -> SparseEntr
     return SparseEntries(indices.astype(np.uint32), values, finite=True)
 
 
-def slot_of(n: int, capacity: int, coding: SparseEncoding) -> tuple[MessageSlot, np.ndarray]:
-    memory = np.zeros(coding.slot_bytes(n, capacity), np.uint8)
-    return MessageSlot(memory, n, capacity, coding), memory
+def slot_of(
+    n: int, capacity: int, coding: SparseEncoding
+) -> tuple[SparseMessageBuffer, np.ndarray]:
+    memory = np.zeros(coding.message_nbytes(n, capacity), np.uint8)
+    return SparseMessageBuffer(memory, n, capacity, coding), memory
 
 
 def worst_error(coding: SparseEncoding, values_K: np.ndarray) -> np.ndarray:
@@ -57,7 +59,7 @@ def test_decode_returns_what_encode_returned(coding):
         for count in (0, min(n, 1), n // 100, min(n, 20_000)):
             picked = entries(n, count, seed=n)
             slot, _ = slot_of(n, count, coding)
-            header = MessageHeader(residual_sq=2.5, proposed_k=77)
+            header = SparseMessageHeader(residual_sq=2.5, proposed_k=77)
             written = slot.encode(3, 5, picked, header)
             decoded, indices, values = slot.decode(3, 5)
             assert decoded == header
@@ -93,7 +95,7 @@ def test_rounding_stays_within_bounds_at_every_scale(values, value):
     )
     coding = SparseEncoding("uint32", value)
     slot, _ = slot_of(50, 40, coding)
-    written = slot.encode(0, 0, picked, MessageHeader())
+    written = slot.encode(0, 0, picked, SparseMessageHeader())
     np.testing.assert_array_equal(slot.decode(0, 0)[2], written)
     error = np.abs(written.astype(np.float64) - picked.values_K)
     assert (error <= worst_error(coding, picked.values_K)).all()
@@ -105,7 +107,7 @@ def test_rounding_stays_within_bounds_at_every_scale(values, value):
 def test_the_unit_of_the_values_does_not_matter(value, scale):
     picked = entries(1000, 100, scale=scale)
     slot, _ = slot_of(1000, 100, SparseEncoding("block16", value))
-    written = slot.encode(0, 0, picked, MessageHeader())
+    written = slot.encode(0, 0, picked, SparseMessageHeader())
     lost = np.linalg.norm((written - picked.values_K).astype(np.float64) / scale)
     assert lost < (8.0 if value == "sign" else 0.03)
     if value == "sign":
@@ -116,7 +118,7 @@ def test_float16_uses_the_whole_range_of_the_format():
     values = np.float32([1.0, 2.0**-14, 2.0**-14 * (1 + 2.0**-10), -3e-7])
     picked = SparseEntries(np.arange(4, dtype=np.uint32), values, True)
     slot, _ = slot_of(4, 4, SparseEncoding("uint32", "float16"))
-    written = slot.encode(0, 0, picked, MessageHeader())
+    written = slot.encode(0, 0, picked, SparseMessageHeader())
     np.testing.assert_array_equal(written[:3], values[:3])
     np.testing.assert_allclose(written[3], -3e-7, rtol=2.0**-10)
 
@@ -131,10 +133,10 @@ def test_the_size_of_a_slot_is_the_formula(coding):
             -(-{"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}[coding.value]
               * capacity // 8),
         )  # fmt: skip
-        nbytes = coding.slot_bytes(n, capacity)
+        nbytes = coding.message_nbytes(n, capacity)
         assert nbytes == HEADER_BYTES + sum(-(-part // 8) * 8 for part in parts)
         assert nbytes % 8 == 0
-    step = (coding.slot_bytes(70_000, 64_000) - coding.slot_bytes(70_000, 0)) / 64_000
+    step = (coding.message_nbytes(70_000, 64_000) - coding.message_nbytes(70_000, 0)) / 64_000
     assert step == coding.bytes_per_element()
 
 
@@ -145,7 +147,7 @@ def test_a_slot_can_be_used_again_with_fewer_entries(coding):
     size = len(memory)
     for step, count in enumerate((500, 3, 0, 250)):
         picked = entries(n, count, seed=step)
-        written = slot.encode(step, 1, picked, MessageHeader())
+        written = slot.encode(step, 1, picked, SparseMessageHeader())
         _, indices, values = slot.decode(step, 1)
         if coding.index != "none":
             np.testing.assert_array_equal(indices, picked.indices_K)
@@ -158,13 +160,18 @@ def test_a_slot_can_be_used_again_with_fewer_entries(coding):
 @pytest.mark.parametrize("coding", **NAMED)
 def test_more_than_the_capacity_is_refused(coding):
     slot, _ = slot_of(100, 9, coding)
-    slot.encode(0, 0, entries(100, 9), MessageHeader())
+    slot.encode(0, 0, entries(100, 9), SparseMessageHeader())
     with pytest.raises(ValueError, match="10 entries do not fit a slot of 9"):
-        slot.encode(0, 0, entries(100, 10), MessageHeader())
+        slot.encode(0, 0, entries(100, 10), SparseMessageHeader())
 
 
 @pytest.mark.parametrize(
-    "header", [MessageHeader(), MessageHeader(False, 1.25, 3), MessageHeader(True, 0.0, 2**32 - 1)]
+    "header",
+    [
+        SparseMessageHeader(),
+        SparseMessageHeader(False, 1.25, 3),
+        SparseMessageHeader(True, 0.0, 2**32 - 1),
+    ],
 )
 @pytest.mark.parametrize("step", [0, 1, 2**31, 2**32 - 1, 2**32 + 5])
 def test_the_header_comes_back(header, step):
@@ -177,37 +184,37 @@ def test_a_non_finite_header_may_have_no_elements():
     empty = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
     for coding in CODINGS:
         slot, _ = slot_of(70_000, 9, coding)
-        slot.encode(1, 0, empty, MessageHeader(finite=False, residual_sq=1.0))
+        slot.encode(1, 0, empty, SparseMessageHeader(finite=False, residual_sq=1.0))
         header, indices, values = slot.decode(1, 0)
         assert (header.finite, len(indices), len(values)) == (False, 0, 0)
 
 
 def test_another_step_or_bucket_is_refused():
     slot, _ = slot_of(10, 4, SparseEncoding())
-    slot.encode(7, 2, entries(10, 4), MessageHeader())
+    slot.encode(7, 2, entries(10, 4), SparseMessageHeader())
     slot.decode(7, 2)
     for step, bucket in ((8, 2), (7, 3), (6, 2), (7 + 2**16, 2)):
-        with pytest.raises(WireError, match="step 7, bucket 2 arrived where step"):
+        with pytest.raises(CorruptMessageError, match="step 7, bucket 2 arrived where step"):
             slot.decode(step, bucket)
 
 
 def test_memory_that_nobody_wrote_is_refused():
     slot, _ = slot_of(10, 4, SparseEncoding())
-    with pytest.raises(WireError):
+    with pytest.raises(CorruptMessageError):
         slot.decode(1, 0)
 
 
 @pytest.mark.parametrize("coding", **NAMED)
 def test_every_flipped_byte_is_refused(coding):
     slot, memory = slot_of(70_000, 21, coding)
-    slot.encode(7, 2, entries(70_000, 17), MessageHeader(residual_sq=1.5, proposed_k=3))
+    slot.encode(7, 2, entries(70_000, 17), SparseMessageHeader(residual_sq=1.5, proposed_k=3))
     slot.decode(7, 2)
     rng = np.random.default_rng(0)
     for at in range(len(memory)):
         before = memory[at]
         for flip in {1 << int(rng.integers(8)), 0xFF, int(rng.integers(1, 256))}:
             memory[at] = before ^ np.uint8(flip)
-            with pytest.raises(WireError):
+            with pytest.raises(CorruptMessageError):
                 slot.decode(7, 2)
         memory[at] = before
     slot.decode(7, 2)
@@ -215,9 +222,9 @@ def test_every_flipped_byte_is_refused(coding):
 
 def test_a_lost_piece_of_a_message_is_refused():
     slot, memory = slot_of(5000, 400, SparseEncoding())
-    slot.encode(7, 2, entries(5000, 400), MessageHeader())
+    slot.encode(7, 2, entries(5000, 400), SparseMessageHeader())
     stale = memory.copy()
-    slot.encode(8, 2, entries(5000, 400, seed=9), MessageHeader())
+    slot.encode(8, 2, entries(5000, 400, seed=9), SparseMessageHeader())
     memory[1000:] = stale[1000:]
-    with pytest.raises(WireError, match="damaged"):
+    with pytest.raises(CorruptMessageError, match="damaged"):
         slot.decode(8, 2)

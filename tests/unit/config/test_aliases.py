@@ -14,9 +14,9 @@ from hpctrain.config.loader import (
     merge_config_layers,
 )
 from hpctrain.config.toml_read import parse_toml
-from hpctrain.config.toml_write import config_to_toml, tree_to_toml
+from hpctrain.config.toml_write import config_to_toml, dict_to_toml
 from hpctrain.errors import ConfigError
-from hpctrain.launch.sweep_grid import expand_grid
+from hpctrain.launch.sweep_grid import expand_search_grid
 
 COMMON = """name = "a"
 data = {kind = "digits"}
@@ -55,7 +55,7 @@ def test_a_file_loads_and_is_saved_as_with_the_canonical_spelling(write):
     assert load_config(path).run == load_config(canonical).run
     assert config_to_toml(load_config(path).run) == config_to_toml(load_config(canonical).run)
     assert not ALIASES.search(
-        config_to_toml(load_config(path).run) + tree_to_toml(merge_config_layers(path)[0])
+        config_to_toml(load_config(path).run) + dict_to_toml(merge_config_layers(path)[0])
     )
 
 
@@ -80,7 +80,7 @@ def test_a_file_and_its_base_may_differ_in_spelling(write, spell_base, spell_fil
 def test_overrides_and_grids_may_mix_the_spellings(write):
     path = write(COMMON + '[optimiser]\nkind = "adamw"')
     overrides = ["optimiser.clip_norm=2.0", 'regularizer=[{kind="spectral"}]']
-    variants = expand_grid(["optimizer.weight_decay=0.1,0.2", "exchange.kind=quantize"])
+    variants = expand_search_grid(["optimizer.weight_decay=0.1,0.2", "exchange.kind=quantize"])
     runs = [load_config(path, [*overrides, *variant.overrides]).run for variant in variants]
     assert [run.optimiser.weight_decay for run in runs] == [0.1, 0.2]
     assert (runs[0].optimiser.clip_norm, runs[0].exchange.kind) == (2.0, "quantise")

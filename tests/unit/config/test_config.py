@@ -19,7 +19,7 @@ from hpctrain.config.loader import (
     config_json_schema,
     load_config,
     load_config_from_dict,
-    parse_overrides,
+    parse_cli_overrides,
 )
 from hpctrain.config.toml_write import config_to_toml, format_toml_value
 from hpctrain.config_base import Train
@@ -55,7 +55,7 @@ def error_of(source: Path | None, *overrides: str) -> str:
 
 
 def origin(loaded: LoadedConfig, key: str) -> str:
-    return next(where for name, _, where in loaded.iter_values_with_origins() if name == key)
+    return next(where for name, _, where in loaded.iter_values_with_sources() if name == key)
 
 
 def test_embedded_run_is_valid_and_leaves_the_transport_open():
@@ -284,7 +284,7 @@ def test_a_renamed_key_is_accepted_and_shown_under_its_new_name(write):
     path = write(MINIMAL.replace("epochs = 1", 'epochs = 1\nautocast = "bfloat16"'))
     assert ("train.precision", '"bfloat16"', str(path)) in load_config(
         path
-    ).iter_values_with_origins()
+    ).iter_values_with_sources()
     assert load_config(path, ["train.precision=tf32"]).run.train.precision == "tf32"
     assert load_config(path, ["train.autocast=off"]).run.train.precision == "float32"
     assert 'train.precision = "fp16"' in error_of(path, "train.autocast=fp16")
@@ -353,14 +353,14 @@ def test_two_errors_are_both_reported(write):
 
 
 def test_overrides_take_toml_values_and_bare_words():
-    tree = parse_overrides(["a.b=1", "a.c=[1, 2]", "d=word", 'e="x=y"', "f=true", "g=1e-3"])
+    tree = parse_cli_overrides(["a.b=1", "a.c=[1, 2]", "d=word", 'e="x=y"', "f=true", "g=1e-3"])
     assert tree == {"a": {"b": 1, "c": [1, 2]}, "d": "word", "e": "x=y", "f": True, "g": 1e-3}
 
 
 @pytest.mark.parametrize("text", ["novalue", "=3", "a..b=1"])
 def test_a_malformed_override_shows_the_expected_form(text):
     with pytest.raises(ConfigError, match="table.key=value"):
-        parse_overrides([text])
+        parse_cli_overrides([text])
 
 
 def test_mapping_is_validated_like_a_file():

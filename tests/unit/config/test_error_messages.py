@@ -30,28 +30,28 @@ from torch import nn
 from trained import trained
 
 import hpctrain
-from hpctrain.analysis.experiment_trackers import ExperimentTracker, publish_run
-from hpctrain.analysis.plan.network_cost_model import parse_link, read_doctor_report
+from hpctrain.analysis.experiment_trackers import ExperimentTracker, upload_run_metrics
+from hpctrain.analysis.plan.network_cost_model import load_measured_network, parse_network_link
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
-from hpctrain.analysis.report.run_history import load_history
-from hpctrain.batch.replay_policy import read_plan
+from hpctrain.analysis.report.run_history import load_run_history
+from hpctrain.batch.replay_policy import read_batch_plan_file
 from hpctrain.config.loader import load_config as load_config
 from hpctrain.data import ArrayFiles, CifarBinary, Idx, ImageFolder, Libsvm, Text
 from hpctrain.data.sources import digits
 from hpctrain.doctor import filesystem_type, job_allocation
 from hpctrain.errors import HpctrainError
 from hpctrain.launch import container_image, job_monitor, job_spec
-from hpctrain.launch.site_profile import load_site
-from hpctrain.launch.sweep_grid import expand_grid
+from hpctrain.launch.site_profile import load_site_profile
+from hpctrain.launch.sweep_grid import expand_search_grid
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs import environment_info, legacy_config, status_text
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.file_formats import check_run_formats
+from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.lock.lock_owner import LockOwner
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.transport import network_hierarchy, numa
-from hpctrain.units import parse_duration_option, parse_seconds
+from hpctrain.units import parse_duration_option, parse_duration_s
 
 MORE = int(os.environ.get("HPCTRAIN_MISTAKES", "1"))
 LIMIT_S = 2.0
@@ -308,16 +308,18 @@ class NullListener(ExperimentTracker):
 def read_run_folder(run: Path) -> None:
     """Call everything that reads a run directory without changing what training needs."""
     for item in (
-        check_run_formats,
+        check_run_format_versions,
         status_text.format_status,
         status_text.read_last_evaluation,
-        job_monitor.render_watch_screen,
-        lambda run: format_text_table(*build_comparison_table([load_history(run)])),
-        lambda run: publish_run(run, "mlflow", NullListener()),
+        job_monitor.render_live_status_screen,
+        lambda run: format_text_table(*build_comparison_table([load_run_history(run)])),
+        lambda run: upload_run_metrics(run, "mlflow", NullListener()),
         lambda run: load_config(run / "config.toml"),
-        lambda run: read_plan(run / "batch_plan.jsonl"),
-        lambda run: environment_info.read_data_entry(run / "env.json"),
-        lambda run: legacy_config.drop_old_defaults(run / "config.toml", "", {"exchange": {}}),
+        lambda run: read_batch_plan_file(run / "batch_plan.jsonl"),
+        lambda run: environment_info.read_dataset_description(run / "env.json"),
+        lambda run: legacy_config.drop_legacy_config_defaults(
+            run / "config.toml", "", {"exchange": {}}
+        ),
         lambda run: LockOwner.from_file(run / "claims/00000001/owner.json"),
     ):
         with suppress(HpctrainError):
@@ -356,7 +358,7 @@ def test_a_checkpoint(run, name):
 
     def use(content: bytes) -> None:
         file.write_bytes(content)
-        restore.load_states(manifest.verify_checkpoint(folder).path, 0, 1)
+        restore.load_checkpoint_states(manifest.verify_checkpoint(folder).path, 0, 1)
 
     try_all(mutate if name.endswith("s") else mutate_json, sample, use, 60)
     file.write_bytes(sample)
@@ -389,7 +391,7 @@ def test_configuration_files(tmp_path):
 
     def use_site(content: bytes) -> None:
         (tmp_path / "a.toml").write_bytes(content)
-        load_site(str(tmp_path / "a.toml"))
+        load_site_profile(str(tmp_path / "a.toml"))
 
     try_all(mutate, profile, use_site, 100)
 
@@ -400,20 +402,20 @@ OPTIONS: dict[str, tuple[str, Callable[[str], object]]] = {
     "--time": ("1-02:30:00", job_spec.parse_time_limit),
     "--time with a unit": ("90.5m", job_spec.parse_time_limit),
     "--signal-lead": ("90s", lambda text: parse_duration_option("--signal-lead", text)),
-    "--mem": ("64 GiB", job_spec.parse_memory),
+    "--mem": ("64 GiB", job_spec.parse_memory_size),
     "--seeds": ("1,2,5-7", job_spec.parse_seeds),
-    "--env": ("A=b", lambda text: job_spec.parse_environment([text])),
+    "--env": ("A=b", lambda text: job_spec.parse_env_assignments([text])),
     "--launcher": (
         "srun --mpi='a b'",
         lambda text: job_spec.split_command_line("--launcher", text),
     ),
-    "--grid": ("lr.base=0.1,[1, 2],'a,b'", lambda text: expand_grid([text], (1, 2))),
-    "--link": ("25gbit,2us", parse_link),
+    "--grid": ("lr.base=0.1,[1, 2],'a,b'", lambda text: expand_search_grid([text], (1, 2))),
+    "--link": ("25gbit,2us", parse_network_link),
     "groups": ("nodes:2", lambda text: SOME.group_ranks(text)),
 }
-SOME = network_hierarchy.Hierarchy(
-    network_hierarchy.Topology.from_labels("aabb"),
-    network_hierarchy.SwitchPaths(None, "none"),
+SOME = network_hierarchy.HardwareHierarchy(
+    network_hierarchy.Topology.from_node_labels("aabb"),
+    network_hierarchy.NetworkSwitchPaths(None, "none"),
     (0, 0, None, 1),
 )
 
@@ -429,7 +431,7 @@ def test_durations():
         try_all(
             mutate,
             sample.encode(),
-            lambda text: parse_seconds(text.decode(errors="replace")),
+            lambda text: parse_duration_s(text.decode(errors="replace")),
             150,
             (ValueError,),
         )
@@ -464,7 +466,7 @@ def test_scheduler_output(tmp_path, monkeypatch):
 
     def doctor(text: str) -> None:
         (tmp_path / "doctor.json").write_text(text)
-        read_doctor_report(tmp_path / "doctor.json")
+        load_measured_network(tmp_path / "doctor.json")
 
     def hosts(text: str) -> None:
         (tmp_path / "nodes").write_text(text, errors="surrogateescape")
@@ -482,13 +484,13 @@ def test_scheduler_output(tmp_path, monkeypatch):
         item.describe_job("12")
         item.list_user_jobs()
         item.list_pending_jobs("fit", "")
-        list(item.inspect_site({})[1])
+        list(item.inspect_cluster({})[1])
 
     def switches(text: str) -> None:
         result = {**address, "SLURM_TOPOLOGY_ADDR": text, "SLURMD_NODENAME": "a"}
-        network_hierarchy.find_switches(
+        network_hierarchy.resolve_switch_paths(
             [network_hierarchy.SlurmTopologyAddress.from_env("a", result)],
-            network_hierarchy.Topology.from_labels("a"),
+            network_hierarchy.Topology.from_node_labels("a"),
         )
 
     as_text: list[tuple[str, Callable[[str], object]]] = [

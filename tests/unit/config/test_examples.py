@@ -14,10 +14,10 @@ import torch
 from hpctrain.cli.main import run_command_line
 from hpctrain.config import example_configs
 from hpctrain.config.loader import load_config
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data import ArrayFiles, ImageFolder, NamedColumns, Text
 from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES
-from hpctrain.data.required_files import registered_dataset_name
+from hpctrain.data.required_files import example_dataset_name
 from hpctrain.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -46,12 +46,12 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     comments = {line for line in path.read_text().splitlines() if "#" in line}
     assert comments <= set(text.splitlines())
 
-    name = registered_dataset_name(run.data)
+    name = example_dataset_name(run.data)
     assert (name is None) == (run.data.kind in ("digits", "synthetic"))
     if name:
         assert run.data.describe_missing_files().endswith(f"\n  hpctrain data {name}")
         with pytest.raises(DataError, match=f"\n  hpctrain data {name}$"):
-            run.data.find_files()
+            run.data.find_data_files()
         touch(*(NOVELS_FILES if name == NOVELS else [f.path for f in DATASETS[name].files]))
     assert run.data.describe_missing_files() is None
 
@@ -66,7 +66,7 @@ def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
         '# B.\nbase = "a.toml"  # a\n\n# why\n[model]\nkind = "mlp"\nwidths = [\n  1,  # first\n]\n'
         "[train]\nsteps = 2\n[[sync]]\nevery = 2\n[[sync]]\nevery = 3\n# last\n"
     )
-    assert example_configs.render_example("b") == (
+    assert example_configs.render_example_config("b") == (
         "# B.\n#\n# The settings of a are included:\n# A.\n\n"
         '# why\n[model]\nkind = "mlp"\nwidths = [\n  1,  # first\n]\n\n'
         "[train]\n# kept\nthreads = 2\nsteps = 2\n\n"
@@ -156,11 +156,11 @@ def test_only_a_valid_spelling_is_advised(key, typed_name, advice):
 
 
 def test_a_dotted_name_is_followed_but_not_into_pythons_library():
-    assert load_function("data", "torch:nn.Identity") is torch.nn.Identity
+    assert import_user_function("data", "torch:nn.Identity") is torch.nn.Identity
     with pytest.raises(ConfigError, match='write "torch.nn:Identity.forward"'):
-        load_function("data", "torch.nn.Identity:forward")
+        import_user_function("data", "torch.nn.Identity:forward")
     with pytest.raises(ConfigError, match="Python's standard library"):
-        load_function("data", f"{__name__}:sys.path.copy")
+        import_user_function("data", f"{__name__}:sys.path.copy")
 
 
 def test_a_wheel_built_from_the_sdist_has_the_examples(tmp_path):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config_base import find_external_functions, load_function
+from hpctrain.config_base import find_external_functions, import_user_function
 from hpctrain.errors import ConfigError
 
 
@@ -31,7 +31,7 @@ def test_standard_library_functions_are_not_called(kind, workdir):
         "from functools import partial\nfrom os import system\nhidden = partial(system, 'true')\n"
     )
     with pytest.raises(ConfigError, match=f'data.kind = "{kind}": functions of Python\'s standard'):
-        load_function("data", kind)
+        import_user_function("data", kind)
 
 
 @pytest.mark.parametrize(
@@ -51,16 +51,16 @@ def test_user_and_package_functions_are_called(kind, arguments, workdir):
         "@lru_cache\ndef make(): ...\n"
         "some = partial(make)\npick = itemgetter(0)\nclass Net(OrderedDict): ...\n"
     )
-    assert callable(load_function("data.collate", kind, *arguments))
+    assert callable(import_user_function("data.collate", kind, *arguments))
 
 
 def test_no_module_is_imported_from_a_world_writable_directory(workdir):
     Path("own_three.py").write_text("def make(): ...\n")
     workdir.chmod(0o1777)
     with pytest.raises(ConfigError, match=r"No module named 'own_three'.*such as /tmp"):
-        load_function("data", "own_three:make")
+        import_user_function("data", "own_three:make")
     workdir.chmod(0o755)
-    assert callable(load_function("data", "own_three:make"))
+    assert callable(import_user_function("data", "own_three:make"))
 
 
 def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):

@@ -16,7 +16,7 @@ from data_files import load as load_data
 from hpctrain.batch.replay_policy import MAX_PLAN_BYTES
 from hpctrain.cli import shared_options as cli_options
 from hpctrain.config import size_limits
-from hpctrain.config.loader import load_config, load_config_from_dict, parse_overrides
+from hpctrain.config.loader import load_config, load_config_from_dict, parse_cli_overrides
 from hpctrain.config.toml_read import parse_toml
 from hpctrain.config_base import MAX_THREADS
 from hpctrain.data import Libsvm, NamedColumns, file_io
@@ -31,10 +31,10 @@ from hpctrain.data.sources import (
 from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.launch import job_spec, submit_options, sweep_grid
 from hpctrain.launch.pip_requirements import MAX_REQUIREMENTS_BYTES
-from hpctrain.launch.site_profile import load_site
+from hpctrain.launch.site_profile import load_site_profile
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import metric_name_checks
-from hpctrain.units import format_memory, parse_seconds
+from hpctrain.units import format_memory, parse_duration_s
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "limits.md"
 LIMITS = {
@@ -88,7 +88,7 @@ def sparse_file(path: Path, n_bytes: int) -> Path:
     return path
 
 
-@pytest.mark.parametrize("read", [load_config, load_site])
+@pytest.mark.parametrize("read", [load_config, load_site_profile])
 def test_a_toml_file_must_be_small_and_have_an_end(read, tmp_path):
     os.mkfifo(tmp_path / "pipe.toml")
     (tmp_path / "device.toml").symlink_to(os.devnull)
@@ -108,8 +108,8 @@ def test_a_pipe_is_read_up_to_the_limit():
             return read(Path(f"/dev/fd/{reader}"))
 
     assert read_pipe(load_config).run.train.steps == 2
-    with pytest.raises(size_limited_read.RejectedFileError, match="larger than 10 B"):
-        read_pipe(lambda path: size_limited_read.read_bounded(path, 10, pipe=True))
+    with pytest.raises(size_limited_read.OversizedOrSpecialFileError, match="larger than 10 B"):
+        read_pipe(lambda path: size_limited_read.read_with_size_limit(path, 10, pipe=True))
 
 
 def test_a_chain_of_base_files(tmp_path):
@@ -132,7 +132,10 @@ def test_a_chain_of_base_files(tmp_path):
     ],
 )
 def test_nesting(nested):
-    for read in (lambda text: parse_toml(text, "my.toml"), lambda text: parse_overrides([text])):
+    for read in (
+        lambda text: parse_toml(text, "my.toml"),
+        lambda text: parse_cli_overrides([text]),
+    ):
         assert read(nested(32))
         for depth in (33, 5000):
             with pytest.raises(ConfigError, match="more than 32 levels"):
@@ -161,21 +164,24 @@ def test_messages_stay_short(tmp_path):
     assert len(lines) == 21
     assert max(map(len, lines)) < 500
     with pytest.raises(ConfigError, match=r"^.{200,230}longer than 100,000 characters"):
-        parse_overrides(["name=" + "x" * 100_000])
+        parse_cli_overrides(["name=" + "x" * 100_000])
 
 
 def test_options_name_their_limits():
-    submit_options.JobOptions(nodes=999_999, queue="q" * 128).check_options()
+    submit_options.JobResourceOptions(nodes=999_999, queue="q" * 128).validate_option_values()
     for refused, message in [
         (
-            submit_options.JobOptions(nodes=10**6).check_options,
+            submit_options.JobResourceOptions(nodes=10**6).validate_option_values,
             "--nodes 1000000: must be between 1 and 999,999",
         ),
-        (submit_options.JobOptions(queue="q" * 129).check_options, "at most 128 characters"),
+        (
+            submit_options.JobResourceOptions(queue="q" * 129).validate_option_values,
+            "at most 128 characters",
+        ),
         (lambda: job_spec.parse_seeds("0-999,1000"), "at most 1000"),
         (lambda: job_spec.parse_time_limit("9" * 20 + "d"), "up to 366 days"),
         (
-            lambda: sweep_grid.expand_grid(["name=" + "x" * 250])[0].run_folder(Path("a")),
+            lambda: sweep_grid.expand_search_grid(["name=" + "x" * 250])[0].run_folder(Path("a")),
             "255 bytes",
         ),
     ]:
@@ -183,7 +189,7 @@ def test_options_name_their_limits():
             refused()
     assert len(job_spec.parse_seeds("0-998,1000")) == 1000
     with pytest.raises(ValueError, match="at most 12 digits"):
-        parse_seconds("1" * 13)
+        parse_duration_s("1" * 13)
 
 
 def table(folder: Path, rows: list[str], **keys):

@@ -13,7 +13,7 @@ from torch import nn
 import hpctrain
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.config.toml_write import config_to_toml
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.trainer.entrypoint import format_mpirun_command
 
@@ -55,8 +55,8 @@ def test_functions_and_classes_are_written_down_by_name(tmp_path):
         evaluate={"metrics": half},
     )
     assert run.model.kind == f"{__name__}:net"
-    assert load_function("model", run.model.kind, None) is net
-    assert load_function("optimiser", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
+    assert import_user_function("model", run.model.kind, None) is net
+    assert import_user_function("optimiser", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
     assert run.lr.schedule == run.evaluate.metrics == f"{__name__}:half"
     (tmp_path / "run.toml").write_text(config_to_toml(run))
     assert load_config(tmp_path / "run.toml").run == run
@@ -102,7 +102,7 @@ def test_a_function_inside_another_is_refused():
 
 def test_functions_of_a_notebook_are_not_looked_for_elsewhere():
     with pytest.raises(ConfigError, match=r"defines gone, .* another process"):
-        load_function("model", "__main__:gone")
+        import_user_function("model", "__main__:gone")
     tree = {"data": {"kind": "digits"}, "model": {"kind": "__main__:net"}, "lr": {"base": 0.1}}
     with pytest.raises(UsageError, match="a job does not see the functions of this notebook"):
         hpctrain.submit({**tree, "name": "a", "train": {"epochs": 1}}, scheduler="slurm")

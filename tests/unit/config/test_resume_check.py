@@ -9,8 +9,8 @@ import pytest
 from data_files import write_mnist
 from typer.testing import CliRunner
 
-from hpctrain.analysis.report.html_page import render_page
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.html_page import render_html_report
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
@@ -18,7 +18,7 @@ from hpctrain.errors import UsageError
 from hpctrain.runs import status_text
 from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress=none"]
@@ -26,7 +26,7 @@ SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress
 
 def train(folder: Path, *settings: str) -> int:
     loaded = load_config(None, [*SMALL, *settings])
-    options = StartOptions(out=folder, resume="auto")
+    options = TrainCommandOptions(out=folder, resume="auto")
     return run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
         0
     ].step
@@ -35,7 +35,7 @@ def train(folder: Path, *settings: str) -> int:
 def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for number, settings in enumerate(([*SMALL, "lr.base=0.01", "train.steps=300"], []), start=1):
-        options = StartOptions(resume="auto", walltime_s=0.001)
+        options = TrainCommandOptions(resume="auto", walltime_s=0.001)
         run_threads(
             1,
             lambda comm, s=settings, o=options: run_training(
@@ -86,15 +86,15 @@ def test_changed_settings_are_reported_from_their_first_step_on(tmp_path, capsys
     assert argv in capsys.readouterr().out
     assert f"changed      {argv}\n" in status_text.format_status(run)
     assert argv in status_text.tail_log(run)
-    history = load_history(run)
+    history = load_run_history(run)
     assert history.changes == [(3, argv)]
     assert history.setting_change_positions("samples") == [3 * 64]
-    assert f"dotted line: {argv.replace('>', '&gt;')}" in render_page([history], [""])
+    assert f"dotted line: {argv.replace('>', '&gt;')}" in render_html_report([history], [""])
 
     # What was trained since the checkpoint is lost, and with it the change.
     shutil.rmtree(run / "checkpoints/step-00000004")
     train(run, "train.steps=5", "lr.base=0.1")
-    assert [text for _, text in load_history(run).changes] == ["train.steps 2 -> 5 from step 3"]
+    assert [text for _, text in load_run_history(run).changes] == ["train.steps 2 -> 5 from step 3"]
 
 
 def test_a_complete_run_refuses_other_settings(tmp_path, monkeypatch):

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from hpctrain.config.loader import load_config, validate_config
-from hpctrain.config.topology_warnings import layout_warnings
+from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.errors import ConfigError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"
@@ -22,7 +22,7 @@ FLOAT64 = ["exchange.kind=none", "train.dtype=float64"]
 
 
 def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
-    return layout_warnings(load_config(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
+    return job_layout_warnings(load_config(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides,
 
 def test_top_k_acts_between_the_gpus_of_a_node():
     run = load_config(CONFIGS / "fashion-topk.toml").run
-    assert len(layout_warnings(run, 1, 4)) == 1
-    assert layout_warnings(run, 1, 4, gpus=True) == []
+    assert len(job_layout_warnings(run, 1, 4)) == 1
+    assert job_layout_warnings(run, 1, 4, gpus=True) == []
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
     run_threads(
         2,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=tmp_path / "run")
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=tmp_path / "run")
         ),
     )
     shown = " ".join(capfd.readouterr().out.split())

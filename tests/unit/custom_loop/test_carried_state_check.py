@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_carried_tensors
+from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_prefetched_batches
 from hpctrain.errors import warn_user
 
 
 def steps(count):
     """Yield step numbers like `sync.steps` in a tracked loop."""
-    return warn_on_carried_tensors(
+    return warn_on_prefetched_batches(
         iter(range(count)), sys._getframe(1), lambda _, text: warn_user(text)
     )
 

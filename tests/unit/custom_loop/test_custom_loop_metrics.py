@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.custom_loop.base_loop_handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.runs.status import read_status
 from hpctrain.sync import Average
 from hpctrain.transport.threads import RankError, run_threads
@@ -57,7 +57,7 @@ def record_epochs(comm, out, batches, *, replicas=False, stop_at=None):
             if step % 7 == 0 and comm.rank == comm.size - 1:
                 handle.record(probe=step)
             if step == stop_at:
-                get_script_context(comm).resume_manager._run_manager.stop._stop_file_seen = True
+                get_training_services(comm).resume_manager._run_manager.stop._stop_file_seen = True
         handle.record(score=(epoch + 1) / 10)
         scheduler.step()
     handle.join()

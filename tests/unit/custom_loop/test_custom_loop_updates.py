@@ -157,7 +157,7 @@ def test_dependent_model_outputs_are_weighted_once():
             return {"loss": logits.sum(), "logits": logits}
 
     model = Model(1, 1)
-    model.register_forward_hook(sharded._hook_outputs)
+    model.register_forward_hook(sharded._register_output_grad_hooks)
     for expected, loss in ((0.5, lambda o: o["loss"]), (1.0, lambda o: o["loss"] + o["logits"])):
         model.zero_grad()
         loss(model(torch.ones(1, 1))).backward()

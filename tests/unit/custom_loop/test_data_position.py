@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 import hpctrain
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
 
 DATA = list(range(12))
@@ -87,7 +87,7 @@ def job(out, loop, make=distributed, stop_at=None):
 
 
 def warnings_of(out):
-    return "\n".join(f"{category}: {text}" for category, text in read_warnings(out))
+    return "\n".join(f"{category}: {text}" for category, text in read_resume_warnings(out))
 
 
 def generator(track, loader, train):

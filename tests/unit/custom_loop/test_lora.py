@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -36,7 +36,7 @@ def test_the_adapters_are_trained_and_the_base_model_is_unchanged(tmp_path, monk
         "lr": {"base": 0.01},
         "train": {"epochs": 3},
     }
-    options = StartOptions(out=tmp_path / "run")
+    options = TrainCommandOptions(out=tmp_path / "run")
     done = run_threads(
         2, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
     )

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from hpctrain.custom_loop.grad_sync.loss_reduction_checks import loss_reduction_warning
+from hpctrain.custom_loop.grad_sync.loss_reduction_checks import detect_unsplittable_loss
 
 N = 6
 
@@ -16,7 +16,7 @@ def warning_for(loss_of):
     """Return the warning that is produced when the loss's backward pass reaches a parameter."""
     torch.manual_seed(0)
     model, warnings = nn.Linear(4, N), []
-    model.weight.register_hook(lambda _: warnings.append(loss_reduction_warning(get_ident(), 2)))
+    model.weight.register_hook(lambda _: warnings.append(detect_unsplittable_loss(get_ident(), 2)))
     loss_of(model, torch.randn(N, 4)).backward()
     return warnings[0]
 

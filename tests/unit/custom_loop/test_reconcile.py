@@ -10,10 +10,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import reconcile, share
-from hpctrain.custom_loop.watchdog import ScriptWatchdog
+from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.sync import Average, Leader, Qsparse
-from hpctrain.transport.stall_diagnosis import RankStatus
+from hpctrain.transport.stall_diagnosis import RankProgressStatus
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -203,18 +203,18 @@ def test_mean_averages_a_module_over_replicas():
 def test_unequal_step_counts_warn_and_then_abort(capfd):
     """Rank 0 gets these positions: all ranks wait, and the first has finished its loop."""
     ended = []
-    (watch,) = run_threads(1, lambda comm: ScriptWatchdog(comm, ended.append))
-    ends = RankStatus(4, "sync.join()", -1, 9.0, waits=True, at="")
-    syncing = RankStatus(5, "a round", -1, 12.0, waits=True, at="")
-    watch.check_step_counts([ends, syncing])
-    watch.check_step_counts([replace(ends, idle_s=11.0), replace(syncing, waits=False)])
-    watch.check_step_counts([replace(ends, idle_s=11.0, step=5), syncing])
+    (watch,) = run_threads(1, lambda comm: TrainingLoopWatchdog(comm, ended.append))
+    ends = RankProgressStatus(4, "sync.join()", -1, 9.0, waits=True, at="")
+    syncing = RankProgressStatus(5, "a round", -1, 12.0, waits=True, at="")
+    watch.detect_uneven_step_deadlock([ends, syncing])
+    watch.detect_uneven_step_deadlock([replace(ends, idle_s=11.0), replace(syncing, waits=False)])
+    watch.detect_uneven_step_deadlock([replace(ends, idle_s=11.0, step=5), syncing])
     assert not capfd.readouterr().err
-    watch.check_step_counts([replace(ends, idle_s=11.0), syncing])
-    watch.check_step_counts([replace(ends, idle_s=13.0), syncing])
+    watch.detect_uneven_step_deadlock([replace(ends, idle_s=11.0), syncing])
+    watch.detect_uneven_step_deadlock([replace(ends, idle_s=13.0), syncing])
     assert capfd.readouterr().err.count("rank 0 4, rank 1 5") == 1
     assert not ended
-    watch.check_step_counts([replace(ends, idle_s=31.0), replace(syncing, idle_s=32.0)])
+    watch.detect_uneven_step_deadlock([replace(ends, idle_s=31.0), replace(syncing, idle_s=32.0)])
     assert ended == [UsageError.exit_code]
     assert "rank 0 is in sync.join()" in capfd.readouterr().err
 

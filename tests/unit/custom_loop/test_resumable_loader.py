@@ -23,7 +23,7 @@ from torch.utils.data import (
 
 import hpctrain
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
 
 N, BATCHES, EPOCHS = 22, 6, 3
@@ -208,7 +208,7 @@ def assert_resumes(make, folder, stops):
         rest, result = run(make, folder / str(stop_at))
         assert first + rest == expected
         assert result == weights
-        assert not read_warnings(folder / str(stop_at))
+        assert not read_resume_warnings(folder / str(stop_at))
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
@@ -369,7 +369,7 @@ def test_workers_end_with_a_script_whose_loader_did_not_start():
     script = """
 import time
 from multiprocessing import get_context
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_new_workers
+from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 
 
 def work():
@@ -377,7 +377,7 @@ def work():
     time.sleep(600)
 
 
-with shield_new_workers():
+with shield_workers_from_signals():
     get_context("fork").Process(target=work, daemon=True).start()
     raise OSError("half of it")
 """

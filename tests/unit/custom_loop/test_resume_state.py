@@ -16,17 +16,17 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.custom_loop.resume.state_adapters import DictState, StateDictAdapter
+from hpctrain.custom_loop.resume.state_adapters import DictAsStateful, StateDictCheckpointer
 from hpctrain.errors import ConfigError
 from hpctrain.models import checksum
 from hpctrain.models.module_state import get_module_state, load_module_state
 from hpctrain.runs.checkpoint import manifest, tensor_reader
-from hpctrain.runs.checkpoint.snapshot import SnapshotMemory
+from hpctrain.runs.checkpoint.snapshot import CheckpointHostBuffers
 from hpctrain.runs.model_export import export_model
-from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.fake_gpu import GPU, one_gpu
 from tests.resuming import Script, assert_exact, mlp, run
@@ -34,7 +34,7 @@ from tests.resuming import Script, assert_exact, mlp, run
 
 def exact(make, folder, ranks=1, **options):
     run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **options))
-    assert not read_warnings(folder / "stopped")
+    assert not read_resume_warnings(folder / "stopped")
 
 
 def configured(comm, model, steps, out):
@@ -42,12 +42,12 @@ def configured(comm, model, steps, out):
     run_training(
         ProcessGroupInfo(comm),
         load_config_from_dict(tables | {"lr": {"base": 0.05}}),
-        StartOptions(out=out, resume="auto"),
+        TrainCommandOptions(out=out, resume="auto"),
     )
 
 
 def newest(folder):
-    return manifest.find_latest(folder / "checkpoints").path
+    return manifest.find_latest_checkpoint(folder / "checkpoints").path
 
 
 class Ramp(nn.Module):
@@ -172,7 +172,7 @@ def test_unsupported_extra_state_causes_a_warning(tmp_path):
             return {"calls": self.calls, "odd": object()}
 
     run_threads(1, lambda comm: assert_exact(lambda: Script(mlp().append(Odd())), comm, tmp_path))
-    ((category, text),) = read_warnings(tmp_path / "stopped")
+    ((category, text),) = read_resume_warnings(tmp_path / "stopped")
     assert category == "state"
     assert "['3._extra_state']['odd'] is a builtins.object" in text
 
@@ -298,7 +298,7 @@ def test_the_first_job_warns_of_an_object_that_a_resume_cannot_create(tmp_path):
             self.given["held"]["best"] = mlp()
 
     run_threads(1, lambda comm: run(Keeps(given={"held": {}}), comm, tmp_path))
-    ((_, text),) = read_warnings(tmp_path)
+    ((_, text),) = read_resume_warnings(tmp_path)
     assert "held" in text
     assert "keep its state_dict() in its place" in text
 
@@ -396,7 +396,7 @@ def test_a_configured_run_names_the_rank_whose_parameters_differ(tmp_path, capsy
 
 
 def test_an_error_while_loading_shows_its_cause(tmp_path):
-    class Broken(DictState):
+    class Broken(DictAsStateful):
         def load_state_dict(self, state):
             raise KeyError("no such vocabulary")
 
@@ -430,12 +430,12 @@ def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
 
 def test_tensors_added_to_an_object_are_restored_on_the_gpu(monkeypatch):
     def program(comm):
-        state = StateDictAdapter(
-            "held", DictState({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})
+        state = StateDictCheckpointer(
+            "held", DictAsStateful({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})
         ).state()
         stored = {name: Placed(item.tensor.cpu()) for name, item in state.tensors.items()}
         entries = {}
-        StateDictAdapter("held", DictState(entries), gpu=GPU).load_state(
+        StateDictCheckpointer("held", DictAsStateful(entries), gpu=GPU).load_state(
             State(stored, state.counters)
         )
         return entries["a"].is_cuda, entries["b"].is_cuda
@@ -447,7 +447,7 @@ def test_tensors_added_to_an_object_are_restored_on_the_gpu(monkeypatch):
 def test_a_snapshot_is_in_host_memory_under_another_default_device():
     parts = {"model": State({"w": Placed(torch.ones(3))})}
     with torch.device("meta"):
-        snapshot = SnapshotMemory(0, 1).take_snapshot(1, parts)
+        snapshot = CheckpointHostBuffers(0, 1).take_snapshot(1, parts)
     assert snapshot.replicated["model/w"].tolist() == [1.0] * 3
 
 
@@ -470,10 +470,10 @@ def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
 
 
 def gpu_checksum(tensor):
-    return checksum._device_checksum(tensor.contiguous().view(-1).view(torch.uint8)).tolist()
+    return checksum._checksum_on_gpu(tensor.contiguous().view(-1).view(torch.uint8)).tolist()
 
 
-@pytest.mark.parametrize("of", [lambda t: checksum.checksum_each([t]), gpu_checksum])
+@pytest.mark.parametrize("of", [lambda t: checksum.checksum_each_tensor([t]), gpu_checksum])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64])
 def test_a_checksum_notices_order_sign_and_single_entries(of, dtype):
     values = (torch.randn(64, 130) * 100).to(dtype)

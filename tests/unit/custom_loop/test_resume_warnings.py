@@ -9,7 +9,7 @@ from torch.optim import lr_scheduler, swa_utils
 
 from hpctrain.custom_loop.resume import grad_accumulation
 from hpctrain.errors import UsageError
-from hpctrain.runs.resume_warnings import ResumeWarnings, read_warnings
+from hpctrain.runs.resume_warnings import ResumeWarnings, read_resume_warnings
 from hpctrain.runs.status_text import format_status
 from hpctrain.trainer import stop_request
 from hpctrain.transport.threads import run_threads
@@ -76,7 +76,7 @@ OMISSIONS = {
 def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     category, make, act = OMISSIONS[name]
     once(Uses(make, act), tmp_path / "forgot", 3)
-    ((reported, text),) = read_warnings(tmp_path / "forgot")
+    ((reported, text),) = read_resume_warnings(tmp_path / "forgot")
     assert (reported, name in text, "track(..., " in text) == (category, True, True)
     once(Uses(make, act), tmp_path / "forgot")
     assert capsys.readouterr().err.count("warning:") == 1
@@ -89,7 +89,7 @@ def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
 
 def test_an_optimizer_of_a_model_that_was_not_given(tmp_path):
     once(Uses(lambda s: torch.optim.SGD(nn.Linear(1, 1).parameters()), step), tmp_path)
-    ((_, text),) = read_warnings(tmp_path)
+    ((_, text),) = read_resume_warnings(tmp_path)
     assert "SGD, and the parameters that it trains are not saved" in text
 
 
@@ -121,14 +121,14 @@ HARMLESS = {
 def test_no_warning_if_no_state_is_lost(name, tmp_path):
     make, act = HARMLESS[name]
     once(Uses(make, act or (lambda *_: None)), tmp_path)
-    assert not read_warnings(tmp_path)
+    assert not read_resume_warnings(tmp_path)
 
 
 def test_the_advice_can_be_followed_in_the_next_job(tmp_path):
     _, make, act = OMISSIONS["AveragedModel"]
     once(Uses(make, act), tmp_path, 3)
     once(Uses(make, act, True), tmp_path, 6)
-    assert "extra was not given to track" in read_warnings(tmp_path)[-1][1]
+    assert "extra was not given to track" in read_resume_warnings(tmp_path)[-1][1]
     once(last := Uses(make, act, True), tmp_path)
     assert last.extra.n_averaged == 12 - 3
 
@@ -146,7 +146,7 @@ def test_changed_settings_are_reported_with_both_values(tmp_path):
 
     once(script(0.1, 12), tmp_path, 3)
     once(later := script(0.2, 24), tmp_path)
-    cosine, optimizer = (text for _, text in read_warnings(tmp_path))
+    cosine, optimizer = (text for _, text in read_resume_warnings(tmp_path))
     assert "T_max was 12 and is now 24" in cosine
     assert "initial_lr was 0.1 and is now 0.2. The checkpoint's settings replace" in optimizer
     assert (later.given["cosine"].T_max, later.optimizer.param_groups[0]["lr"]) == (12, 0.1)
@@ -167,7 +167,7 @@ def test_a_stop_waits_for_the_end_of_a_long_accumulation(tmp_path):
     assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **options)) == [
         120
     ]
-    assert not read_warnings(tmp_path / "stopped")
+    assert not read_resume_warnings(tmp_path / "stopped")
 
 
 def near_the_deadline(request):
@@ -182,7 +182,7 @@ def test_an_urgent_stop_checkpoints_and_warns_of_lost_gradients(
 ):
     monkeypatch.setitem(grad_accumulation.SIGNAL_TIMEOUT_S, stop_request.TERM, 0.0)
     assert once(Accumulates(), tmp_path, 3, batches=120, request=request_stop) <= 5
-    ((category, text),) = read_warnings(tmp_path)
+    ((category, text),) = read_resume_warnings(tmp_path)
     assert (category, "could not wait for the next update" in text) == ("gradients", True)
 
 
@@ -215,10 +215,10 @@ class StepsFirst(Script):
 def test_gradients_that_the_loop_discards_do_not_hold_up_a_stop(tmp_path):
     gan = type("Gan", (StepsFirst,), {"discards": True})
     assert run_threads(1, lambda comm: assert_exact(gan, comm, tmp_path, stop_at=5))[0] <= 8
-    assert not read_warnings(tmp_path / "stopped")
+    assert not read_resume_warnings(tmp_path / "stopped")
 
 
 def test_a_loop_with_always_pending_gradients_is_saved_with_a_warning(tmp_path):
     assert once(StepsFirst(), tmp_path, 2, batches=20) <= 13
-    ((_, text),) = read_warnings(tmp_path)
+    ((_, text),) = read_resume_warnings(tmp_path)
     assert "call optimizer.step() after the last backward pass" in text

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.custom_loop import env_vars
-from hpctrain.custom_loop.base_loop_handle import get_script_context
+from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.model_export import export_model
@@ -58,7 +58,7 @@ class Script:
             self.step(x)
 
     def request_stop(self):
-        get_script_context(self.comm).resume_manager._run_manager.stop._stop_file_seen = True
+        get_training_services(self.comm).resume_manager._run_manager.stop._stop_file_seen = True
 
 
 def by_break(script):
@@ -88,7 +88,9 @@ def with_steps_after_the_loop(script):
 
 
 def saved_weight(run):
-    export_model(manifest.find_latest(run / "checkpoints").path, run / "model.safetensors")
+    export_model(
+        manifest.find_latest_checkpoint(run / "checkpoints").path, run / "model.safetensors"
+    )
     return load_file(run / "model.safetensors")["weight"]
 
 
@@ -206,7 +208,7 @@ def test_values_that_are_infinite_by_design_are_saved(tmp_path):
             script.epoch()
 
     run_threads(1, program)
-    assert manifest.find_latest(tmp_path / "checkpoints").step == 4
+    assert manifest.find_latest_checkpoint(tmp_path / "checkpoints").step == 4
 
 
 def test_export_warns_where_the_checkpoint_is_older_than_the_run(tmp_path):
@@ -270,10 +272,10 @@ def test_a_single_rank_is_watched_where_the_user_sets_a_limit(tmp_path, monkeypa
 
 def test_a_forked_process_starts_in_the_directory_of_the_fork(tmp_path):
     code = (
-        "import os, sys; from hpctrain.custom_loop.env_vars import get_start_folder\n"
+        "import os, sys; from hpctrain.custom_loop.env_vars import get_initial_working_dir\n"
         "os.chdir(sys.argv[1])\n"
         "if os.fork(): os.wait()\n"
-        "else: os.chdir('/'); print(get_start_folder(interactive=False))"
+        "else: os.chdir('/'); print(get_initial_working_dir(interactive=False))"
     )
     stdout = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
     assert stdout.strip() == str(tmp_path)

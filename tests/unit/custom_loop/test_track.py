@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop import track
-from hpctrain.custom_loop.model_registration import PendingGradients
+from hpctrain.custom_loop.model_registration import UnappliedGradDetector
 from hpctrain.errors import UsageError
 from hpctrain.sync.average import Average
 
@@ -48,26 +48,26 @@ def test_ranks_without_a_process_group_are_rejected(monkeypatch):
 def test_pending_gradients_are_detected(to_none):
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    unused = PendingGradients(optimizer, model)
+    unused = UnappliedGradDetector(optimizer, model)
     results = []
     for accumulates in (True, True, False, True):
         model(torch.ones(4, 2)).sum().backward()
         if not accumulates:
             optimizer.step()
-            results.append(unused.has_pending)
+            results.append(unused.has_unapplied_grads)
             optimizer.zero_grad(set_to_none=to_none)
-        results.append(unused.has_pending)
+        results.append(unused.has_unapplied_grads)
     assert results == [True, True, False, False, True]
 
 
 def test_gradients_of_other_parameters_are_not_pending():
     """If a GAN is one module, the other half's gradients must not count."""
     first, other = nn.Linear(2, 3), nn.Linear(3, 1)
-    unused = PendingGradients(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
+    unused = UnappliedGradDetector(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
     other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
-    assert not unused.has_pending
+    assert not unused.has_unapplied_grads
 
 
 def test_an_optimizer_of_replaced_parameters_is_rejected():

@@ -15,8 +15,8 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.startup_banner import describe_task
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.startup_banner import describe_learning_task
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 N = 30
@@ -79,7 +79,8 @@ def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
         loaded = load_config_from_dict(tree)
         out = tmp_path / f"{ranks}-{workers}"
         run_threads(
-            ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=out))
+            ranks,
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=out)),
         )
         return losses(out)
 
@@ -119,9 +120,9 @@ def test_float_labels_get_a_hint_and_work_as_classes(form, folder, tmp_path):
     assert data.spec.task == "regression"
     hint = 'classes? then data.task = "classification"'
     values = 3 if form == "one-hot" else 1
-    assert describe_task(data) == f"regression, {values} value(s) for each sample; {hint}"
+    assert describe_learning_task(data) == f"regression, {values} value(s) for each sample; {hint}"
     data = load(folder, task="classification", **keys)
-    assert describe_task(data) == "3 classes"
+    assert describe_learning_task(data) == "3 classes"
     assert (data.spec.task, data.spec.n_outputs, data.spec.many_labels) == (
         "classification", 3, False,
     )  # fmt: skip
@@ -155,7 +156,7 @@ def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
     keys = {"inputs": "x.npy", "targets": "y.npy"}
 
     def summary(**extra):
-        return describe_task(load(tmp_path, **keys, **extra))
+        return describe_learning_task(load(tmp_path, **keys, **extra))
 
     assert summary() == "3 classes"
     assert summary(limit_train=50) == "3 classes; all training samples are of one class"
@@ -180,7 +181,7 @@ def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
         "model": {"kind": "mlp"}, "lr": {"base": 0.05}, "batch": {"batch_global": 24},
         "train": {"steps": 3}, "record": {"progress": "none"},
     }  # fmt: skip
-    options = StartOptions(out=tmp_path / "run")
+    options = TrainCommandOptions(out=tmp_path / "run")
     with pytest.raises(RankError, match=r"samples of step 0 hold inf or NaN, on rank\(s\) \["):
         run_threads(
             2,

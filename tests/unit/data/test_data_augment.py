@@ -8,8 +8,8 @@ from data_files import random_images
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.augment import PAD, crop_flip, sample_crop_flip
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.augment import PAD, random_crop_and_flip, sample_crop_flip_params
 
 IMAGES = random_images(60, (3, 9, 11))
 
@@ -22,15 +22,19 @@ def by_hand(image: np.ndarray, top: int, left: int, mirrored: bool) -> np.ndarra
 
 def test_equals_numpys_padding_image_by_image():
     samples = np.arange(100, 160)
-    got = crop_flip(IMAGES, 5, 2, samples)
-    for image, result, *drawn in zip(IMAGES, got, *sample_crop_flip(5, 2, samples), strict=True):
+    got = random_crop_and_flip(IMAGES, 5, 2, samples)
+    for image, result, *drawn in zip(
+        IMAGES, got, *sample_crop_flip_params(5, 2, samples), strict=True
+    ):
         np.testing.assert_array_equal(result, by_hand(image, *drawn))
     assert got.flags.c_contiguous
 
 
 @given(st.lists(st.integers(0, 59), min_size=0, max_size=20), st.integers(0, 3))
 def test_a_sample_is_augmented_alike_in_whatever_batch(chosen, epoch):
-    samples = ArraySamples(IMAGES, np.zeros(60, np.uint8), (1.0, 2.0, 3.0), (3.0, 5.0, 7.0), 9)
+    samples = InMemoryArrayDataset(
+        IMAGES, np.zeros(60, np.uint8), (1.0, 2.0, 3.0), (3.0, 5.0, 7.0), 9
+    )
     indices = np.array(chosen, np.uint32)
     together = samples.batch(indices, epoch)[0]
     alone = [samples.batch(indices[i : i + 1], epoch)[0] for i in range(len(indices))]
@@ -39,7 +43,7 @@ def test_a_sample_is_augmented_alike_in_whatever_batch(chosen, epoch):
 
 def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
     samples = np.arange(90_000)
-    top, left, mirrored = sample_crop_flip(0, 0, samples)
+    top, left, mirrored = sample_crop_flip_params(0, 0, samples)
     expected = len(samples) / (2 * PAD + 1)
     for place in (top, left):
         counts = np.bincount(place, minlength=2 * PAD + 1)
@@ -48,13 +52,13 @@ def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
     assert abs(mirrored.mean() - 0.5) < 5 * 0.5 / np.sqrt(len(samples))
     assert abs(np.corrcoef([top, left, mirrored])[np.triu_indices(3, 1)]).max() < 0.02
     assert abs(np.corrcoef(top[1:], top[:-1])[0, 1]) < 0.02
-    for other in (sample_crop_flip(0, 1, samples), sample_crop_flip(1, 0, samples)):
+    for other in (sample_crop_flip_params(0, 1, samples), sample_crop_flip_params(1, 0, samples)):
         assert abs((other[0] == top).mean() - 1 / 9) < 0.01
 
 
 def test_batches_are_copies():
     before = IMAGES.copy()
-    samples = ArraySamples(IMAGES, np.zeros(60, np.uint8))
+    samples = InMemoryArrayDataset(IMAGES, np.zeros(60, np.uint8))
     samples.batch(np.arange(5), 0)[0].zero_()
-    crop_flip(IMAGES, 0, 0, np.arange(60))
+    random_crop_and_flip(IMAGES, 0, 0, np.arange(60))
     np.testing.assert_array_equal(IMAGES, before)

@@ -104,7 +104,7 @@ def test_the_root_is_the_key_else_the_variable_and_then_the_working_directory(
     monkeypatch.chdir(tmp_path)
 
     def folders(**keys):
-        return {path.parent for path in Idx(**keys).find_files().values()}
+        return {path.parent for path in Idx(**keys).find_data_files().values()}
 
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     assert folders() == {tmp_path / "mnist"}
@@ -122,9 +122,9 @@ def test_a_tilde_is_expanded_in_every_path(tmp_path, monkeypatch):
     (tmp_path / "new.txt").write_text("a line")
     monkeypatch.setenv("HOME", str(tmp_path))
     expected = tmp_path / "mnist"
-    assert {path.parent for path in Idx(folder="~/mnist").find_files().values()} == {expected}
-    assert {path.parent for path in Idx(root="~").find_files().values()} == {expected}
-    assert Text(train="~/new.txt").find_files() == {"train": tmp_path / "new.txt"}
+    assert {path.parent for path in Idx(folder="~/mnist").find_data_files().values()} == {expected}
+    assert {path.parent for path in Idx(root="~").find_data_files().values()} == {expected}
+    assert Text(train="~/new.txt").find_data_files() == {"train": tmp_path / "new.txt"}
 
 
 def damage_gz(path, cut_bytes: int) -> None:

@@ -21,8 +21,8 @@ from hpctrain.data import ImageFolder
 from hpctrain.data.sources import image_folder
 from hpctrain.errors import DataError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.startup_banner import describe_task
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.startup_banner import describe_learning_task
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -65,7 +65,7 @@ def test_workers_read_what_the_rank_would(augment, folder):
 def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
     """A list of a million files would take 170 MB in each worker."""
     calls = []
-    monkeypatch.setattr(image_folder, "WorkerPool", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(image_folder, "DataWorkerPool", lambda *arguments: calls.append(arguments))
     load(folder, workers=2)
     assert calls
     assert "cat" not in str(calls)
@@ -86,7 +86,7 @@ def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
             "train": {"steps": steps}, "record": {"every_steps": 1, "progress": "none"},
         }  # fmt: skip
         loaded = load_config_from_dict(tree)
-        options = StartOptions(out=tmp_path / run, resume=resume)
+        options = TrainCommandOptions(out=tmp_path / run, resume=resume)
         (outcome,) = run_threads(
             1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options)
         )
@@ -127,7 +127,7 @@ def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_pat
     data = load(tmp_path, test="train", workers=0)
     assert data.classes == ["cat", "dog"]
     hint = "the held-out set is the training set"
-    assert describe_task(data) == f"2 classes: cat, dog; {hint}"
+    assert describe_learning_task(data) == f"2 classes: cat, dog; {hint}"
     assert np.bincount(data.train.labels()).tolist() == [12, 12]
 
 
@@ -160,7 +160,7 @@ def test_implausible_class_folders_are_rejected_before_the_first_step(folders, m
         "data": {"kind": "images", "train": str(tmp_path / "set"), "side": 8, "workers": 0},
         "model": {"kind": "logistic"}, "lr": {"base": 0.1}, "train": {"steps": 1},
     }  # fmt: skip
-    run = StartOptions(out=tmp_path / "run")
+    run = TrainCommandOptions(out=tmp_path / "run")
     with pytest.raises(RankError) as refusal:
         run_threads(
             1, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), run)
@@ -182,7 +182,7 @@ def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
             "model": {"kind": "logistic"}, "lr": {"base": 0.05}, "batch": {"batch_global": 4},
             "train": {"steps": steps}, "record": {"progress": "none"},
         }  # fmt: skip
-        options = StartOptions(out=tmp_path / "run", resume="auto")
+        options = TrainCommandOptions(out=tmp_path / "run", resume="auto")
         run_threads(
             1,
             lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options),

@@ -19,7 +19,7 @@ from hpctrain.errors import DataError
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"
@@ -184,10 +184,10 @@ def test_sparse_storage_gives_the_same_batches_as_dense(tmp_path, monkeypatch, t
     dense = load(config)
     monkeypatch.setattr(libsvm, "_DENSE_BYTES", 0)
     for data in load_on(2, config):
-        assert isinstance(data.train, libsvm.SparseSamples)
+        assert isinstance(data.train, libsvm.SparseMatrixDataset)
         assert data.train.nbytes < dense.train.nbytes / 2
         assert data.spec == dense.spec
-        ordered = GlobalBatchSampler(40, 0, 0, 1).next_indices(40).indices
+        ordered = GlobalBatchSampler(40, 0, 0, 1).next_batch_indices(40).indices
         for chosen in (ordered, np.array([39, 0, 0, 17]), np.array([0])):
             for sparse, plain in zip(
                 data.train.batch(chosen, 0), dense.train.batch(chosen, 0), strict=True
@@ -212,7 +212,7 @@ def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
 
     def notes(steps: int) -> list[str]:
         loaded = load_config_from_dict(tree | {"train": {"steps": steps}})
-        options = StartOptions(out=run, resume="auto")
+        options = TrainCommandOptions(out=run, resume="auto")
         run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
         return [
             line["text"] for line in read_jsonl(run / "metrics.jsonl") if line["kind"] == "note"

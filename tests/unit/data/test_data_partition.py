@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import Digits, Synthetic
-from hpctrain.data.array_dataset import ArraySamples
+from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.non_iid_partition import (
     partition_by_label,
     partition_dataset,
@@ -17,7 +17,11 @@ from hpctrain.data.non_iid_partition import (
     train_test_split,
 )
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -66,14 +70,14 @@ def test_parts_depend_on_the_seed_alone():
 
 
 def test_dirichlet_needs_labels():
-    floats = ArraySamples(np.zeros((4, 2), np.float32), np.zeros((4, 1), np.float32))
+    floats = InMemoryArrayDataset(np.zeros((4, 2), np.float32), np.zeros((4, 1), np.float32))
     source = Digits(partition="dirichlet", alpha=1.0)
     with pytest.raises(ConfigError, match="these data have none"):
         partition_dataset(source, floats, 2, 0)
 
 
 def test_shards_of():
-    samples = ArraySamples(np.zeros((6, 2), np.float32), np.array([1, 0, 1, 0, 1, 0]))
+    samples = InMemoryArrayDataset(np.zeros((6, 2), np.float32), np.array([1, 0, 1, 0, 1, 0]))
     assert partition_dataset(Digits(), samples, 2, 0) is None
     parts = partition_dataset(Digits(partition="shard"), samples, 2, 0)
     assert parts is not None
@@ -89,8 +93,8 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
     tree = MLP | {"data": {"kind": "digits", "partition": "dirichlet", "alpha": 0.1}}
 
     def body(comm):
-        with open_trainer(
-            load_config_from_dict(tree), ProcessGroupInfo(comm), StartOptions(dry_run=True)
+        with build_or_resume_trainer(
+            load_config_from_dict(tree), ProcessGroupInfo(comm), TrainCommandOptions(dry_run=True)
         ) as trainer:
             consumed = sum(trainer.ctx.loader.next_batch(50).batch_global for _ in range(30))
             return trainer.ctx.clock.total_samples, consumed

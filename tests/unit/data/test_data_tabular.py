@@ -14,12 +14,12 @@ from data_files import load, load_on
 
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.config.resume_check import with_original_classes
-from hpctrain.config.toml_write import tree_to_toml
+from hpctrain.config.resume_check import with_saved_class_labels
+from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.data import NamedColumns
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]
@@ -235,7 +235,7 @@ def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_pat
         "record": {"progress": "none"}, "evaluate": {"metrics": "own_numbers:mae"},
     }  # fmt: skip
     run = load_config_from_dict(tree)
-    out = StartOptions(out=tmp_path / "run")
+    out = TrainCommandOptions(out=tmp_path / "run")
     results = run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), run, out))[0].results
     assert 10 < results["rmse"] < 0.1 * np.std([row[2] for row in ROWS])
     assert 0.3 * results["rmse"] < results["mae"] <= results["rmse"]
@@ -360,8 +360,8 @@ def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
 def test_a_released_run_keeps_its_decomposed_categories(learnt, tmp_path):
     data = write_csv(tmp_path, cities(*learnt)) | {"kind": "table", "standardise": False}
     tree = {"data": data, "model": {"kind": "mlp"}, "lr": {"base": 0.1}, "train": {"steps": 1}}
-    (tmp_path / "config.toml").write_text(tree_to_toml({"data": {"words": {"city": learnt}}}))
-    resumed = load(with_original_classes(load_config_from_dict(tree).run, tmp_path).data)
+    (tmp_path / "config.toml").write_text(dict_to_toml({"data": {"words": {"city": learnt}}}))
+    resumed = load(with_saved_class_labels(load_config_from_dict(tree).run, tmp_path).data)
     inputs, targets = resumed.train.batch(np.arange(len(resumed.train)), 0)
     assert inputs.tolist() == np.eye(len(learnt))[targets[:, 0].long() % len(learnt)].tolist()
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.data import Text, file_io
-from hpctrain.data.sources.text_corpus import TextSamples
+from hpctrain.data.sources.text_corpus import TokenWindowDataset
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
 
@@ -45,7 +45,7 @@ def test_windows_hold_the_text(tmp_path, monkeypatch, ending, tokens, piece_byte
     test_text = text[border:]
     assert decode(data, vocabulary) == test_text[: len(data.test) * 8 + 1]
     assert len(data.test) == (len(test_text) - 1) // 8
-    shift = data.train.epoch_offset(3)
+    shift = data.train.first_window_offset(3)
     inputs, targets = data.train.batch(np.array([5, 0]), 3)
     for row, start in enumerate((shift + 5 * 8, shift)):
         assert "".join(vocabulary[t] for t in inputs[row]) == text[start : start + 8]
@@ -64,12 +64,12 @@ def test_a_plain_file_by_bytes_is_mapped_not_read(tmp_path):
 @given(n=st.integers(1, 200), context=st.integers(1, 20), epoch=st.integers(0, 5))
 def test_windows_never_overlap_or_leave_the_text(n, context, epoch):
     for seed in (None, 4):
-        samples = TextSamples(np.arange(n, dtype=np.uint16), context, seed)
+        samples = TokenWindowDataset(np.arange(n, dtype=np.uint16), context, seed)
         if not len(samples):
             continue
         inputs, targets = samples.batch(np.arange(len(samples)), epoch)
         assert np.array_equal(targets, inputs + 1)
-        start = samples.epoch_offset(epoch)
+        start = samples.first_window_offset(epoch)
         assert 0 <= start < context
         flat = inputs.flatten().tolist()
         assert flat == list(range(start, start + len(samples) * context))
@@ -79,8 +79,8 @@ def test_windows_never_overlap_or_leave_the_text(n, context, epoch):
 
 
 def test_every_epoch_cuts_elsewhere():
-    samples = TextSamples(np.zeros(1000, np.uint8), 64, 0)
-    assert len({samples.epoch_offset(epoch) for epoch in range(50)}) > 20
+    samples = TokenWindowDataset(np.zeros(1000, np.uint8), 64, 0)
+    assert len({samples.first_window_offset(epoch) for epoch in range(50)}) > 20
 
 
 @pytest.mark.parametrize("context", [8, 9])

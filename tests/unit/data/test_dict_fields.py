@@ -124,7 +124,7 @@ def test_without_field_names_the_error_lists_the_fields():
 
 def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
     config = CustomData(kind="hub:plain")
-    sets = load(config.with_pair_items())
+    sets = load(config.with_input_target_pairs())
     assert sets.spec == Spec("classification", (2,), "float32", 2)
     assert sets.found == {"inputs": "x", "targets": "label"}
     assert sets.question == "label from x"
@@ -136,7 +136,7 @@ def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
     assert torch.equal(targets, named[1])
     assert load(config).spec.task == "own"  # a custom model takes them as they are
     with pytest.raises(DataError, match="'Ada'"):  # of several fields none is chosen
-        load(CustomData(kind="hub:make").with_pair_items())
+        load(CustomData(kind="hub:make").with_input_target_pairs())
 
 
 @pytest.mark.parametrize(

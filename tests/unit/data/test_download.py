@@ -19,10 +19,10 @@ import pytest
 from data_files import load as load_data
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.example_configs import list_examples
+from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.data import dataset_registry, download
-from hpctrain.data.dataset_registry import DATASETS, PublishedFile, PublishedSet
+from hpctrain.data.dataset_registry import DATASETS, DownloadableDataset, DownloadableFile
 
 ROOT = Path(__file__).resolve().parents[3]
 CONTENT = b"0123456789" * 100
@@ -68,9 +68,9 @@ def server(tmp_path, monkeypatch):
             monkeypatch.delenv(name)
     with serving() as server:
         checksum = hashlib.sha256(CONTENT).hexdigest()
-        server.file = PublishedFile(str(TARGET), f"{server.url}/a", 1000, "sha256", checksum)
+        server.file = DownloadableFile(str(TARGET), f"{server.url}/a", 1000, "sha256", checksum)
         monkeypatch.setattr(
-            dataset_registry, "DATASETS", {"set": PublishedSet("set", "", (server.file,))}
+            dataset_registry, "DATASETS", {"set": DownloadableDataset("set", "", (server.file,))}
         )
         yield server
 
@@ -263,11 +263,11 @@ def test_the_recipe_for_the_novels_makes_what_the_example_reads(data):
     commands = [line.strip() for line in output.splitlines() if line.startswith("  ")]
     assert "\n".join(commands) in (ROOT / "docs/examples.md").read_text()
     subprocess.run(["sh", "-ec", "\n".join(commands)], check=True, timeout=60)
-    assert load_data(load_config(list_examples()["novels-gpt"]).run.data).spec.n_outputs == 8
+    assert load_data(load_config(list_example_configs()["novels-gpt"]).run.data).spec.n_outputs == 8
     assert data("novels")[0] == 0
 
 
 @pytest.mark.data
 @pytest.mark.parametrize("name", ["fashion-mnist", "tinyshakespeare", "a9a", "w8a"])
 def test_the_checksums_are_those_of_the_real_files(name, data_root):
-    assert all(download.find_verified_copy(file, [data_root]) for file in DATASETS[name].files)
+    assert all(download.find_verified_download(file, [data_root]) for file in DATASETS[name].files)

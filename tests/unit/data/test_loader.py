@@ -9,24 +9,24 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.loader import Batch, Loader
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.loader import PrefetchingLoader, RankBatch
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.errors import ConfigError, DataError
 
 N = 50
 
 
-def numbered() -> ArraySamples:
+def numbered() -> InMemoryArrayDataset:
     """Sample i is the number i; so is its target."""
-    return ArraySamples(np.arange(N, dtype=np.float32)[:, None], np.arange(N))
+    return InMemoryArrayDataset(np.arange(N, dtype=np.float32)[:, None], np.arange(N))
 
 
-def loader(samples=None, rank=0, size=1, **options) -> Loader:
-    return Loader(samples or numbered(), GlobalBatchSampler(N, 4, rank, size), **options)
+def loader(samples=None, rank=0, size=1, **options) -> PrefetchingLoader:
+    return PrefetchingLoader(samples or numbered(), GlobalBatchSampler(N, 4, rank, size), **options)
 
 
-def numbers(batch: Batch) -> list[int]:
+def numbers(batch: RankBatch) -> list[int]:
     return [int(t) for _, targets in batch.micro_batches for t in targets]
 
 
@@ -47,7 +47,7 @@ def test_background_batches_are_those_of_the_foreground(prefetch):
 def test_samples_left_limits_batches_and_prefetching(prefetch):
     loaded: list[int] = []
 
-    class Counting(ArraySamples):
+    class Counting(InMemoryArrayDataset):
         def batch(self, indices, epoch):
             loaded.append(len(indices))
             return super().batch(indices, epoch)
@@ -97,7 +97,7 @@ def test_ranks_share_a_batch_and_some_may_have_none():
 
 @pytest.mark.parametrize("prefetch", [0, 1, 2])
 def test_a_failing_read_comes_out_unchanged_and_costs_nothing(prefetch):
-    class Failing(ArraySamples):
+    class Failing(InMemoryArrayDataset):
         broken = True
 
         def batch(self, indices, epoch):
@@ -143,7 +143,7 @@ def test_the_next_batch_is_prefetched_in_the_background():
     loaded = threading.Event()
     calls = []
 
-    class Watched(ArraySamples):
+    class Watched(InMemoryArrayDataset):
         def batch(self, indices, epoch):
             calls.append(threading.current_thread() is threading.main_thread())
             if len(calls) == 2:
@@ -165,12 +165,12 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
             self.set_thread_device = lambda: None
             self.start_copy = lambda inputs, targets: sent.append(len(targets)) or SimpleNamespace()
 
-    class Counted(ArraySamples):
-        def stored(self, indices, epoch):
+    class Counted(InMemoryArrayDataset):
+        def read_raw_batch(self, indices, epoch):
             loaded.release()
-            return super().stored(indices, epoch)
+            return super().read_raw_batch(indices, epoch)
 
-    monkeypatch.setattr("hpctrain.data.loader.DeviceCopier", FakeCopier)
+    monkeypatch.setattr("hpctrain.data.loader.AsyncGpuCopier", FakeCopier)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self: self)
     samples = Counted(numbered().inputs, numbered().targets)
     options = {"processes": processes, "device": torch.device("cuda"), "micro_batch": 2}

@@ -19,13 +19,13 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, TensorDataset
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.runs import status_text
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 N, WORDS = 24, 11
@@ -118,7 +118,7 @@ def train(folder, name, ranks, **batch):
     loaded = load_config_from_dict(tree)
     outcomes = run_threads(
         ranks,
-        lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=folder)),
+        lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder)),
         only_waits=True,
     )
     return losses(folder), outcomes[0].results
@@ -161,7 +161,7 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
     }  # fmt: skip
     run, loaded = tmp_path / "run", load_config_from_dict(tree)
     outcomes = run_threads(
-        3, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+        3, lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=run))
     )
     net = nn.Linear(2, 3).double()
     weights = load_file(run / "model.safetensors").values()
@@ -177,7 +177,7 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
     assert f" {text}" in output
     assert "regression, 3 value(s) for each sample" in output
     assert text in status_text.format_status(run)
-    assert load_history(run).best_value("rmse", smallest=True) == min(actual)
+    assert load_run_history(run).best_metric_value("rmse", smallest=True) == min(actual)
     (again,) = run_threads(
         1,
         lambda comm: evaluate_checkpoint(
@@ -205,6 +205,6 @@ def test_what_no_built_in_loss_knows_is_refused_with_the_remedy(model, message, 
             lambda comm: run_training(
                 ProcessGroupInfo(comm),
                 load_config_from_dict(tree),
-                StartOptions(out=tmp_path / "run"),
+                TrainCommandOptions(out=tmp_path / "run"),
             ),
         )

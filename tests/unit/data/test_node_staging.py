@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.analysis.gradient_diversity import measure_run_diversity
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
-from hpctrain.data.node_staging import stage_data
+from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -35,7 +35,9 @@ def on_two_nodes(source, size=4):
     logged = []
     try:
         configs = run_threads(
-            size, lambda comm: stage_data(source, comm.node(), logged.append), node_of=[0, 0, 1, 1]
+            size,
+            lambda comm: stage_data_to_local_disk(source, comm.node(), logged.append),
+            node_of=[0, 0, 1, 1],
         )
     except RankError as error:
         raise error.__cause__ from None
@@ -156,7 +158,7 @@ def test_an_unset_variable_and_a_full_disk_are_reported(arrays, monkeypatch):
 
 
 def test_other_data_stay_where_they_are():
-    assert stage_data(Digits(), None, print) == Digits()
+    assert stage_data_to_local_disk(Digits(), None, print) == Digits()
 
 
 def test_staging_does_not_change_the_losses(arrays, tmp_path):
@@ -165,7 +167,7 @@ def test_staging_does_not_change_the_losses(arrays, tmp_path):
     losses = []
     for name, stage in (("far", {}), ("near", {"stage": str(tmp_path / "disk")})):
         tree = MLP | {"data": data | stage, "batch": {"batch_global": 8}}
-        options = StartOptions(out=tmp_path / name)
+        options = TrainCommandOptions(out=tmp_path / name)
         run_threads(
             2,
             lambda comm, t=tree, o=options: run_training(
@@ -176,6 +178,9 @@ def test_staging_does_not_change_the_losses(arrays, tmp_path):
     assert losses[0] == losses[1]
     shutil.rmtree(tmp_path / "disk")
     run_threads(
-        1, lambda comm: measure_run_diversity(load_config_from_dict(tree), ProcessGroupInfo(comm))
+        1,
+        lambda comm: measure_gradient_diversity(
+            load_config_from_dict(tree), ProcessGroupInfo(comm)
+        ),
     )
     assert list((tmp_path / "disk").rglob("x.npy")), "hpctrain diversity reads there too"

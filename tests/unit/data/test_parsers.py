@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from hpctrain.data import CifarBinary, Idx, Libsvm
 from hpctrain.errors import HpctrainError
-from hpctrain.runs.metrics.jsonl import encode_line, read_jsonl
+from hpctrain.runs.metrics.jsonl import encode_json_line, read_jsonl
 
 # Each example overwrites what the one before it left in the folder.
 some = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -114,7 +114,7 @@ def test_damaged_cifar_files(tmp_path, changes, fraction):
 )
 def test_a_truncated_metrics_file_yields_its_complete_lines(tmp_path, lines, fraction):
     """Every whole line comes back, whatever its text; numbers that JSON lacks as well."""
-    intact = [(encode_line(line) + "\n").encode() for line in lines]
+    intact = [(encode_json_line(line) + "\n").encode() for line in lines]
     content = damaged(b"".join(intact), [], fraction)
     path = tmp_path / "metrics.jsonl"
     path.write_bytes(content)

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -37,6 +37,8 @@ def test_different_copies_are_refused(monkeypatch):
     with pytest.raises(RankError, match=message):
         run_threads(
             2,
-            lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(dry_run=True)),
+            lambda comm: run_training(
+                ProcessGroupInfo(comm), loaded, TrainCommandOptions(dry_run=True)
+            ),
             node_of=[0, 1],
         )

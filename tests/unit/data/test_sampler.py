@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hpctrain.data.non_iid_partition import partition_dirichlet
 from hpctrain.data.sampler import (
     GlobalBatchSampler,
-    RankIndices,
+    RankSampleIndices,
     SamplerPosition,
     eval_batch_indices,
 )
@@ -29,9 +29,9 @@ def make_samplers(n: int, size: int, seed: int = 3, shards: Sequence[np.ndarray]
 
 def step(
     ranks: list[GlobalBatchSampler], batch_global: int, left: int | None = None
-) -> list[RankIndices]:
+) -> list[RankSampleIndices]:
     """One step on every rank; what must be equal on all ranks is compared."""
-    slices = [sampler.next_indices(batch_global, left) for sampler in ranks]
+    slices = [sampler.next_batch_indices(batch_global, left) for sampler in ranks]
     assert len({(s.epoch, s.batch_global, s.starts_epoch) for s in slices}) == 1
     assert len({sampler.position for sampler in ranks}) == 1
     assert slices[0].batch_global == sum(len(s.indices) for s in slices)
@@ -39,7 +39,7 @@ def step(
     return slices
 
 
-def concat_indices(slices: list[RankIndices]) -> list[int]:
+def concat_indices(slices: list[RankSampleIndices]) -> list[int]:
     return [int(i) for s in slices for i in s.indices]
 
 
@@ -56,7 +56,7 @@ def test_the_last_batch_has_the_minimum_size(n, batch, left):
     total = min(n, left or n)
     while sum(consumed) < total:
         consumed.append(
-            sampler.next_indices(
+            sampler.next_batch_indices(
                 batch, None if left is None else total - sum(consumed)
             ).batch_global
         )
@@ -68,9 +68,9 @@ def test_the_last_batch_has_the_minimum_size(n, batch, left):
 def test_sample_counts_of_future_steps_are_exact(n, first, steps, batch):
     sampler = GlobalBatchSampler(n, 3, 0, 1)
     for other in first:
-        sampler.next_indices(other)
-    foretold = sampler.count_samples(steps, batch)
-    assert foretold == sum(sampler.next_indices(batch).batch_global for _ in range(steps))
+        sampler.next_batch_indices(other)
+    foretold = sampler.samples_in_next_steps(steps, batch)
+    assert foretold == sum(sampler.next_batch_indices(batch).batch_global for _ in range(steps))
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES)
@@ -183,7 +183,15 @@ def test_a_used_up_shard_shrinks_the_batch_and_is_counted():
     shares = [[len(part.indices) for part in step(ranks, 4)] for _ in range(5)]
     assert shares == [[2, 2], [0, 2], [0, 2], [0, 2], [0, 2]]
     assert ranks[0].position == SamplerPosition(1, 0)
-    assert [ranks[0].count_samples(steps, 4) for steps in range(1, 8)] == [4, 6, 8, 10, 12, 16, 18]
+    assert [ranks[0].samples_in_next_steps(steps, 4) for steps in range(1, 8)] == [
+        4,
+        6,
+        8,
+        10,
+        12,
+        16,
+        18,
+    ]
 
 
 def never_single_samplers(
@@ -201,7 +209,7 @@ def test_no_rank_gets_a_single_sample_whatever_the_batches_and_the_end(n, size, 
     consumed: list[int] = []
     while remaining > 0:
         batch = batches[number % len(batches)]
-        slices = [sampler.next_indices(batch, remaining) for sampler in ranks]
+        slices = [sampler.next_batch_indices(batch, remaining) for sampler in ranks]
         number += 1
         shares = [len(part.indices) for part in slices]
         assert 1 not in shares
@@ -226,13 +234,14 @@ def test_no_rank_gets_a_single_sample_of_its_shard(n, size, batches, seed, left)
     shards = uneven_shards(n, size, seed)
     if 1 in map(len, shards):
         with pytest.raises(ConfigError, match='partition = "iid"'):
-            never_single_samplers(n, size, shards)[0].check_min_rank_batch(40)
+            never_single_samplers(n, size, shards)[0].check_no_batch_of_one(40)
         return
     ranks, remaining, number = never_single_samplers(n, size, shards), left, 0
     consumed: list[int] = []
     while remaining > 0:
         slices = [
-            sampler.next_indices(batches[number % len(batches)], remaining) for sampler in ranks
+            sampler.next_batch_indices(batches[number % len(batches)], remaining)
+            for sampler in ranks
         ]
         number += 1
         assert 1 not in [len(part.indices) for part in slices]
@@ -249,28 +258,30 @@ def test_never_single_leaves_other_steps_unchanged(n, size, batches, sharded):
     plain, without = make_samplers(n, size, shards=shards), never_single_samplers(n, size, shards)
     for batch in batches:
         before = plain[0].position
-        expected = [sampler.next_indices(batch) for sampler in plain]
-        rest = [sampler.plan_step(sampler.position, 10**6) for sampler in plain]
-        left = [len(o.rank_indices(step).indices) for o, step in zip(plain, rest, strict=True)]
+        expected = [sampler.next_batch_indices(batch) for sampler in plain]
+        rest = [sampler.compute_batch_range(sampler.position, 10**6) for sampler in plain]
+        left = [
+            len(o.indices_for_this_rank(step).indices) for o, step in zip(plain, rest, strict=True)
+        ]
         ended = plain[0].position.epoch > before.epoch
         if 1 in [len(part.indices) for part in expected] or (1 in left and not ended):
             return
-        actual = [sampler.next_indices(batch) for sampler in without]
+        actual = [sampler.next_batch_indices(batch) for sampler in without]
         assert [s.indices.tolist() for s in actual] == [s.indices.tolist() for s in expected]
 
 
 @given(n=st.integers(2, 60), size=SIZES, steps=st.integers(0, 20), batch=st.integers(1, 40))
 def test_sample_counts_are_exact_with_never_single(n, size, steps, batch):
     sampler = never_single_samplers(n, size)[0]
-    sampler.next_indices(7)
-    foretold = sampler.count_samples(steps, batch)
-    assert foretold == sum(sampler.next_indices(batch).batch_global for _ in range(steps))
+    sampler.next_batch_indices(7)
+    foretold = sampler.samples_in_next_steps(steps, batch)
+    assert foretold == sum(sampler.next_batch_indices(batch).batch_global for _ in range(steps))
 
 
 def test_a_run_resumes_one_sample_before_the_end_of_an_epoch():
     (sampler,) = never_single_samplers(10, 1)
-    assert sampler.next_indices(9, 9).batch_global == 9
-    assert sampler.next_indices(9).batch_global == 2
+    assert sampler.next_batch_indices(9, 9).batch_global == 9
+    assert sampler.next_batch_indices(9).batch_global == 2
     assert sampler.position == SamplerPosition(1, 0)
 
 
@@ -278,10 +289,10 @@ def test_a_run_resumes_one_sample_before_the_end_of_an_epoch():
 def test_a_batch_of_less_than_two_for_each_rank_is_refused(size, least):
     (sampler, *_) = never_single_samplers(40, size)
     with pytest.raises(ConfigError, match=f"batch_global = {least - 1} .* set it to {least} or"):
-        sampler.check_min_rank_batch(least - 1)
-    sampler.check_min_rank_batch(least)
+        sampler.check_no_batch_of_one(least - 1)
+    sampler.check_no_batch_of_one(least)
     with pytest.raises(ConfigError, match="limit_train"):
-        never_single_samplers(1, size)[0].check_min_rank_batch(8)
+        never_single_samplers(1, size)[0].check_no_batch_of_one(8)
 
 
 @given(n=st.integers(2, 40), size=SIZES, limit=st.integers(1, 12))
@@ -298,19 +309,19 @@ def test_epochs_and_seeds_differ_and_nothing_else_decides():
     first = concat_indices(step(make_samplers(50, 1, seed=0), 50))
     np.random.seed(2)  # noqa: NPY002
     sampler = GlobalBatchSampler(50, 0, 0, 1)
-    assert sampler.next_indices(50).indices.tolist() == first
-    assert sampler.next_indices(50).indices.tolist() != first
+    assert sampler.next_batch_indices(50).indices.tolist() == first
+    assert sampler.next_batch_indices(50).indices.tolist() != first
     assert concat_indices(step(make_samplers(50, 1, seed=1), 50)) != first
 
 
 def test_the_order_of_old_checkpoints_stays_what_it_was():
     sampler = GlobalBatchSampler(10, 7, 0, 1)
-    assert sampler.next_indices(10).indices.tolist() == [9, 1, 2, 0, 7, 6, 4, 5, 3, 8]
-    assert sampler.next_indices(10).indices.tolist() == [3, 5, 7, 9, 6, 2, 0, 4, 8, 1]
+    assert sampler.next_batch_indices(10).indices.tolist() == [9, 1, 2, 0, 7, 6, 4, 5, 3, 8]
+    assert sampler.next_batch_indices(10).indices.tolist() == [3, 5, 7, 9, 6, 2, 0, 4, 8, 1]
 
 
 def test_order_is_kept_in_32_bits():
-    assert GlobalBatchSampler(1000, 0, 0, 1).next_indices(10).indices.dtype == np.uint32
+    assert GlobalBatchSampler(1000, 0, 0, 1).next_batch_indices(10).indices.dtype == np.uint32
 
 
 @pytest.mark.parametrize(("n", "seed", "wrong"), [(11, 0, "11 samples"), (10, 1, "seed 1")])
@@ -336,9 +347,9 @@ def test_impossible_requests():
     with pytest.raises(ConfigError, match="no samples"):
         GlobalBatchSampler(0, 0, 0, 1)
     with pytest.raises(ConfigError, match="at least one sample"):
-        GlobalBatchSampler(5, 0, 0, 1).next_indices(0)
+        GlobalBatchSampler(5, 0, 0, 1).next_batch_indices(0)
     with pytest.raises(ConfigError, match="samples left = 0"):
-        GlobalBatchSampler(5, 0, 0, 1).next_indices(3, 0)
+        GlobalBatchSampler(5, 0, 0, 1).next_batch_indices(3, 0)
 
 
 def test_an_epoch_starts_with_the_first_rank_that_has_samples():

@@ -10,7 +10,11 @@ import pytest
 from data_files import load_on
 
 from hpctrain.data import Digits
-from hpctrain.data.shared_memory import LoadPlan, available_memory_bytes, load_shared
+from hpctrain.data.shared_memory import (
+    ArrayLoadPlan,
+    available_memory_bytes,
+    load_into_shared_memory,
+)
 from hpctrain.errors import ConfigError, DataError, HpctrainError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
@@ -29,11 +33,11 @@ def test_one_rank_fills_and_all_see_it(size):
     surveyed = []
 
     def load(comm: Communicator):
-        def survey() -> LoadPlan:
+        def survey() -> ArrayLoadPlan:
             surveyed.append(comm.rank)
-            return LoadPlan(SHAPES, write, {"early": "x"})
+            return ArrayLoadPlan(SHAPES, write, {"early": "x"})
 
-        return load_shared(comm.node(), survey)
+        return load_into_shared_memory(comm.node(), survey)
 
     for shared in run_threads(size, load):
         assert shared.metadata == {"early": "x", "later": 2.5}
@@ -47,7 +51,9 @@ def test_one_rank_fills_and_all_see_it(size):
 
 def test_ranks_of_a_node_hold_the_same_memory_and_nodes_do_not():
     def load(comm: Communicator):
-        return load_shared(comm.node(), lambda: LoadPlan(SHAPES, write)).arrays["b"]
+        return load_into_shared_memory(comm.node(), lambda: ArrayLoadPlan(SHAPES, write)).arrays[
+            "b"
+        ]
 
     first, second, other = run_threads(3, load, node_of=[0, 0, 1])
     assert np.shares_memory(first, second)
@@ -67,9 +73,9 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
         raise error
 
     def load(comm: Communicator) -> str:
-        survey = fail if phase == "survey" else lambda: LoadPlan(SHAPES, fail)
+        survey = fail if phase == "survey" else lambda: ArrayLoadPlan(SHAPES, fail)
         with pytest.raises(type(error)) as caught:
-            load_shared(comm.node(), survey)
+            load_into_shared_memory(comm.node(), survey)
         comm.barrier()  # nobody is left waiting in the load
         return str(caught.value)
 
@@ -79,7 +85,9 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
 def test_a_defect_on_the_filling_rank_reaches_the_others_too():
     def load(comm: Communicator) -> str:
         with pytest.raises(ZeroDivisionError if comm.rank == 0 else HpctrainError) as caught:
-            load_shared(comm.node(), lambda: LoadPlan(SHAPES, lambda arrays: 1 // 0))
+            load_into_shared_memory(
+                comm.node(), lambda: ArrayLoadPlan(SHAPES, lambda arrays: 1 // 0)
+            )
         comm.barrier()
         return str(caught.value)
 

@@ -13,24 +13,24 @@ from rich.console import Console
 
 from hpctrain import __version__
 from hpctrain.doctor import clock_skew, gpu_speed, job_allocation, network_bandwidth, storage_checks
-from hpctrain.doctor.check_registry import run_checks
+from hpctrain.doctor.check_registry import run_system_info_checks
 from hpctrain.doctor.check_result import Finding, max_severity
 from hpctrain.doctor.filesystem_type import find_filesystem_type
 from hpctrain.doctor.gpu_speed import GpuSpeed
-from hpctrain.doctor.import_check import parse_probe_output
-from hpctrain.doctor.network_bandwidth import BandwidthSample
-from hpctrain.doctor.report import DoctorReport
+from hpctrain.doctor.import_check import parse_import_test_output
+from hpctrain.doctor.network_bandwidth import AllreduceTiming
+from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.doctor.system_info import (
     ContainerInfo,
     Facts,
     FilesystemInfo,
     GpuInfo,
-    ImportProbeResult,
+    ImportTestResult,
     JobAllocation,
     MpiInfo,
 )
-from hpctrain.transport.topology import Topology, format_ranges, format_ranks
+from hpctrain.transport.topology import Topology, format_int_ranges, format_ranks
 
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI someone"
 VERSIONS = {"hpctrain": "0.1.0", "python": "3.11.7", "torch": "2.6.0", "horovod": "0.28.1"}
@@ -85,9 +85,11 @@ def pair(**of_rank_1: Any) -> list[Facts]:
 def diagnose(ranks: list[Facts], node_of: list[int] | None = None) -> list[Finding]:
     """Return all findings, except those that are ok and the constant note on GPUs."""
     labels = node_of or [rank.rank // 2 for rank in ranks]
-    topology = Topology.from_labels(labels, [rank.host for rank in ranks])
+    topology = Topology.from_node_labels(labels, [rank.host for rank in ranks])
     quiet = ("ok",)
-    findings = [entry for entry in run_checks(ranks, topology) if entry.level not in quiet]
+    findings = [
+        entry for entry in run_system_info_checks(ranks, topology) if entry.level not in quiet
+    ]
     return [entry for entry in findings if (entry.check, entry.level) != ("gpus", "note")]
 
 
@@ -101,7 +103,7 @@ def test_healthy_ranks_give_no_warnings() -> None:
 
 
 def test_ranks_and_ranges_are_formatted() -> None:
-    assert format_ranges([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
+    assert format_int_ranges([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
     assert (format_ranks([3]), format_ranks([0, 1])) == ("rank 3", "ranks 0-1")
     assert max_severity([]) == "ok"
     assert max_severity([Finding("a", "warning", ""), Finding("b", "note", "")]) == "warning"
@@ -134,7 +136,7 @@ def test_launcher_and_mpi() -> None:
     assert only(diagnose([facts(0, 1, launcher_size=4)]), "launcher").level == "warning"
     alone = facts(0, launcher_family="none", mpi=None, launcher_size=1)
     assert "mpirun" in only(diagnose([alone]), "launcher").fix
-    broken = alone.model_copy(update={"probe": ImportProbeResult(problems={"mpi": "no libmpi"})})
+    broken = alone.model_copy(update={"probe": ImportTestResult(problems={"mpi": "no libmpi"})})
     assert [entry.check for entry in diagnose([broken])] == ["launcher", "mpi"]
     level = only(diagnose(pair(mpi=mpi(1, 2, thread_level="funneled"))), "thread_level")
     assert "rank 1" in level.text
@@ -156,14 +158,16 @@ def test_families(text: str, family: str | None) -> None:
 
 
 def test_a_node_without_numba_is_named() -> None:
-    assert diagnose([facts(0, probe=ImportProbeResult(numba={"version": "0.60.0"}))]) == []
-    missing = ImportProbeResult(numba={"problem": "numba is not installed here"})
+    assert diagnose([facts(0, probe=ImportTestResult(numba={"version": "0.60.0"}))]) == []
+    missing = ImportTestResult(numba={"problem": "numba is not installed here"})
     result = only(diagnose(pair(probe=missing)), "numba")
     assert (result.level, "pip install --upgrade numba" in result.fix) == ("warning", True)
     assert result.text.startswith("rank 1 on n0: numba is not installed here; without it 4-bit")
     assert (
         "signal 11"
-        in only(diagnose(pair(probe=parse_probe_output(("numba",), "", -11, ""))), "numba").text
+        in only(
+            diagnose(pair(probe=parse_import_test_output(("numba",), "", -11, ""))), "numba"
+        ).text
     )
 
 
@@ -172,14 +176,14 @@ def test_horovod() -> None:
         "version": "0.28.1", "mpi": True, "nccl": False, "gloo": False,
         "dtypes": ["float", "half"], "mpi_library": "/lib/libmpi.so.12",
     }  # fmt: skip
-    result = only(diagnose([facts(0, probe=ImportProbeResult(horovod=features))]), "horovod")
+    result = only(diagnose([facts(0, probe=ImportTestResult(horovod=features))]), "horovod")
     assert result.level == "fault"
     assert "built for /lib/libmpi.so.12" in result.text
     features["mpi_library"] = "/other/libmpi.so.40"
-    assert diagnose([facts(0, probe=ImportProbeResult(horovod=features))]) == []
+    assert diagnose([facts(0, probe=ImportTestResult(horovod=features))]) == []
     missing = only(diagnose([facts(0, versions={**VERSIONS, "horovod": None})]), "horovod")
     assert (missing.level, "hpctrain horovod" in missing.fix) == ("note", True)
-    crashed = parse_probe_output(
+    crashed = parse_import_test_output(
         ("torch", "horovod"), '{"stage":"torch","found":{},"problem":null}\n', -11, ""
     )
     assert "signal 11" in only(diagnose([facts(0, probe=crashed)][:1]), "horovod").text
@@ -187,11 +191,11 @@ def test_horovod() -> None:
 
 def test_probe_output_is_parsed() -> None:
     noise = 'hello\n{"stage": "torch", "found": null, "problem": "ImportError: libcuda"}\n[1]\n'
-    result = parse_probe_output(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
+    result = parse_import_test_output(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
     assert result.problems["torch"] == "ImportError: libcuda"
     assert result.problems["horovod"].endswith("boom")
     assert result.problems["mpi"] == "not tried, as horovod failed"
-    assert "60 s" in parse_probe_output(("mpi",), "", None, "").problems["mpi"]
+    assert "60 s" in parse_import_test_output(("mpi",), "", None, "").problems["mpi"]
 
 
 def test_cores() -> None:
@@ -241,7 +245,7 @@ def test_a_gpu_at_other_cores_than_its_rank() -> None:
 
 def test_intel_gpus_are_named_as_training_names_them() -> None:
     torch = {"version": "2.6.0+xpu", "cuda": None, "hip": None, "xpu": True, "nccl": False}
-    result = only(diagnose(pair(probe=ImportProbeResult(torch=torch))), "gpus")
+    result = only(diagnose(pair(probe=ImportTestResult(torch=torch))), "gpus")
     assert result.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
     assert 'set train.device = "cpu"' in result.fix
     assert (
@@ -421,7 +425,11 @@ def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
         "small_s": 0.001, "big_s": 0.02, "blind": (), "n_nodes": 2,
     }  # fmt: skip
     result = only(
-        list(storage_checks.check_storage(storage_checks.StorageFacts(**{**defaults, **changes}))),
+        list(
+            storage_checks.check_output_filesystem(
+                storage_checks.StorageTestResult(**{**defaults, **changes})
+            )
+        ),
         "run_folder",
     )
     assert result.level == level
@@ -440,7 +448,7 @@ def test_clocks() -> None:
     assert (far.level, far.text) == ("warning", "n1 is 3 s behind rank 0's node")
 
 
-def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[BandwidthSample]:
+def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[AllreduceTiming]:
     defaults = {
         "scope": scope,
         "host": "n0",
@@ -450,37 +458,40 @@ def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> lis
     }
     seconds = dict(zip(network_bandwidth.SIZES_BYTES, (call_s, big_s / 4, big_s), strict=True))
     return [
-        BandwidthSample(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()
+        AllreduceTiming(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()
     ]
 
 
 def test_bandwidth() -> None:
     ranks = [facts(0, 4)]
     good = only(
-        list(network_bandwidth.check_bandwidth(timed("node", 0.001), ranks)), "allreduce_node"
+        list(network_bandwidth.check_allreduce_bandwidth(timed("node", 0.001), ranks)),
+        "allreduce_node",
     )
     assert good.text == "4 ranks inside a node: 1 MiB 6.29 GB/s, 4 MiB 6.29 GB/s, 8 B in 10 us"
     assert good.values["bus_mb_per_s"]["4194304"] == 6291.5
     slow = timed("node", 0.002, host="n9")
     both = only(
-        list(network_bandwidth.check_bandwidth([*timed("node", 0.001), *slow], ranks)),
+        list(network_bandwidth.check_allreduce_bandwidth([*timed("node", 0.001), *slow], ranks)),
         "allreduce_node",
     )
     assert "(slowest of 2: n9)" in both.text
     crowded = only(
-        list(network_bandwidth.check_bandwidth(timed("node", 0.1, call_s=0.02), ranks)),
+        list(network_bandwidth.check_allreduce_bandwidth(timed("node", 0.1, call_s=0.02), ranks)),
         "allreduce_node",
     )
     assert crowded.level == "warning"
     link = only(
-        list(network_bandwidth.check_bandwidth(timed("cross", 0.06), ranks)), "allreduce_cross"
+        list(network_bandwidth.check_allreduce_bandwidth(timed("cross", 0.06), ranks)),
+        "allreduce_cross",
     )
     assert (link.level, "105 MB/s" in link.text) == ("ok", True)
     unused = [facts(0, 4, fabric=["cxi/cxi0"])]
     assert (
         "cxi0"
         in only(
-            list(network_bandwidth.check_bandwidth(timed("cross", 0.06), unused)), "allreduce_cross"
+            list(network_bandwidth.check_allreduce_bandwidth(timed("cross", 0.06), unused)),
+            "allreduce_cross",
         ).fix
     )
 
@@ -499,7 +510,7 @@ def test_transport() -> None:
 def test_report_as_text_and_as_json() -> None:
     ranks = (facts(0),)
     long = Finding("a_check", "fault", "words " * 30, "do this", {"n": 1})
-    report = DoctorReport(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))
+    report = DiagnosticsReport(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))
     stream = io.StringIO()
     report.print_table(Console(file=stream, width=80, color_system=None))
     lines = stream.getvalue().splitlines()

@@ -13,12 +13,16 @@ from conftest import outside_any_launch
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.doctor import clock_skew, collect_system_info, network_bandwidth, storage_checks
-from hpctrain.doctor.report import DoctorReport
-from hpctrain.doctor.run_doctor import diagnose_all_ranks, diagnose_single_process, print_on_rank0
+from hpctrain.doctor.report import DiagnosticsReport
+from hpctrain.doctor.run_doctor import (
+    diagnose_all_ranks,
+    diagnose_single_process,
+    print_and_share_exit_code,
+)
 from hpctrain.doctor.topology_command import gather_topology
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import launch_from_environment
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.threads import run_threads
 from tests.unit.doctor.test_doctor import facts
 
@@ -76,9 +80,9 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError("no such device")
 
-    monkeypatch.setattr(collect_system_info, "_list_fabric_devices", fail)
-    launch = launch_from_environment({})
-    result = collect_system_info.collect_facts(
+    monkeypatch.setattr(collect_system_info, "_list_interconnect_devices", fail)
+    launch = detect_launcher_from_env({})
+    result = collect_system_info.collect_rank_system_info(
         launch, {"OMP_NUM_THREADS": "4,2"}, without_mpi=False, first_on_node=False
     )
     assert result.unknown == {"fabric": "OSError: no such device"}
@@ -89,11 +93,13 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_one_report_for_all_ranks(tmp_path: Path) -> None:
     """Two nodes of two threads each; ranks 0 and 1 start with other facts than they end with."""
 
-    def body(comm: Communicator) -> tuple[DoctorReport | None, int]:
+    def body(comm: Communicator) -> tuple[DiagnosticsReport | None, int]:
         local = facts(comm.rank, comm.size, mpi=None)
         report = diagnose_all_ranks(local, comm, MPI_INFO, tmp_path)
-        shown: list[DoctorReport] = []
-        code = print_on_rank0(comm, report, lambda report: shown.append(report) or report.exit_code)
+        shown: list[DiagnosticsReport] = []
+        code = print_and_share_exit_code(
+            comm, report, lambda report: shown.append(report) or report.exit_code
+        )
         assert len(shown) == (comm.rank == 0)
         return report, code
 
@@ -112,10 +118,10 @@ def test_one_report_for_all_ranks(tmp_path: Path) -> None:
 def test_a_folder_that_other_nodes_do_not_see(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage_checks, "_wait_for_file", lambda path: False)
+    monkeypatch.setattr(storage_checks, "_wait_until_file_visible", lambda path: False)
 
-    def body(comm: Communicator) -> storage_checks.StorageFacts | None:
-        return storage_checks.probe_storage(tmp_path, comm)
+    def body(comm: Communicator) -> storage_checks.StorageTestResult | None:
+        return storage_checks.measure_storage_writes(tmp_path, comm)
 
     result = run_threads(3, body, node_of=[0, 0, 1])[0]
     assert result is not None
@@ -127,7 +133,7 @@ def test_a_folder_that_cannot_be_written_is_a_fault(tmp_path: Path) -> None:
     report = diagnose_single_process(facts(0), Path("/proc/sys/nothing"))
     assert report.exit_code == 69
     assert report.findings[-1].text.startswith("/proc/sys: cannot be written")
-    assert storage_checks.probe_storage(tmp_path / "a" / "b", None).folder == str(tmp_path)
+    assert storage_checks.measure_storage_writes(tmp_path / "a" / "b", None).folder == str(tmp_path)
 
 
 def test_a_refused_launch_is_the_first_finding(tmp_path: Path) -> None:
@@ -143,9 +149,9 @@ def test_clocks_and_bandwidth_are_measured_on_thread_ranks() -> None:
     assert [clock.host for clock in offsets[0]] == ["node1", "node2"]
     assert all(abs(clock.ahead_s) <= clock.uncertainty_s + 1e-3 for clock in offsets[0])
     assert offsets[1:] == [[], []]
-    alone = run_threads(1, network_bandwidth.measure_bandwidth)
+    alone = run_threads(1, network_bandwidth.measure_allreduce_bandwidth)
     assert alone == [[]]
-    pairs = run_threads(2, network_bandwidth.measure_bandwidth, node_of=[0, 1])
+    pairs = run_threads(2, network_bandwidth.measure_allreduce_bandwidth, node_of=[0, 1])
     assert {entry.scope for entry in pairs[0]} == {"cross"}
     assert pairs[0] == pairs[1]
 

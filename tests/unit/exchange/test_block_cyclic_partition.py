@@ -14,11 +14,11 @@ def test_parts_cover_the_vector_and_indices_round_trip(n: int, parts: int) -> No
     cyclic = BlockCyclicPartition(n, parts)
     everything = np.arange(n, dtype=np.uint32)
 
-    for part, places in enumerate(cyclic.group_by_part(everything)):
+    for part, places in enumerate(cyclic.group_indices_by_part(everything)):
         assert np.array_equal(places, np.flatnonzero(everything // cyclic.block % parts == part))
-        inside = cyclic.to_local(everything[places])
+        inside = cyclic.to_local_indices(everything[places])
         assert np.array_equal(inside, np.arange(cyclic.part_length(part)))
-        assert np.array_equal(cyclic.to_global(part, inside), places)
+        assert np.array_equal(cyclic.local_to_global_indices(part, inside), places)
 
 
 @pytest.mark.parametrize("k", [0, 1, 50, 5_000])
@@ -26,7 +26,7 @@ def test_a_selection_is_split_in_ascending_order(k: int) -> None:
     cyclic = BlockCyclicPartition(12_345, 4)
     indices = np.sort(np.random.default_rng(0).choice(12_345, k, replace=False)).astype(np.uint32)
 
-    groups = cyclic.group_by_part(indices)
+    groups = cyclic.group_indices_by_part(indices)
 
     assert len(groups) == 4
     for part, places in enumerate(groups):

@@ -11,7 +11,7 @@ from torch import nn
 from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Delayed
-from hpctrain.exchange.delayed_allreduce import DelayedExchange
+from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 from tests.fake_gpu import one_gpu
@@ -37,7 +37,7 @@ def test_a_sum_is_applied_delay_steps_later(size, delay):
 
 def test_gpu_gradients_are_reduced_in_pinned_memory(monkeypatch):
     def rank_program(comm):
-        exchange = DelayedExchange(FlatModel(nn.Linear(3, 2).to("cuda")), comm, 2)
+        exchange = DelayedAllreduceExchange(FlatModel(nn.Linear(3, 2).to("cuda")), comm, 2)
         for _ in range(6):
             assert exchange.finish()
             exchange.apply(keep=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpctrain.exchange.topk.dense_fallback import DenseFallback
+from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.transport.threads import run_threads
 
 
@@ -10,7 +10,7 @@ def simulate_modes(seconds, steps):
     """Return True for each dense step; `seconds(step, dense)` is the slower rank's time."""
 
     def program(comm):
-        switch, modes = DenseFallback(1.1, 0.01, 1, comm), []
+        switch, modes = DenseAllreduceFallback(1.1, 0.01, 1, comm), []
         for step in range(steps):
             modes.append(switch.is_dense[0])
             step_s = seconds(step, modes[-1]) * (1.0 if comm.rank else 0.5)

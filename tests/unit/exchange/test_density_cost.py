@@ -10,11 +10,11 @@ from pydantic import ValidationError
 from hpctrain.exchange import Topk
 from hpctrain.exchange.config import Tuned
 from hpctrain.exchange.topk.density_cost_model import (
-    BitCost,
-    PacketCost,
-    TimeCost,
-    expected_descent,
-    find_best_k,
+    BitsCostModel,
+    PacketCostModel,
+    StepTimeCostModel,
+    best_topk_count,
+    guaranteed_loss_decrease,
     payload_bits,
 )
 from hpctrain.exchange.topk.density_schedule import DensityTuner, DensityWarmup
@@ -33,7 +33,7 @@ def heavy_tailed(n, seed=0):
 
 def curve(compressor, magnitudes):
     ordered = np.sort(magnitudes)[::-1]
-    return expected_descent(compressor, ordered, np.arange(1.0, len(ordered) + 1))
+    return guaranteed_loss_decrease(compressor, ordered, np.arange(1.0, len(ordered) + 1))
 
 
 def decrease(g, step):
@@ -74,7 +74,9 @@ def water_filling(g, count):
 def test_stochastic_matches_probabilities_from_bisection():
     g = np.sort(heavy_tailed(60, seed=3))[::-1].astype(np.float64)
     counts = np.array([0.3, 1.0, 2.5, 7.0, 20.0, 59.0, 60.0])
-    for count, actual in zip(counts, expected_descent("stochastic", g, counts), strict=True):
+    for count, actual in zip(
+        counts, guaranteed_loss_decrease("stochastic", g, counts), strict=True
+    ):
         chances = water_filling(g, count)
         assert chances.sum() == pytest.approx(count)
         assert actual == pytest.approx((g @ g) / (g * g / chances).sum())
@@ -83,7 +85,7 @@ def test_stochastic_matches_probabilities_from_bisection():
 def test_no_other_probabilities_of_the_same_sum_are_better():
     rng = np.random.default_rng(4)
     g = np.sort(heavy_tailed(30, seed=5))[::-1].astype(np.float64)
-    best = expected_descent("stochastic", g, np.array([6.0]))[0]
+    best = guaranteed_loss_decrease("stochastic", g, np.array([6.0]))[0]
     for _ in range(300):
         chances = np.clip(water_filling(g, 6.0) * np.exp(rng.normal(0, 0.3, 30)), 1e-6, 1.0)
         chances *= 6.0 / chances.sum()
@@ -119,16 +121,16 @@ def test_sign_may_have_two_maxima_and_the_higher_one_is_found():
         g = np.array([10.0] + [1.0] * n_ones)
         beta = curve("sign", g)
         assert beta[0] > beta[1] < beta[-1]
-        assert find_best_k(g, len(g), "sign", BitCost(0.0, 1.0)) == best
+        assert best_topk_count(g, len(g), "sign", BitsCostModel(0.0, 1.0)) == best
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize(
     "cost",
     [
-        BitCost(1.0, 512.0),
-        PacketCost(4608.0, 512.0, 4096),
-        TimeCost(2e-4, 1e-8, compute_s=1e-3),
+        BitsCostModel(1.0, 512.0),
+        PacketCostModel(4608.0, 512.0, 4096),
+        StepTimeCostModel(2e-4, 1e-8, compute_s=1e-3),
     ],
 )
 def test_best_count_is_the_best_of_all_counts(compressor, cost):
@@ -136,14 +138,16 @@ def test_best_count_is_the_best_of_all_counts(compressor, cost):
     counts = np.arange(1.0, 701)
     bits = payload_bits(compressor, counts, 700)
     ratio = curve(compressor, g) / cost.cost(bits)
-    assert find_best_k(g, 700, compressor, cost) == 1 + int(np.argmax(ratio))
-    clamped = find_best_k(g, 700, compressor, cost, 3, 5)
+    assert best_topk_count(g, 700, compressor, cost) == 1 + int(np.argmax(ratio))
+    clamped = best_topk_count(g, 700, compressor, cost, 3, 5)
     assert clamped == 3 + int(np.argmax(ratio[2:5]))
 
 
 def test_without_a_fixed_cost_one_entry_is_best_and_the_count_grows_with_it():
     g = heavy_tailed(2000)
-    actual = [find_best_k(g, 2000, "top", BitCost(1.0, c0)) for c0 in (0.0, 1e2, 1e4, 1e6, 1e12)]
+    actual = [
+        best_topk_count(g, 2000, "top", BitsCostModel(1.0, c0)) for c0 in (0.0, 1e2, 1e4, 1e6, 1e12)
+    ]
     assert actual[0] == 1
     assert actual == sorted(set(actual))
     assert actual[-1] == 2000
@@ -152,9 +156,9 @@ def test_without_a_fixed_cost_one_entry_is_best_and_the_count_grows_with_it():
 def test_packets_are_filled():
     g = heavy_tailed(20_000)
     in_packet = 4096 // (15 + 32)
-    assert find_best_k(g, 20_000, "top", PacketCost(4608.0, 0.0, 4096)) == in_packet
+    assert best_topk_count(g, 20_000, "top", PacketCostModel(4608.0, 0.0, 4096)) == in_packet
     for c0 in (1e4, 1e5, 1e6):
-        count = find_best_k(g, 20_000, "top", PacketCost(4608.0, c0, 4096))
+        count = best_topk_count(g, 20_000, "top", PacketCostModel(4608.0, c0, 4096))
         packets = -(-count * 47 // 4096)
         assert packets > 1
         assert count == packets * 4096 // 47
@@ -174,18 +178,18 @@ def test_payloads():
 def test_a_sample_serves_nearly_as_well_as_all(compressor, c0):
     n = 1_000_000
     g = heavy_tailed(n)
-    cost = BitCost(1.0, c0)
+    cost = BitsCostModel(1.0, c0)
     counts = np.arange(1.0, n + 1)
     ratio = curve(compressor, g) / cost.cost(payload_bits(compressor, counts, n))
     for stride in (1, 64, 257):
-        count = find_best_k(g[stride // 2 :: stride], n, compressor, cost)
+        count = best_topk_count(g[stride // 2 :: stride], n, compressor, cost)
         assert ratio[count - 1] >= 0.9 * ratio.max()
 
 
 def test_a_sample_of_a_large_vector_fills_packets_too():
     n = 10_000_000
-    cost = PacketCost(8e6 + 512, 1e7, 8_000_000)
-    count = find_best_k(heavy_tailed(n // 199), n, "top", cost)
+    cost = PacketCostModel(8e6 + 512, 1e7, 8_000_000)
+    count = best_topk_count(heavy_tailed(n // 199), n, "top", cost)
     per_packet = 8_000_000 / (24 + 32)
     assert count == int(per_packet * -(-count // per_packet))
 
@@ -196,51 +200,53 @@ def test_a_sample_of_65536_takes_milliseconds():
         took = []
         for _ in range(5):
             start = time.thread_time()  # other processes do not count
-            find_best_k(g, 10_000_000, compressor, BitCost(1.0, 1e6))
+            best_topk_count(g, 10_000_000, compressor, BitsCostModel(1.0, 1e6))
             took.append(time.thread_time() - start)
         assert min(took) < 0.05
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 def test_edge_cases(compressor):
-    cost = BitCost(1.0, 1e9)
+    cost = BitsCostModel(1.0, 1e9)
     none = np.zeros(0, np.float32)
-    assert find_best_k(none, 0, compressor, cost) == 0
-    assert find_best_k(np.ones(1, np.float32), 1, compressor, cost) == 1
-    assert find_best_k(np.zeros(1, np.float32), 1, compressor, cost) == 1
-    assert find_best_k(np.zeros(50, np.float32), 50, compressor, cost) == 1
-    assert find_best_k(np.zeros(50, np.float32), 50, compressor, cost, lowest=7) == 7
-    assert find_best_k(np.ones(50, np.float32), 50, compressor, cost) == 50
-    assert find_best_k(np.ones(50, np.float32), 50, compressor, cost, 60, 70) == 50
+    assert best_topk_count(none, 0, compressor, cost) == 0
+    assert best_topk_count(np.ones(1, np.float32), 1, compressor, cost) == 1
+    assert best_topk_count(np.zeros(1, np.float32), 1, compressor, cost) == 1
+    assert best_topk_count(np.zeros(50, np.float32), 50, compressor, cost) == 1
+    assert best_topk_count(np.zeros(50, np.float32), 50, compressor, cost, lowest=7) == 7
+    assert best_topk_count(np.ones(50, np.float32), 50, compressor, cost) == 50
+    assert best_topk_count(np.ones(50, np.float32), 50, compressor, cost, 60, 70) == 50
     sparse = np.zeros(50, np.float32)
     sparse[[3, 30]] = [2e-30, 1e-30]
-    assert find_best_k(sparse, 50, compressor, cost) == 2
+    assert best_topk_count(sparse, 50, compressor, cost) == 2
     for bad in (np.nan, np.inf):
         sparse[7] = bad
-        assert find_best_k(sparse, 50, compressor, cost, lowest=2) == 2
+        assert best_topk_count(sparse, 50, compressor, cost, lowest=2) == 2
 
 
 def test_of_ties_the_smallest_count_wins():
-    assert find_best_k(np.ones(64), 64, "top", BitCost(1.0, 0.0)) == 1
-    assert find_best_k(np.array([1.0, 0, 0, 0]), 4, "top", PacketCost(1.0, 0.0, 4096)) == 1
+    assert best_topk_count(np.ones(64), 64, "top", BitsCostModel(1.0, 0.0)) == 1
+    assert best_topk_count(np.array([1.0, 0, 0, 0]), 4, "top", PacketCostModel(1.0, 0.0, 4096)) == 1
 
 
 def test_tuned_density_stays_between_its_densities():
     g = heavy_tailed(10_000)
-    dear = DensityTuner(BitCost(1.0, 1e12), lowest=0.001, highest=0.05)
-    cheap = DensityTuner(BitCost(1.0, 0.0), lowest=0.001, highest=0.05)
-    assert dear.propose_k(g, 10_000) == 500
-    assert cheap.propose_k(g, 10_000) == 10
-    assert cheap.propose_k(g[:3], 3) == 1
-    between = DensityTuner(BitCost(1.0, 4096.0), 0.001, 0.05)
-    assert between.propose_k(g, 10_000) == find_best_k(g, 10_000, "top", BitCost(1.0, 4096.0))
+    dear = DensityTuner(BitsCostModel(1.0, 1e12), lowest=0.001, highest=0.05)
+    cheap = DensityTuner(BitsCostModel(1.0, 0.0), lowest=0.001, highest=0.05)
+    assert dear.propose_topk_count(g, 10_000) == 500
+    assert cheap.propose_topk_count(g, 10_000) == 10
+    assert cheap.propose_topk_count(g[:3], 3) == 1
+    between = DensityTuner(BitsCostModel(1.0, 4096.0), 0.001, 0.05)
+    assert between.propose_topk_count(g, 10_000) == best_topk_count(
+        g, 10_000, "top", BitsCostModel(1.0, 4096.0)
+    )
 
 
 def test_tuned_table_names_the_cost():
-    seconds = TimeCost(1e-4, 1e-8)
+    seconds = StepTimeCostModel(1e-4, 1e-8)
     assert Tuned().build_cost_model(seconds) is seconds
-    assert Tuned(cost="bits").build_cost_model(seconds) == BitCost(1.0, 512.0)
-    assert Tuned(cost="packets").build_cost_model(seconds) == PacketCost(4608.0, 512.0, 4096)
+    assert Tuned(cost="bits").build_cost_model(seconds) == BitsCostModel(1.0, 512.0)
+    assert Tuned(cost="packets").build_cost_model(seconds) == PacketCostModel(4608.0, 512.0, 4096)
     with pytest.raises(ValidationError, match="above highest"):
         Tuned(lowest=0.2, highest=0.1)
 
@@ -248,7 +254,7 @@ def test_tuned_table_names_the_cost():
 def test_a_slower_network_sends_less():
     g = heavy_tailed(10_000)
     actual = [
-        find_best_k(g, 10_000, "top", TimeCost(1e-4, per_bit, compute_s=1e-3))
+        best_topk_count(g, 10_000, "top", StepTimeCostModel(1e-4, per_bit, compute_s=1e-3))
         for per_bit in (1e-6, 1e-8, 1e-10)
     ]
     assert actual == sorted(set(actual))
@@ -256,17 +262,17 @@ def test_a_slower_network_sends_less():
 
 def test_warmup_halves_twice_per_stage():
     warmup = DensityWarmup(target=0.001, steps=8, volume=lambda density: 1.5 * density)
-    actual = [warmup.density_at(step) for step in range(10)]
+    actual = [warmup.density_at_step(step) for step in range(10)]
     assert actual == [0.25] * 2 + [0.0625] * 2 + [0.015625] * 2 + [0.00390625] * 2 + [0.001] * 2
 
 
 def test_warmup_runs_dense_where_sparse_would_send_more():
     warmup = DensityWarmup(target=0.01, steps=6, volume=lambda density: 32 * density)
-    actual = [warmup.density_at(step) for step in range(7)]
+    actual = [warmup.density_at_step(step) for step in range(7)]
     assert actual == [1.0] * 4 + [0.015625] * 2 + [0.01]
 
 
 def test_warmup_without_steps_or_stages():
-    assert DensityWarmup(0.25, 0, lambda density: density).density_at(0) == 0.25
+    assert DensityWarmup(0.25, 0, lambda density: density).density_at_step(0) == 0.25
     with pytest.raises(ValidationError, match="warmup_steps = 5 starts at 25%"):
         Topk(density=0.25, warmup_steps=5)

@@ -7,7 +7,7 @@ from contract.rig import ExchangeCase, ExchangeRig, gradient
 
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.config import Tuned
-from hpctrain.exchange.topk.dense_fallback import DenseFallback
+from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.transport.threads import run_threads
 
 
@@ -39,7 +39,7 @@ def test_every_density_is_tuned(algorithm, density, highest):
 
 
 def test_dense_steps_keep_the_tuned_density(monkeypatch):
-    monkeypatch.setattr(DenseFallback, "record_step_times", lambda *_: None)
+    monkeypatch.setattr(DenseAllreduceFallback, "record_step_times", lambda *_: None)
     tune = Tuned(cost="bits", highest=0.5)
     history = densities(Auto(density=0.1, dense_below=0, tune=tune), 7, dense_steps=(3, 4))
     assert (history[0], history[3:5]) == (0.1, [1.0, 1.0])

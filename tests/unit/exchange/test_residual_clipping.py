@@ -9,8 +9,8 @@ from torch import nn
 from hpctrain import attach
 from hpctrain.exchange import Dense, PowerSgd, Quantise, Topk
 from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.residual_clipping import ResidualClipping, _sampled_norm
-from hpctrain.state import PieceLayout, Placed, State, StridedRange
+from hpctrain.exchange.residual_clipping import ResidualClipping, _sampled_gradient_norm
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 from hpctrain.transport.threads import run_threads
 
 INT4 = Dense(wire_dtype="int4")
@@ -55,7 +55,9 @@ def loop(exchange, clip, sizes, limit=200.0, *, scale=None):
                 clip(model.weight, limit)
                 scaler.step(optimizer)
                 scaler.update()
-            residual = sync._reducer._residual_state().tensors["residual"].tensor / (scale or 1.0)
+            residual = sync._reducer._error_feedback_state().tensors["residual"].tensor / (
+                scale or 1.0
+            )
         return norms, residual
 
     return run_threads(2, rank_program)[0]
@@ -94,7 +96,9 @@ def test_mild_clipping_and_a_loss_scale_leave_the_residual_alone():
 def test_a_sample_of_a_long_sparse_gradient_shows_the_factor():
     gradient = torch.zeros(1_000_000)
     gradient[-100_000::100] = 1e30  # whose square overflows float32
-    assert float(_sampled_norm(gradient / 8) / _sampled_norm(gradient)) == pytest.approx(1 / 8)
+    assert float(
+        _sampled_gradient_norm(gradient / 8) / _sampled_gradient_norm(gradient)
+    ) == pytest.approx(1 / 8)
 
 
 class WithResidual(Exchange):
@@ -102,7 +106,7 @@ class WithResidual(Exchange):
         self.residual = torch.ones(1)
 
     def state(self):
-        pieces = PieceLayout(0, 1, (StridedRange.contiguous(0, 1),))
+        pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(0, 1),))
         return State({"residual": Placed(self.residual, "pieces", "sum", pieces)})
 
     def load_state(self, state):
@@ -112,8 +116,8 @@ class WithResidual(Exchange):
 
 def factor_of_residual(clipping, norm):
     clipping.exchange.residual.fill_(1.0)
-    clipping.record_clipping(norm, 1.0)
-    clipping.scale_if_outlier()
+    clipping.record_gradient_clipping(norm, 1.0)
+    clipping.scale_residual_if_outlier()
     return float(clipping.exchange.residual)
 
 

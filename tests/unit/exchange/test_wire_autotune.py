@@ -13,7 +13,7 @@ from hpctrain.exchange import Auto
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.optimiser import AdamW
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP
 
@@ -27,9 +27,9 @@ def simulate_bits(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
         now, history = [0.0], []
         choice = WireDtypeTuner((16, 4, 2), comm, lambda: now[0])
         if begun_with:
-            choice.resume_with_bits(begun_with)
+            choice.restore_chosen_bits(begun_with)
         for step in range(steps):
-            history.append(choice.next_step_bits())
+            history.append(choice.next_bit_width())
             now[0] += seconds[history[-1]] * (1.0 if comm.rank else 0.5) + extra_s(step)
         return history, choice.chosen_bits
 
@@ -88,7 +88,9 @@ def test_a_network_bound_run_suggests_auto(tmp_path, exchange, suggested):
 
     def program(comm):
         run_training(
-            ProcessGroupInfo(comm), load_config_from_dict(tree), StartOptions(out=tmp_path / "run")
+            ProcessGroupInfo(comm),
+            load_config_from_dict(tree),
+            TrainCommandOptions(out=tmp_path / "run"),
         )
 
     run_threads(2, program, node_of=[0, 1], only_waits=True)

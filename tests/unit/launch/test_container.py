@@ -19,14 +19,14 @@ from hpctrain.launch import hybrid_container_mpi
 from hpctrain.launch.container import (
     apptainer_build_argv,
     apptainer_exec_argv,
-    detect_gpu_flag,
+    container_cache_dir_env,
+    detect_apptainer_gpu_flag,
     find_container_runtime,
-    runtime_cache_env,
-    supports_sharens,
+    supports_shared_namespace,
 )
-from hpctrain.launch.container_definitions import find_image_source
-from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi, read_image_labels
-from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, find_bind_folders
+from hpctrain.launch.container_definitions import find_container_build_context
+from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi_matches, read_image_labels
+from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, find_folders_to_mount
 from tests.isolation import system_path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -117,7 +117,7 @@ def test_only_apptainer_shares_namespaces(program, sharens, expected):
     ],
 )
 def test_sharens_support_is_detected_by_version(tools, version, expected):
-    assert supports_sharens(str(write_echo_program(tools, "program", version))) is expected
+    assert supports_shared_namespace(str(write_echo_program(tools, "program", version))) is expected
 
 
 @pytest.mark.parametrize(
@@ -125,14 +125,14 @@ def test_sharens_support_is_detected_by_version(tools, version, expected):
 )
 def test_devices_choose_the_gpu_flag(tmp_path, device, expected):
     (tmp_path / device).touch()
-    assert detect_gpu_flag(tmp_path) == expected
+    assert detect_apptainer_gpu_flag(tmp_path) == expected
 
 
 def test_cache_stays_out_of_home_unless_chosen(tmp_path):
-    (value,) = runtime_cache_env("/opt/bin/singularity", {"TMPDIR": str(tmp_path)}).values()
+    (value,) = container_cache_dir_env("/opt/bin/singularity", {"TMPDIR": str(tmp_path)}).values()
     assert value == f"{tmp_path}/singularity-cache-{os.getuid()}"
     assert Path(value).stat().st_mode & 0o777 == 0o700
-    assert runtime_cache_env("apptainer", {"APPTAINER_CACHEDIR": "/mine"}) == {}
+    assert container_cache_dir_env("apptainer", {"APPTAINER_CACHEDIR": "/mine"}) == {}
 
 
 def test_missing_runtime_is_reported(tools, monkeypatch):
@@ -149,19 +149,19 @@ def test_missing_runtime_is_reported(tools, monkeypatch):
 def test_labels_are_read(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     assert read_image_labels(image) == {LABEL_MPI: "openmpi"}
-    assert check_image_mpi(image, "openmpi") is None
+    assert check_image_mpi_matches(image, "openmpi") is None
 
 
 def test_the_other_family_is_refused(tools, image):
     apptainer(tools, {LABEL_MPI: "mpich"})
     with pytest.raises(BackendError, match="N jobs of one rank") as caught:
-        check_image_mpi(image, "openmpi")
+        check_image_mpi_matches(image, "openmpi")
     assert "--mpi openmpi" in str(caught.value)
 
 
 def test_image_without_labels_gives_a_warning(tools, image):
     apptainer(tools, {})
-    assert "has no label" in (check_image_mpi(image, "mpich") or "")
+    assert "has no label" in (check_image_mpi_matches(image, "mpich") or "")
 
 
 def test_unreadable_image_is_reported(tools, image):
@@ -220,7 +220,7 @@ def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
     home = tmp_path / "home/me"
     env = {"HOME": str(home), "TMPDIR": str(tmp_path / "local")}
     argv = ["train", str(config), "--out", str(tmp_path / "runs/new"), "--resume", "auto"]
-    actual = find_bind_folders(argv, env, home / "project")
+    actual = find_folders_to_mount(argv, env, home / "project")
     names = ["configs", "data", "local", "runs", "scratch"]
     assert actual == [str(tmp_path / name) for name in names]
 
@@ -232,10 +232,10 @@ def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
     (tmp_path / "common/base.toml").write_text(f'[data]\nroot = "{tmp_path}/far"\n')
     config = '\ufeffbase = "../common/base.toml"\n[model]\nstart = "../models/m.safetensors"\n'
     (tmp_path / "work/my.toml").write_text(config)
-    actual = find_bind_folders(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual = find_folders_to_mount(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("common", "far", "models", "work")]
     (tmp_path / "work/my.toml").write_text('base = "my.toml"\n[batch]\nplan = "../far"\n')
-    actual = find_bind_folders(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual = find_folders_to_mount(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("far", "work")]
 
 
@@ -251,7 +251,7 @@ def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
     ],
 )
 def test_folders_outside_home(argv, expected, tmp_path):
-    assert find_bind_folders(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
+    assert find_folders_to_mount(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
 
 
 # Commands
@@ -406,7 +406,7 @@ def test_build_refuses(tools, argv, message):
 
 
 def test_image_source_defaults_to_this_checkout():
-    assert find_image_source().folder == ROOT
+    assert find_container_build_context().folder == ROOT
 
 
 def test_a_dry_run_of_build_needs_no_apptainer(tools, capsys, monkeypatch):

@@ -16,10 +16,14 @@ from typer.testing import CliRunner
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.launch.job_request import resolve_job
-from hpctrain.launch.job_spec import Job
-from hpctrain.launch.site_profile import Site
-from hpctrain.launch.submit_options import JobOptions, iter_option_specs, make_submit_request
+from hpctrain.launch.job_request import build_job_from_request
+from hpctrain.launch.job_spec import BatchJob
+from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.submit_options import (
+    JobResourceOptions,
+    iter_option_specs,
+    make_submit_request,
+)
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 
 RUN = {
@@ -106,10 +110,12 @@ def test_profile_supplies_defaults_for_gpus_and_arrays(fakes):
     text = hpctrain.submit(RUN, **options | {"gpus_per_node": "v100:2"}).script.read_text()
     assert "#SBATCH --gpus-per-node=v100:2\n" in text
     assert "gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
-    _, job = resolve_job(make_submit_request({"site": "mine.toml", "seeds": "1-3"}))
-    assert job.array_range == "0-2%2"
-    _, job = resolve_job(make_submit_request({"site": "mine.toml", "seeds": "1-3", "at_once": 0}))
-    assert job.array_range == "0-2"
+    _, job = build_job_from_request(make_submit_request({"site": "mine.toml", "seeds": "1-3"}))
+    assert job.job_array_index_range == "0-2%2"
+    _, job = build_job_from_request(
+        make_submit_request({"site": "mine.toml", "seeds": "1-3", "at_once": 0})
+    )
+    assert job.job_array_index_range == "0-2"
 
 
 def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
@@ -119,10 +125,10 @@ def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
     assert "#SBATCH --partition=gpu\n#SBATCH --account=p2\n" in text
     assert "#SBATCH --nodes=3\n" in text
     command = get_command(app).commands["submit"]
-    for name in (row.name for row in iter_option_specs(JobOptions)):
+    for name in (row.name for row in iter_option_specs(JobResourceOptions)):
         assert name in {member.name for member in command.params}
-        assert name in Site.model_fields
-        assert name in {member.name for member in fields(Job)}
+        assert name in SitE.model_fields
+        assert name in {member.name for member in fields(BatchJob)}
 
 
 def test_user_script_under_pbs(fakes):

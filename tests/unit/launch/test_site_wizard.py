@@ -11,8 +11,8 @@ from job_fakes import FakePrograms
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError
-from hpctrain.launch.site_profile import load_site
-from hpctrain.launch.site_wizard import draft_site_profile
+from hpctrain.launch.site_profile import load_site_profile
+from hpctrain.launch.site_wizard import autodetect_site_profile
 
 COMMAND_OUTPUTS = {
     "sinfo": "cpu*|1-00:00:00|40|128|515000|(null)\ngpu|infinite|8|64+|1030000+|gpu:a100:4\n",
@@ -50,7 +50,7 @@ def test_slurm_with_open_mpi(login, capsys, monkeypatch):
     monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(["site", "new", "mine"]) == 0
     text = capsys.readouterr().out
-    site = load_site("mine")
+    site = load_site_profile("mine")
     assert (site.scheduler, site.launcher, site.mpi, site.srun_mpi) == (
         "slurm", "srun", "openmpi", "pmix",
     )  # fmt: skip
@@ -82,7 +82,7 @@ def test_slurm_with_open_mpi(login, capsys, monkeypatch):
 )
 def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
     fake_commands(login, COMMAND_OUTPUTS | {"mpirun": mpirun, "srun": plugins})
-    text = draft_site_profile("mine", {})
+    text = autodetect_site_profile("mine", {})
     result = {
         key: value.strip('"') for key, _, value in (r.partition(" = ") for r in text.split("\n"))
     }
@@ -90,7 +90,7 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
     assert ("its MPI family is unknown" in text) == (mpirun == "something else")
     assert ('MPI4PY_MPIABI = "mpich"' in text) == mpirun.startswith("Intel")
     (login.folder / "mine.toml").write_text(text)
-    assert load_site(str(login.folder / "mine.toml")).scheduler == "slurm"
+    assert load_site_profile(str(login.folder / "mine.toml")).scheduler == "slurm"
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
 def test_cray_has_no_launcher_but_srun(environment, login):
     fake_commands(login, COMMAND_OUTPUTS | {"srun": "cray_shasta none pmi2 pmix"})
     (login.bin / "mpirun").unlink()
-    text = draft_site_profile("mine", environment)
+    text = autodetect_site_profile("mine", environment)
     assert 'launcher = "srun"\nmpi = "mpich"\nsrun_mpi = ""\n' in text
     assert "load the MPI module" not in text
 
@@ -109,19 +109,19 @@ def test_unparsed_scheduler_output_is_passed_on(login):
     fake_commands(
         login, COMMAND_OUTPUTS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"}
     )
-    text = draft_site_profile("mine", {})
+    text = autodetect_site_profile("mine", {})
     assert "#   cpu: 1:00, 4 nodes of 128 cores, memory N/A\n#   cpu|1:00|4|128|5\n" in text
     assert "\x1b" not in text
     assert "# Accounts (--account): proj1\n" in text
     (login.folder / "mine.toml").write_text(text)
-    assert load_site(str(login.folder / "mine.toml")).scheduler == "slurm"
+    assert load_site_profile(str(login.folder / "mine.toml")).scheduler == "slurm"
 
 
 def test_pbs_and_neither(login):
     with pytest.raises(BackendError, match="login node"):
-        draft_site_profile("mine", {})
+        autodetect_site_profile("mine", {})
     fake_commands(login, {"qstat": "Queue  Memory\nworkq  --\n", "mpiexec": "PALS version 1.2\n"})
-    text = draft_site_profile("mine", {})
+    text = autodetect_site_profile("mine", {})
     assert 'scheduler = "pbs"\nlauncher = "mpiexec"\nmpi = "mpich"\n' in text
     assert "#   workq  --\n" in text
 
@@ -203,12 +203,12 @@ def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
 
 def test_profile_sets_the_gpu_type_if_the_cluster_has_only_one(login):
     fake_commands(login, COMMAND_OUTPUTS | {"scontrol": "MaxArraySize            = 101\n"})
-    text = draft_site_profile("mine", {})
+    text = autodetect_site_profile("mine", {})
     assert 'gpu_kind = "a100"\n' in text
     assert "# An array has less than 101 runs (--seeds, --grid).\n" in text
     rows = COMMAND_OUTPUTS["sinfo"] + "old|1:00|4|64|5000|gpu:v100:2(S:0-1),nvme:1\n"
     fake_commands(login, {"sinfo": rows})
-    text = draft_site_profile("mine", {})
+    text = autodetect_site_profile("mine", {})
     assert "gpu_kind" not in text
     assert "# GPUs by their kinds: --gpus-per-node a100:4 or v100:2\n" in text
 
@@ -217,7 +217,7 @@ def test_of_several_clusters_without_a_first_one_must_be_chosen(login):
     fake_commands(login, COMMAND_OUTPUTS | {"sacctmgr": "cm4\ninter\n"})
     (login.folder / "sinfo-code").write_text("1")
     with pytest.raises(BackendError, match="SLURM_CLUSTERS=cm4 hpctrain site new cm4"):
-        draft_site_profile("mine", {})
+        autodetect_site_profile("mine", {})
 
 
 def test_array_is_throttled_to_the_limit_of_a_pbs_routing_queue(login):
@@ -228,4 +228,4 @@ def test_array_is_throttled_to_the_limit_of_a_pbs_routing_queue(login):
         "debug": {"max_queued": "[u:PBS_GENERIC=1]"},
     }
     fake_commands(login, {"qstat": json.dumps({"Queue": queues})})
-    assert "\nat_once = 10\n" in draft_site_profile("mine", {})
+    assert "\nat_once = 10\n" in autodetect_site_profile("mine", {})

@@ -18,7 +18,7 @@ from hpctrain.config.loader import load_config
 from hpctrain.data.dataset_registry import DATASETS
 from hpctrain.errors import ConfigError
 from hpctrain.launch import hybrid_container_mpi
-from hpctrain.launch.site_profile import Site, find_site_profiles, load_site
+from hpctrain.launch.site_profile import SitE, find_site_profile_files, load_site_profile
 
 ROOT = Path(__file__).resolve().parents[3]
 CONFIG = str(ROOT / "configs" / "digits.toml")
@@ -366,19 +366,19 @@ def test_profiles_are_looked_for_in_three_places(tmp_path):
         (place / "both.toml").write_text(f'scheduler = "pbs"\ntitle = "{place.name}"\n')
     (folder / "generic-pbs.toml").write_text('scheduler = "pbs"\ntitle = "mine"\n')
     environment = {"HPCTRAIN_SITES": str(sites_dir), "HOME": str(home)}
-    assert load_site("both", environment).title == "own"
-    assert load_site("both", {"HOME": str(home)}).title == "sites"
-    assert load_site("generic-pbs", environment).title == "mine"
-    assert load_site(str(sites_dir / "both.toml"), {}).title == "own"
+    assert load_site_profile("both", environment).title == "own"
+    assert load_site_profile("both", {"HOME": str(home)}).title == "sites"
+    assert load_site_profile("generic-pbs", environment).title == "mine"
+    assert load_site_profile(str(sites_dir / "both.toml"), {}).title == "own"
     assert {"generic-slurm", "generic-pbs", "slingshot-slurm", "pals-pbs"} <= set(
-        find_site_profiles({})
+        find_site_profile_files({})
     )
 
 
-@pytest.mark.parametrize("name", sorted(find_site_profiles({})))
+@pytest.mark.parametrize("name", sorted(find_site_profile_files({})))
 def test_the_shipped_profiles_are_good(name):
-    assert isinstance(load_site(name, {}), Site)
-    notes = re.findall(r"^# (.+)", find_site_profiles({})[name].read_text(), re.MULTILINE)
+    assert isinstance(load_site_profile(name, {}), SitE)
+    notes = re.findall(r"^# (.+)", find_site_profile_files({})[name].read_text(), re.MULTILINE)
     (source,) = re.findall(r"Source: .+?20\d\d-\d\d-\d\d", " ".join(notes))
     assert len(source) < 250
     assert len([note for note in notes if note.startswith("Not tried: ")]) == 1
@@ -386,8 +386,8 @@ def test_the_shipped_profiles_are_good(name):
 
 def test_gpu_profiles_load_the_rccl_network_plugin():
     """RCCL goes over TCP unless it finds a plugin."""
-    assert "rccl-net-plugin" in load_site("frontier", {}).modules
-    lumi = load_site("lumi-g", {})
+    assert "rccl-net-plugin" in load_site_profile("frontier", {}).modules
+    lumi = load_site_profile("lumi-g", {})
     assert "aws-ofi-rccl" in lumi.modules
     assert "$EBROOTAWSMINOFIMINRCCL/lib:" in lumi.container_setup[-1]
 
@@ -411,7 +411,7 @@ def test_a_container_on_a_cray_finds_the_host_s_mpi(name, submit):
     """Else each rank is a run of its own: Cray's launchers start no other MPICH."""
     _, without, _ = submit(CONFIG, "--site", name, "--dry-run")
     _, inside, _ = submit(CONFIG, "--site", name, "--container", "/x.sif", "--dry-run")
-    setup = load_site(name, {}).container_setup
+    setup = load_site_profile(name, {}).container_setup
     assert setup[0] not in without
     assert "\n".join(setup) in inside[: inside.index("set -u\n")]
     assert "LD_LIBRARY_PATH=" in setup[-1] or setup[-1].startswith("module load")
@@ -435,26 +435,26 @@ def test_a_mistake_in_a_profile_names_file_and_key(text, message, tmp_path):
     path = tmp_path / "mine.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
-        load_site(str(path))
+        load_site_profile(str(path))
     assert str(caught.value).startswith(str(path))
     assert message in str(caught.value)
     with pytest.raises(ConfigError, match="no such file"):
-        load_site(str(tmp_path / "none.toml"))
+        load_site_profile(str(tmp_path / "none.toml"))
 
 
 def test_a_profile_as_people_save_it(tmp_path):
     title = "Universität X, any cluster 👩‍🔬"
     path = tmp_path / "MINE.TOML"
     path.write_text(f'title = "{title}"\r\nscheduler = "slurm"\r\n', "utf-8-sig")
-    assert load_site(str(path)).title == title
+    assert load_site_profile(str(path)).title == title
     path.write_text('scheduler = "slurm"\n', "utf-8")
     with pytest.raises(ConfigError, match="Line 1 has a no-break space"):
-        load_site(str(path))
+        load_site_profile(str(path))
 
 
 def test_every_key_of_a_profile_is_documented():
     text = (ROOT / "docs" / "jobs.md").read_text()
-    assert [key for key in Site.model_fields if f"`{key}`" not in text] == []
+    assert [key for key in SitE.model_fields if f"`{key}`" not in text] == []
 
 
 def test_help_is_printed_without_loading_torch_or_mpi():

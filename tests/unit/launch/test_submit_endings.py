@@ -12,14 +12,14 @@ from typing import Literal
 import pytest
 from job_fakes import FakePrograms
 
-from hpctrain.launch.job_spec import Job
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.job_spec import BatchJob
+from hpctrain.launch.site_profile import SitE
 from hpctrain.launch.submit import render_job_script
-from hpctrain.runs.lock.lease import LeaseTiming, acquire_lease
+from hpctrain.runs.lock.lease import FolderLockTimeouts, acquire_folder_lock
 from hpctrain.runs.run_folder import RunFolder
 
-SLURM = Site(scheduler="slurm", launcher="srun")
-JOB = Job(
+SLURM = SitE(scheduler="slurm", launcher="srun")
+JOB = BatchJob(
     name="run",
     out="runs/run",
     folder="runs/run.job",
@@ -50,7 +50,7 @@ class ScriptSandbox(FakePrograms):
         RunFolder(folder).write_final_status(state, 10, 320, 1.0, code)
         (folder / "status.json").rename(self.folder / name)
 
-    def run_script(self, job: Job = JOB, **variables: object) -> tuple[int, str]:
+    def run_script(self, job: BatchJob = JOB, **variables: object) -> tuple[int, str]:
         """Run a job's script without its retry delays; return its exit code and output."""
         return self.run(without_sleeps(render_job_script(job, SLURM)), self.work_dir, **variables)
 
@@ -104,7 +104,7 @@ def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits
 def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
     runs.prepare_status("ended", state, code)
     runs.plan(f"says:ended:{launcher}")
-    script = render_job_script(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
+    script = render_job_script(JOB, SitE(scheduler="slurm", launcher="srun", srun_mpi=mpi))
     assert runs.run(without_sleeps(script), runs.work_dir)[0] == code
     assert runs.recorded_argv("scontrol") == []
 
@@ -123,7 +123,7 @@ def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs
     """Also where a surviving rank took the death of another one for an error of its own."""
     runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
-    script = render_job_script(JOB, Site(scheduler="slurm", **site))
+    script = render_job_script(JOB, SitE(scheduler="slurm", **site))
     assert runs.run(without_sleeps(script), runs.work_dir)[0] == (71 if code == 71 else launcher)
     assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 
@@ -152,8 +152,8 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
 def test_duplicate_job_is_not_requeued(lives, job, again, runs):
     """Its start failed, or the launcher hid that it was refused: it would train when the first job
     has ended, also where a person ended that."""
-    pace = LeaseTiming(heartbeat_s=0.1 if lives else 1000.0)
-    claim = acquire_lease(
+    pace = FolderLockTimeouts(heartbeat_s=0.1 if lives else 1000.0)
+    claim = acquire_folder_lock(
         runs.work_dir / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
     )
     runs.plan("kill")
@@ -167,8 +167,8 @@ def test_duplicate_job_is_not_requeued(lives, job, again, runs):
 def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
     """The new job waits for the run, and removes the STOP file as soon as the old one has left."""
     run = runs.work_dir / "runs" / "run"
-    claim = acquire_lease(
-        run, print, timing=LeaseTiming(heartbeat_s=0.1), environment={"SLURM_JOB_ID": "8"}
+    claim = acquire_folder_lock(
+        run, print, timing=FolderLockTimeouts(heartbeat_s=0.1), environment={"SLURM_JOB_ID": "8"}
     )
     runs.plan(75)
     code, output = runs.run_script()

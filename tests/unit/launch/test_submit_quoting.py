@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from job_fakes import FakePrograms
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.job_spec import Job, shell_quote
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.job_spec import BatchJob, shell_quote
+from hpctrain.launch.site_profile import SitE
 from hpctrain.launch.submit import render_job_script
 from tests.unit.launch.test_submit_scripts import JOB
 
@@ -29,9 +29,9 @@ TEXTS = st.one_of(
     st.lists(st.sampled_from(NASTY), min_size=1, max_size=3).map("".join),
 )
 SITES = {
-    "slurm": Site(scheduler="slurm", launcher="srun"),
-    "mpirun": Site(scheduler="slurm", launcher="mpirun"),
-    "pbs": Site(scheduler="pbs"),
+    "slurm": SitE(scheduler="slurm", launcher="srun"),
+    "mpirun": SitE(scheduler="slurm", launcher="mpirun"),
+    "pbs": SitE(scheduler="pbs"),
 }
 
 
@@ -63,7 +63,7 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     place, setting, path, config, image, value, site, array
 ):
     fakes, folder = place
-    job = Job(
+    job = BatchJob(
         **{**vars(JOB), "after_stop": "chain"}
         | {"out": path or "o", "config": config or "c", "container": image}
         | {"overrides": (f"x={setting}", setting), "environment": {"GIVEN": value}}
@@ -92,7 +92,7 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     assert directives(script) == directives(render_job_script(plain(job), SITES[site]))
 
 
-def plain(job: Job) -> Job:
+def plain(job: BatchJob) -> BatchJob:
     """Return the job with harmless strings instead; its directives must stay the same."""
     return replace(
         job,

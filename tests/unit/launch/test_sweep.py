@@ -12,25 +12,25 @@ from typer.testing import CliRunner
 
 from hpctrain.cli.main import app
 from hpctrain.errors import EXIT_STOPPED, UsageError
-from hpctrain.launch.job_spec import Job
-from hpctrain.launch.site_profile import Site
+from hpctrain.launch.job_spec import BatchJob
+from hpctrain.launch.site_profile import SitE
 from hpctrain.launch.slurm_script import render_slurm_script
 from hpctrain.launch.sweep import run_sweep
-from hpctrain.launch.sweep_grid import expand_grid
+from hpctrain.launch.sweep_grid import expand_search_grid
 
-JOB = Job("a", "runs/a", "runs/a.job", "runs/a.job/job.sh", 3600, "requeue")
+JOB = BatchJob("a", "runs/a", "runs/a.job", "runs/a.job/job.sh", 3600, "requeue")
 
 
 def test_every_combination_has_a_name_and_its_settings():
-    result = expand_grid(["lr.base=0.05,0.1", "model.widths=[16,32],[64]"], [7])
+    result = expand_search_grid(["lr.base=0.05,0.1", "model.widths=[16,32],[64]"], [7])
     assert [variant.name for variant in result] == [
         f"base-{lr}-widths-{widths}-seed-7" for lr in ("0.05", "0.1") for widths in ("16_32", "64")
     ]
     assert result[0].overrides == ("lr.base=0.05", "model.widths=[16,32]", "seed=7")
-    assert expand_grid([], [1, 2])[1].name == "seed-2"
-    clash = expand_grid(["sync.every=1", "regulariser.every=2"])
+    assert expand_search_grid([], [1, 2])[1].name == "seed-2"
+    clash = expand_search_grid(["sync.every=1", "regulariser.every=2"])
     assert clash[0].name == "sync.every-1-regulariser.every-2"
-    odd = expand_grid(["name='a b','a,b'"])
+    odd = expand_search_grid(["name='a b','a,b'"])
     assert len({variant.name for variant in odd}) == 2
 
 
@@ -46,14 +46,14 @@ def test_every_combination_has_a_name_and_its_settings():
 )
 def test_invalid_grid_is_refused(grid, wrong):
     with pytest.raises(UsageError, match=wrong):
-        expand_grid(grid)
+        expand_search_grid(grid)
 
 
 def test_each_task_of_an_array_has_its_settings(tmp_path):
     fakes = FakePrograms(tmp_path / "fakes")
     fakes.add("scontrol")
-    job = replace(JOB, grid=expand_grid(["lr.base=0.1,0.2", "name='it is',b"]))
-    script = render_slurm_script(job, Site(scheduler="slurm", launcher="srun"))
+    job = replace(JOB, grid=expand_search_grid(["lr.base=0.1,0.2", "name='it is',b"]))
+    script = render_slurm_script(job, SitE(scheduler="slurm", launcher="srun"))
     assert "#SBATCH --array=0-3\n" in script
     fakes.plan(0)
     code, output = fakes.run(script, tmp_path, SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=2)
@@ -88,7 +88,7 @@ def test_sweep_resumes_where_it_stopped(tmp_path):
         plan.write_text(json.dumps(ends))
         code, folders = run_sweep(
             tmp_path / "a.toml",
-            expand_grid([], [1, 2, 3]),
+            expand_search_grid([], [1, 2, 3]),
             tmp_path / "a",
             launcher=launcher,
             settings=[],
@@ -105,7 +105,7 @@ def test_sweep_gives_mpirun_a_private_session_directory(tmp_path):
     mpirun.write_text(f'#!/bin/sh\nstat -c %a "$PRTE_MCA_prte_tmpdir_base" >>{tmp_path}/modes\n')
     mpirun.chmod(0o755)
     launcher = [str(mpirun), "-n", "4"]
-    variants = expand_grid([], [1, 2])
+    variants = expand_search_grid([], [1, 2])
     run_sweep(
         tmp_path / "a.toml", variants, tmp_path / "a", launcher=launcher, settings=[], log=print
     )
@@ -122,7 +122,7 @@ def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
         [sys.executable, str(tmp_path / "fake.py"), str(plan)],
         ["sh", "-c", "exit 65"],
     ):
-        variants = expand_grid([], [1, 2])
+        variants = expand_search_grid([], [1, 2])
         out = tmp_path / "a"
         code, _ = run_sweep(
             tmp_path / "a.toml", variants, out, launcher=launcher, settings=[], log=result.append

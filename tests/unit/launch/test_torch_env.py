@@ -15,8 +15,8 @@ import pytest
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError, WriteError
 from hpctrain.launch import torch_distributed_env
-from hpctrain.launch.torch_distributed_env import RankInfo, assign_rank_env
-from hpctrain.transport.launcher_env import RUN_ID, LaunchInfo, detect_torch_launcher
+from hpctrain.launch.torch_distributed_env import RankInfo, compute_torchrun_env_vars
+from hpctrain.transport.launcher_env import RUN_ID, LauncherInfo, detect_torch_launcher
 
 ROOT = Path(__file__).resolve().parents[3]
 NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
@@ -26,12 +26,12 @@ NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     """Starts some of the ranks, each as a thread; what it gets."""
-    monkeypatch.setattr(torch_distributed_env, "detect_gpu_flag", lambda: None)
+    monkeypatch.setattr(torch_distributed_env, "detect_apptainer_gpu_flag", lambda: None)
 
     with ThreadPoolExecutor(4) as pool:
 
         def rank(number: int, size: int = 3, job: str = "job.1") -> Future[dict[str, str]]:
-            launch = LaunchInfo("openmpi", number, size, None, False, launch_id=job)
+            launch = LauncherInfo("openmpi", number, size, None, False, launch_id=job)
             return pool.submit(
                 torch_distributed_env.rendezvous_torchrun_env,
                 launch,
@@ -143,7 +143,7 @@ def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
 def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
     with pytest.raises(BackendError, match="does not say how many ranks"):
         torch_distributed_env.rendezvous_torchrun_env(
-            LaunchInfo("pmix", 0, None, None, False, "a PMIx launcher"), Path()
+            LauncherInfo("pmix", 0, None, None, False, "a PMIx launcher"), Path()
         )
 
 
@@ -159,8 +159,8 @@ def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
 )
 def test_local_rank_is_the_index_of_the_gpu(visible_gpus, expected):
     ranks = [RankInfo(number, "node", list(gpus)) for number, gpus in enumerate(visible_gpus)]
-    assert "".join(place["LOCAL_RANK"] for place in assign_rank_env(ranks)) == expected
-    assert {place["LOCAL_WORLD_SIZE"] for place in assign_rank_env(ranks)} == {"4"}
+    assert "".join(place["LOCAL_RANK"] for place in compute_torchrun_env_vars(ranks)) == expected
+    assert {place["LOCAL_WORLD_SIZE"] for place in compute_torchrun_env_vars(ranks)} == {"4"}
 
 
 SCRIPT = """

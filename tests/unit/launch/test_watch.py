@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from hpctrain.analysis.experiment_trackers import iter_new_metrics
 from hpctrain.analysis.report.run_comparison import build_comparison_table
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.cli import console_output, main
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import DataError, HpctrainError, UsageError
@@ -52,7 +52,7 @@ def scheduler(folder, name, response):
 
 
 def test_running_run_is_active(run):
-    text, goes_on = job_monitor.render_watch_screen(run(), width=8)
+    text, goes_on = job_monitor.render_live_status_screen(run(), width=8)
     assert goes_on
     assert "loss  █▃▂▁▁▁▁▁  4 to 0.1" in text
     assert "last warning: batch: now 64" in text
@@ -60,9 +60,9 @@ def test_running_run_is_active(run):
 
 def test_stopped_run_with_a_pending_job_is_active(run):
     folder = run(state="stopped", exit_code=75, job_id="77")
-    assert job_monitor.render_watch_screen(folder)[1] is False
+    assert job_monitor.render_live_status_screen(folder)[1] is False
     scheduler(folder, "squeue", 'echo "77 77 PENDING, start 2026-12-21T08:00:00, Priority"')
-    text, goes_on = job_monitor.render_watch_screen(folder)
+    text, goes_on = job_monitor.render_live_status_screen(folder)
     assert goes_on
     assert "queue: 77 PENDING, start 2026-12-21T08:00:00, Priority" in text
     assert "exit code   75: stopped early with a checkpoint; --resume auto resumes" in text
@@ -75,16 +75,16 @@ def test_resume_hint_for_a_user_script_is_its_command(run):
     (folder / "env.json").write_text("{}")
     assert (
         "stopped early with a checkpoint; the same command resumes"
-        in job_monitor.render_watch_screen(folder)[0]
+        in job_monitor.render_live_status_screen(folder)[0]
     )
 
 
 def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
     folder = run(state="complete", exit_code=0, job_id="5")
     scheduler(folder, "squeue", "echo '6 5_0 RUNNING, start N/A, None'")
-    assert job_monitor.render_watch_screen(folder)[1] is False
+    assert job_monitor.render_live_status_screen(folder)[1] is False
     scheduler(folder, "squeue", "echo '5 5_2 RUNNING, start N/A, None'; echo '6 5_0 RUNNING'")
-    assert "queue: 5_2 RUNNING, start" in job_monitor.render_watch_screen(folder)[0]
+    assert "queue: 5_2 RUNNING, start" in job_monitor.render_live_status_screen(folder)[0]
 
 
 @pytest.mark.parametrize(
@@ -98,14 +98,14 @@ def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
 def test_a_run_that_was_killed_elsewhere_ends_with_its_job(response, goes_on, run):
     folder = run(job_id="77")
     scheduler(folder, "squeue", response)
-    text, result = job_monitor.render_watch_screen(folder)
+    text, result = job_monitor.render_live_status_screen(folder)
     assert (result, "its job is gone" in text) == (goes_on, not goes_on)
 
 
 def test_scheduler_error_does_not_end_the_watch(run):
     folder = run(state="complete", exit_code=0, job_id="77")
     scheduler(folder, "qstat", "echo 'qstat: 77 Job has finished' >&2; exit 35")
-    text, goes_on = job_monitor.render_watch_screen(folder)
+    text, goes_on = job_monitor.render_live_status_screen(folder)
     assert not goes_on
     assert "queue" not in text
 
@@ -115,25 +115,28 @@ def test_a_job_that_has_not_begun_is_known_by_its_name(run, monkeypatch):
     monkeypatch.chdir(folder)
     (folder / "runs/fit.job").mkdir(parents=True)
     with pytest.raises(UsageError, match="does not exist"):
-        job_monitor.render_watch_screen(Path("runs/fit"))
+        job_monitor.render_live_status_screen(Path("runs/fit"))
     response = (
         'case "$*" in *--jobs=*) ;; *--name=fit*) echo "78 78 PENDING, start N/A, Priority" ;; esac'
     )
     scheduler(folder, "squeue", response)
     for name in ("runs/fit", "runs/fit-seed-2"):
-        text, goes_on = job_monitor.render_watch_screen(Path(name))
+        text, goes_on = job_monitor.render_live_status_screen(Path(name))
         assert goes_on
         assert "its job has not begun yet\nqueue: 78 PENDING" in text
     folder.joinpath("status.json").rename("runs/status.json")
     Path("runs/fit").mkdir()
     Path("runs/status.json").rename("runs/fit/status.json")
-    assert "queue: 78 PENDING" in job_monitor.render_watch_screen(Path("runs/fit"))[0], (
+    assert "queue: 78 PENDING" in job_monitor.render_live_status_screen(Path("runs/fit"))[0], (
         "a job that continues it"
     )
     (folder / "bin/squeue").unlink()
     scheduler(folder, "qselect", "echo 81.head")
     scheduler(folder, "qstat", '[ "$1" = 81.head ] && echo "81.head fit me 0 Q workq"')
-    assert "queue: 81.head fit me 0 Q workq" in job_monitor.render_watch_screen(Path("runs/fit"))[0]
+    assert (
+        "queue: 81.head fit me 0 Q workq"
+        in job_monitor.render_live_status_screen(Path("runs/fit"))[0]
+    )
 
 
 def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
@@ -203,7 +206,9 @@ def test_a_pbs_job_is_found_where_slurm_is_installed_too(run, monkeypatch):
     scheduler(Path(), "squeue", "exit 1")
     scheduler(Path(), "qselect", "echo 5.s")
     scheduler(Path(), "qstat", "echo 5.s fit me 0 Q workq")
-    assert "queue: 5.s fit me 0 Q workq" in job_monitor.render_watch_screen(Path("runs/fit"))[0]
+    assert (
+        "queue: 5.s fit me 0 Q workq" in job_monitor.render_live_status_screen(Path("runs/fit"))[0]
+    )
 
 
 def test_stop_cancels_under_pbs_too(run, monkeypatch):
@@ -231,11 +236,11 @@ def test_stop_cancels_under_pbs_too(run, monkeypatch):
     ],
 )
 def test_the_cluster_that_directives_name(directives, cluster):
-    assert SlurmScheduler().parse_cluster(directives) == cluster
+    assert SlurmScheduler().parse_cluster_name(directives) == cluster
 
 
 def test_a_code_that_is_no_signal(run):
-    text, _ = job_monitor.render_watch_screen(run(state="failed", exit_code=1))
+    text, _ = job_monitor.render_live_status_screen(run(state="failed", exit_code=1))
     assert "exit code   1: the program's own; see the log" in text
 
 
@@ -248,9 +253,9 @@ def test_job_that_can_never_start_is_reported(run):
     expected = (
         "queue: 7 PENDING, start N/A, waits for ever: it asks for 9 nodes, and the partition has 2"
     )
-    assert expected in job_monitor.render_watch_screen(folder)[0]
+    assert expected in job_monitor.render_live_status_screen(folder)[0]
     scheduler(folder, "sinfo", "echo 12")
-    assert "start N/A, PartitionConfig" in job_monitor.render_watch_screen(folder)[0]
+    assert "start N/A, PartitionConfig" in job_monitor.render_live_status_screen(folder)[0]
 
 
 def test_sparkline():
@@ -275,17 +280,17 @@ def test_fields_of_other_types_are_named_or_left_out(run):
     for name, value in itertools.product(fields, odd):
         status.write_text(json.dumps(fields | {name: value}))
         with contextlib.suppress(HpctrainError):
-            job_monitor.render_watch_screen(folder)
+            job_monitor.render_live_status_screen(folder)
     status.write_text(json.dumps(fields | {"step": "x"}))
     with pytest.raises(DataError, match=r"is damaged \(step: Input should be a valid integer"):
-        job_monitor.render_watch_screen(folder)
+        job_monitor.render_live_status_screen(folder)
     status.write_text(json.dumps(fields))
     for kind in FIELDS:
         line = dict.fromkeys(FIELDS[kind], 1) | {"kind": kind, "step": 41}
         for name, value in itertools.product(line.keys() - {"format"}, odd):
             record.write_text(f"{good}{json.dumps(line | {name: value})}\n")
-            assert "state" in job_monitor.render_watch_screen(folder)[0]
-            assert build_comparison_table([load_history(folder)])
+            assert "state" in job_monitor.render_live_status_screen(folder)[0]
+            assert build_comparison_table([load_run_history(folder)])
             assert list(iter_new_metrics(record, 39))
 
 

@@ -8,10 +8,10 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 from hpctrain.models.compile_and_recompute import (
-    checkpoint_activations,
     compile_layers,
-    force_eager,
-    iter_layers,
+    enable_activation_checkpoints,
+    force_eager_mode,
+    iter_model_blocks,
 )
 
 TORCHS = nn.TransformerEncoderLayer(4, 2, 8, batch_first=True)
@@ -56,7 +56,7 @@ class Chain(nn.Module):
     ids=["listed", "beside a head", "torch's", "lists of lists", "operations", "first", "norms"],
 )
 def test_layers_are_found_at_any_depth(model, expected):
-    assert [type(layer) for layer in iter_layers(model)] == expected
+    assert [type(layer) for layer in iter_model_blocks(model)] == expected
 
 
 def test_a_model_that_is_a_list_of_operations_is_recomputed():
@@ -64,7 +64,7 @@ def test_a_model_that_is_a_list_of_operations_is_recomputed():
     saved = []
     for recompute in (False, True):
         if recompute:
-            checkpoint_activations(model)
+            enable_activation_checkpoints(model)
         saved.append(0)
         with torch.autograd.graph.saved_tensors_hooks(
             lambda tensor: saved.append(saved.pop() + tensor.numel()) or tensor,
@@ -84,7 +84,7 @@ def test_recomputed_layers_leave_the_same_statistics(momentum):
         )
         model = nn.Sequential(layer, nn.Linear(5, 2))
         if recompute:
-            checkpoint_activations(model)
+            enable_activation_checkpoints(model)
         for _ in range(3):
             model(torch.randn(8, 5)).square().sum().backward()
         result.append([*model.state_dict().values(), *(p.grad for p in model.parameters())])
@@ -107,7 +107,7 @@ def test_layers_are_compiled_for_fixed_shapes(make, monkeypatch):
     )
     model = nn.Sequential(*(make() for _ in range(12)))
     compile_layers(model, fixed_shapes=True)
-    with force_eager():
+    with force_eager_mode():
         model(torch.ones(8, 4))
     assert not variable
     for batch in (32, 32, 17):

@@ -12,7 +12,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.models.ema import EmaWeights
 from hpctrain.models.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 
@@ -26,7 +26,7 @@ def test_the_average_follows_its_formula():
         decay = min(0.25, (1 + step) / (10 + step))
         expected = decay * expected + (1 - decay) * flat.params_P
     weights = flat.params_P.clone()
-    with reference.swapped_in():
+    with reference.use_averaged_weights():
         assert torch.allclose(flat.params_P, expected)
     assert torch.equal(flat.params_P, weights)
 
@@ -42,7 +42,7 @@ def train(folder, ranks, steps, resume="never", **options):
     return run_threads(
         ranks,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, resume=resume)
         ),
         only_waits=True,
     )[0]

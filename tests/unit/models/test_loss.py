@@ -15,10 +15,10 @@ from hpctrain.data.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import (
-    LeanCrossEntropy,
-    masked_loss_sum,
+    LowMemoryCrossEntropy,
+    language_model_loss,
+    masked_cross_entropy_sum,
     per_sample_loss,
-    token_loss,
     validation_loss,
 )
 from tests.fake_gpu import one_gpu
@@ -211,7 +211,7 @@ def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
 
 def test_on_a_gpu_the_loss_of_tokens_writes_less():
     logits, written = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True), []
-    for loss in (token_loss, LeanCrossEntropy.apply):
+    for loss in (language_model_loss, LowMemoryCrossEntropy.apply):
         with Written(logits.numel()) as counts:
             loss(logits, torch.randint(50, (4, 6)), torch.float32)[0].sum().backward()
         written.append(counts.count)
@@ -237,9 +237,12 @@ def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):
     )
     logits = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True)
     targets = torch.randint(50, (4, 6))
-    loss, source = token_loss, (logits, targets, torch.float32)
+    loss, source = language_model_loss, (logits, targets, torch.float32)
     if counts:
-        loss, source = masked_loss_sum, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
+        loss, source = (
+            masked_cross_entropy_sum,
+            (logits.movedim(-1, 1), targets, targets > 9, torch.float32),
+        )
     with Written(logits.numel()) as plain:
         expected = loss(*source)
         expected[0].sum().backward()

@@ -10,7 +10,7 @@ from torch import nn
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import ModelConfig
-from hpctrain.models.compile_and_recompute import checkpoint_activations, iter_layers
+from hpctrain.models.compile_and_recompute import enable_activation_checkpoints, iter_model_blocks
 from tests.fake_gpu import one_gpu
 
 MODELS = TypeAdapter(ModelConfig)
@@ -235,7 +235,7 @@ def test_an_error_of_a_users_module_is_shown_as_it_is(tmp_path, monkeypatch):
     [(SMALL_GPT, TEXT, 2), ({"kind": "cnn"}, DIGITS, 1), ({"kind": "resnet20"}, CIFAR, 9)],
 )
 def test_the_layers_of_a_model(table, spec, count):
-    assert len(list(iter_layers(MODELS.validate_python(table).build(spec)))) == count
+    assert len(list(iter_model_blocks(MODELS.validate_python(table).build(spec)))) == count
 
 
 def test_activation_checkpointing_saves_less_and_gives_the_same_gradient():
@@ -245,7 +245,7 @@ def test_activation_checkpointing_saves_less_and_gives_the_same_gradient():
         torch.manual_seed(0)
         module = MODELS.validate_python(SMALL_GPT | {"dropout": 0.2}).build(TEXT)
         if recompute:
-            checkpoint_activations(module)
+            enable_activation_checkpoints(module)
         torch.manual_seed(1)
         saved = []
         with torch.autograd.graph.saved_tensors_hooks(

@@ -14,16 +14,16 @@ from tiny_pretrained import WORDS, overrides_for, save_tiny_model
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.dict_conversion import to_toml_types
-from hpctrain.config.example_configs import render_example
+from hpctrain.config.example_configs import render_example_config
 from hpctrain.config.loader import load_config
-from hpctrain.config_base import load_function
+from hpctrain.config_base import import_user_function
 from hpctrain.data import Text
 from hpctrain.data.sources import tokenizer
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models import CustomModel
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 transformers = pytest.importorskip("transformers")
@@ -44,14 +44,14 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    Path("gpt2.toml").write_text(render_example("shakespeare-distilgpt2"))
+    Path("gpt2.toml").write_text(render_example_config("shakespeare-distilgpt2"))
     Path("text").mkdir()
     Path("text/tinyshakespeare.txt").write_text(LINE * 40)
 
 
 def train(tiny, *overrides, out="run", resume="never"):
     loaded = load_config("gpt2.toml", [*overrides_for(tiny), *SHORT, *overrides])
-    options = StartOptions(out=Path(out), resume=resume)
+    options = TrainCommandOptions(out=Path(out), resume=resume)
     return run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
         0
     ].results
@@ -188,9 +188,9 @@ def test_a_pretrained_model_without_its_tokenizer_is_refused_by_check():
 
 def test_a_class_that_is_taken_for_a_module_gets_the_right_spelling():
     with pytest.raises(ConfigError, match=f'write "{CAUSAL}"'):
-        load_function("model", "transformers.AutoModelForCausalLM:from_pretrained")
+        import_user_function("model", "transformers.AutoModelForCausalLM:from_pretrained")
 
 
 def test_the_method_itself_can_stand_in_a_dictionary():
     method = transformers.AutoModelForCausalLM.from_pretrained
-    assert load_function("model", to_toml_types({"kind": method})["kind"], "name") == method
+    assert import_user_function("model", to_toml_types({"kind": method})["kind"], "name") == method

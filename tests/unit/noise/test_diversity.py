@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from hpctrain.noise.gradient_diversity import (
     GradientDiversity,
-    GradientMoments,
-    diversity_from_matrix,
+    PerSampleGradientStats,
     effective_rank,
     from_sums,
+    gradient_diversity_of_matrix,
 )
 from studies.replication import replicated_b_s
 
@@ -32,24 +32,24 @@ def over_rows(g_ND: torch.Tensor, population: int) -> GradientDiversity:
 
 
 def test_known_answers():
-    equal = diversity_from_matrix(torch.ones(10, 4))
+    equal = gradient_diversity_of_matrix(torch.ones(10, 4))
     assert (equal.delta_s, equal.b_s, equal.s2) == pytest.approx((0.1, 1.0, 0.0))
-    orthogonal = diversity_from_matrix(torch.eye(8))
+    orthogonal = gradient_diversity_of_matrix(torch.eye(8))
     assert (orthogonal.delta_s, orthogonal.b_s) == pytest.approx((1.0, 8.0))
-    cancelling = diversity_from_matrix(torch.tensor([[1.0, 2.0], [-1.0, -2.0]]))
+    cancelling = gradient_diversity_of_matrix(torch.tensor([[1.0, 2.0], [-1.0, -2.0]]))
     assert cancelling.b_s == math.inf
-    assert math.isnan(diversity_from_matrix(torch.zeros(3, 2)).b_s)
+    assert math.isnan(gradient_diversity_of_matrix(torch.zeros(3, 2)).b_s)
     with pytest.raises(ValueError, match="2 samples or more out of 1; got 1"):
-        diversity_from_matrix(torch.ones(1, 2))
+        gradient_diversity_of_matrix(torch.ones(1, 2))
     with pytest.raises(ValueError, match="got 6"):
-        GradientMoments(6, 5, 1.0, 1.0)
+        PerSampleGradientStats(6, 5, 1.0, 1.0)
 
 
 @given(st.integers(2, 40), st.integers(1, 6), st.integers(0, 1000))
 def test_the_identity(n, d, seed):
     """B_S = n Delta_S = E|g|² / |E g|² = 1 + s2 / mu2."""
     g = gradients(n, d, seed)
-    result = diversity_from_matrix(g)
+    result = gradient_diversity_of_matrix(g)
     mean = g.mean(0)
     direct = float(g.square().sum() / g.sum(0).square().sum())
     assert result.delta_s == pytest.approx(direct, rel=1e-9)
@@ -68,7 +68,9 @@ def test_inflation_of_a_sum_of_gradients():
     counts = torch.randint(50, (draws, batch), generator=generator)
     measured = float(g[counts].sum(1).square().sum(1).mean())
     predicted = (
-        batch * float(g.square().sum(1).mean()) * (1 + (batch - 1) / diversity_from_matrix(g).b_s)
+        batch
+        * float(g.square().sum(1).mean())
+        * (1 + (batch - 1) / gradient_diversity_of_matrix(g).b_s)
     )
     assert measured == pytest.approx(predicted, rel=0.01)
 
@@ -77,11 +79,11 @@ def test_layers_add_up():
     g = gradients(20, 7, 1)
     squares = torch.stack([g[:, :3].square().sum(), g[:, 3:].square().sum()])
     result = from_sums(20, 20, ["a", "b"], [3, 4], squares, g.sum(0))
-    full = diversity_from_matrix(g)
+    full = gradient_diversity_of_matrix(g)
     assert result.b_s == pytest.approx(full.b_s)
     (first, a), (second, b) = result.layers
     assert (first, second) == ("a", "b")
-    assert a.b_s == pytest.approx(diversity_from_matrix(g[:, :3]).b_s)
+    assert a.b_s == pytest.approx(gradient_diversity_of_matrix(g[:, :3]).b_s)
     assert a.s2 + b.s2 == pytest.approx(full.s2)
     assert a.mu2 + b.mu2 == pytest.approx(full.mu2)
     with pytest.raises(ValueError, match="2 names, 2 sizes and 8 entries"):
@@ -92,7 +94,7 @@ def test_a_sub_sample_is_unbiased():
     """The uncorrected m Delta of the same samples is capped near m."""
     n, m = 400, 32
     g = gradients(n, 50, 2, mean=0.15)
-    truth = diversity_from_matrix(g)
+    truth = gradient_diversity_of_matrix(g)
     generator = torch.Generator().manual_seed(0)
     parts = [g[torch.randperm(n, generator=generator)[:m]] for _ in range(4000)]
     result = [over_rows(part, n) for part in parts]
@@ -100,7 +102,7 @@ def test_a_sub_sample_is_unbiased():
     mu2 = sum(estimate.mu2 for estimate in result) / len(result)
     assert s2 == pytest.approx(truth.s2, rel=0.01)
     assert mu2 == pytest.approx(truth.mu2, rel=0.02)
-    naive = [diversity_from_matrix(part).b_s for part in parts[:200]]
+    naive = [gradient_diversity_of_matrix(part).b_s for part in parts[:200]]
     assert sum(naive) / len(naive) < 0.6 * truth.b_s
 
 
@@ -119,10 +121,10 @@ def test_noise_of_every_sample_moves_b_s_towards_n():
     n, d = 500, 2000
     g = gradients(n, d, 5, mean=1.0)
     generator = torch.Generator().manual_seed(6)
-    last = diversity_from_matrix(g).b_s
+    last = gradient_diversity_of_matrix(g).b_s
     for variance in (1e4, 1e6, 1e8):
         noise = torch.randn(n, d, generator=generator, dtype=torch.float64)
-        result = diversity_from_matrix(g + noise * (variance / d) ** 0.5)
+        result = gradient_diversity_of_matrix(g + noise * (variance / d) ** 0.5)
         sum_sq, length_sq = float(g.square().sum()), float(g.sum(0).square().sum())
         predicted = n * (sum_sq + n * variance) / (length_sq + n * variance)
         assert result.b_s == pytest.approx(predicted, rel=0.08)
@@ -153,7 +155,7 @@ def test_replication(copies, predicted):
     generator = torch.Generator().manual_seed(7)
     distinct = torch.randn(n // copies, d, generator=generator, dtype=torch.float64)
     distinct += (1 / ratio) ** 0.5
-    result = diversity_from_matrix(distinct)
-    full = diversity_from_matrix(distinct.repeat(copies, 1))
+    result = gradient_diversity_of_matrix(distinct)
+    full = gradient_diversity_of_matrix(distinct.repeat(copies, 1))
     assert full.b_s == pytest.approx(result.b_s, rel=1e-9)
     assert result.b_s == pytest.approx(predicted, rel=0.06)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hpctrain.noise.epoch_diversity import EpochDiversity
-from hpctrain.noise.gradient_diversity import diversity_from_matrix
+from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 
 
 class NoisyLogistic:
@@ -44,7 +44,7 @@ def test_exact_where_the_parameters_stand_still():
     estimator = EpochDiversity(5)
     for part in g.split(8):  # the last one is shorter
         estimator.add(float(part.square().sum()), len(part), part.mean(0))
-    assert estimator.b_s() == pytest.approx(diversity_from_matrix(g).b_s, rel=1e-12)
+    assert estimator.b_s() == pytest.approx(gradient_diversity_of_matrix(g).b_s, rel=1e-12)
 
 
 def test_the_denominator_telescopes():
@@ -65,7 +65,7 @@ def test_the_bias_grows_with_the_learning_rate():
         for epoch in range(6):
             estimator = one_epoch(problem, w_D, 128, lr, epoch)
         ratios[lr] = (
-            estimator.b_s() / diversity_from_matrix(problem.gradients(w_D, slice(None))).b_s
+            estimator.b_s() / gradient_diversity_of_matrix(problem.gradients(w_D, slice(None))).b_s
         )
     assert ratios[2.0] > 10
     assert ratios[2.0] > 5 * ratios[0.02]

@@ -10,20 +10,20 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.data.loader import Batch, MicroBatches
+from hpctrain.data.loader import MicroBatches, RankBatch
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.estimator_choice import choose_noise_estimator
-from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientSketch
+from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
 from hpctrain.noise.noise_monitor import (
     SKEW_INTERVAL,
     SPLIT_INTERVAL,
-    MeasurementThrottle,
-    NoiseMonitor,
+    GradientNoiseMonitor,
+    NoiseMeasurementThrottle,
 )
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import SumStats
+from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 
 INPUTS_ND = torch.randn(30, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
@@ -66,27 +66,27 @@ def measure_step(
 ) -> RankResult:
     """Measure one step of a rank whose samples stand between two cuts."""
     flat, start, stop = model(), cuts[comm.rank], cuts[comm.rank + 1]
-    measurement = NoiseMonitor(form, comm, flat, 11)
+    measurement = GradientNoiseMonitor(form, comm, flat, 11)
     local, total = stop - start, cuts[-1] - cuts[0]
     parts: MicroBatches | tuple[()] = ()
     if local:
         parts = MicroBatches(INPUTS_ND[start:stop], TARGETS_N[start:stop], min(micro, local))
-    batch = Batch(0, total, total, local, parts, False)
+    batch = RankBatch(0, total, total, local, parts, False)
     flat.zero_grad()
     for inputs, targets in measurement.begin_step(step, batch):
         measurement.begin_micro_batch(len(targets))
         (((flat.module(inputs) - targets) ** 2).sum() / total).backward()
     measurement.end_backward(batch, torch.zeros(2, dtype=torch.float64))
-    _, squares = measurement.read_results()
+    _, squares = measurement.read_grad_norms()
     sums = np.array(
         [squares.groups, squares.weighted_sq, squares.pieces, squares.piece_weighted_sq]
     )
     comm.allreduce(sums)
     comm.allreduce(flat.grads_P.numpy())
-    measurement.measure_mean_gradient()
+    measurement.measure_reduced_grad_norm()
     names = ("groups", "weighted_sq", "pieces", "piece_weighted_sq")
-    reduced = SumStats(**dict(zip(names, sums.tolist(), strict=True)))
-    result = measurement.record_step_sums(reduced, total)
+    reduced = SummedStepStats(**dict(zip(names, sums.tolist(), strict=True)))
+    result = measurement.record_reduced_grad_norms(reduced, total)
     if form == "sketch":
         measurement.finish_pending()
         result = measurement._pending_sums
@@ -154,12 +154,12 @@ def test_sketches_are_unbiased_and_linear():
 def test_a_sketch_preserves_squared_norms_in_expectation(vector):
     lengths = []
     for seed in range(200):
-        full, cut = GradientSketch(seed), GradientSketch(seed)
-        full.add_slice(0, vector)
+        full, cut = GradientRandomProjection(seed), GradientRandomProjection(seed)
+        full.add_gradient_slice(0, vector)
         middle = len(vector) - 1100
-        cut.add_slice(middle, vector[middle:])
-        cut.add_slice(0, vector[:700])
-        cut.add_slice(700, vector[700:middle])
+        cut.add_gradient_slice(middle, vector[middle:])
+        cut.add_gradient_slice(0, vector[:700])
+        cut.add_gradient_slice(700, vector[700:middle])
         np.testing.assert_allclose(cut.to_numpy(), full.to_numpy(), rtol=0, atol=1e-4)
         lengths.append(float(full.to_numpy() @ full.to_numpy()))
     error = np.std(lengths) / len(lengths) ** 0.5
@@ -200,10 +200,10 @@ def test_asynchronous_rules_are_refused():
 
 
 def test_throttle_halves_the_rate_until_the_cost_is_small():
-    throttle, sums = MeasurementThrottle(), SumStats()
+    throttle, sums = NoiseMeasurementThrottle(), SummedStepStats()
     every = []
     for _ in range(1000):
-        sums = SumStats(
+        sums = SummedStepStats(
             steps_timed=sums.steps_timed + 2,
             step_s=sums.step_s + 2.0,
             measure_s=sums.measure_s + 0.2 / throttle.interval,

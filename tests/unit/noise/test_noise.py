@@ -10,10 +10,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from hpctrain.noise.confidence_interval import N_BLOCKS, split_into_blocks, windowed_ratio_intervals
-from hpctrain.noise.data_skew import estimate_data_skew, within_rank_variance
+from hpctrain.noise.confidence_interval import (
+    N_BLOCKS,
+    equal_weight_block_edges,
+    windowed_ratio_confidence,
+)
+from hpctrain.noise.data_skew import estimate_rank_data_skew, within_rank_grad_variance
 from hpctrain.noise.noise_formatting import (
-    format_compact,
+    format_compact_number,
     format_noise_estimate,
     format_sample_efficiency,
     sample_efficiency,
@@ -23,8 +27,8 @@ from hpctrain.noise.running_average import (
     MAX_WINDOW,
     MIN_MEASURED_STEPS,
     NoiseAverage,
-    trailing_mean_squares,
-    window_starts,
+    averaging_window_starts,
+    trailing_mean_sq_grad_norms,
 )
 
 
@@ -197,7 +201,7 @@ def test_the_diversity_of_a_sub_sample_is_too_small_by_a_known_factor(gradients)
 def test_the_ends_are_where_fieller_puts_them():
     rng = np.random.default_rng(3)
     top, bottom = 5 + rng.standard_normal(N_BLOCKS), 2 + rng.standard_normal(N_BLOCKS)
-    result = windowed_ratio_intervals(np.ones(N_BLOCKS), top, bottom, np.array([0]))
+    result = windowed_ratio_confidence(np.ones(N_BLOCKS), top, bottom, np.array([0]))
     assert result.resolved[0]
     for end in (result.low[0], result.high[0]):
         off = top - end * bottom
@@ -210,7 +214,7 @@ def test_a_denominator_within_its_noise_has_a_lower_end_only():
     top, noise = 5 + rng.standard_normal(N_BLOCKS), rng.standard_normal(N_BLOCKS)
     for mean in (0.2, 0.0, -3.0):
         bottom = noise - noise.mean() + mean
-        result = windowed_ratio_intervals(np.ones(N_BLOCKS), top, bottom, np.array([0]))
+        result = windowed_ratio_confidence(np.ones(N_BLOCKS), top, bottom, np.array([0]))
         assert not result.resolved[0]
         assert result.high[0] == math.inf
         off = top - result.low[0] * (bottom if mean > 0 else bottom - mean)
@@ -225,7 +229,7 @@ def test_a_denominator_within_its_noise_has_a_lower_end_only():
 def test_blocks_are_whole_steps_of_about_equal_weight(weights, start):
     weight_n = np.array(weights)
     start = min(start, len(weights) - 1)
-    (edges,) = split_into_blocks(weight_n, np.array([start]))
+    (edges,) = equal_weight_block_edges(weight_n, np.array([start]))
     assert edges[0] == start
     assert edges[-1] == len(weights)
     assert np.all(np.diff(edges) >= 0)
@@ -236,21 +240,21 @@ def test_blocks_are_whole_steps_of_about_equal_weight(weights, start):
 
 
 def test_windows_double_and_end_with_all():
-    assert window_starts(10).tolist() == [0]
-    assert (100 - window_starts(100)).tolist() == [16, 32, 64, 100]
-    assert (128 - window_starts(128)).tolist() == [16, 32, 64, 128]
+    assert averaging_window_starts(10).tolist() == [0]
+    assert (100 - averaging_window_starts(100)).tolist() == [16, 32, 64, 100]
+    assert (128 - averaging_window_starts(128)).tolist() == [16, 32, 64, 128]
 
 
 def test_a_step_is_scaled_by_other_steps_only():
     square_n = np.arange(1.0, 41.0)
-    scale_n, latest = trailing_mean_squares(square_n)
+    scale_n, latest = trailing_mean_sq_grad_norms(square_n)
     assert scale_n[20] == pytest.approx(square_n[4:20].mean())
     assert scale_n[3] == pytest.approx(np.delete(square_n[:16], 3).mean())
     assert latest == pytest.approx(square_n[24:].mean())
     for changed in (0, 3, 20, 39):
         other_n = square_n.copy()
         other_n[changed] = 1e3
-        assert trailing_mean_squares(other_n)[0][changed] == pytest.approx(scale_n[changed])
+        assert trailing_mean_sq_grad_norms(other_n)[0][changed] == pytest.approx(scale_n[changed])
 
 
 # --- averages -------------------------------------------------------------------------------------
@@ -385,11 +389,11 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
             given_ = samples + apart * np.array([1.0, -1.0])[:, None, None, None]
             ranks = sums_of(given_.reshape(24, 5), (12, 12))
             micro = sums_of(given_.reshape(24, 5), (4,) * 6)
-            inside = within_rank_variance(micro.weighted_sq, ranks.weighted_sq, 6, 2)
+            inside = within_rank_grad_variance(micro.weighted_sq, ranks.weighted_sq, 6, 2)
             result.append((ranks.moments()[0], inside))
     assert np.mean([w for _, w in like]) == pytest.approx(5.0, rel=0.1)
     assert [w for _, w in like] == pytest.approx([w for _, w in unlike])
-    alike, skewed = (estimate_data_skew(*np.array(result).T) for result in (like, unlike))
+    alike, skewed = (estimate_rank_data_skew(*np.array(result).T) for result in (like, unlike))
     assert not alike.skewed
     assert alike.ratio == pytest.approx(1.0, abs=0.3)
     assert skewed.skewed
@@ -398,11 +402,12 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
 
 def test_too_little_is_known_of_the_noise_inside_ranks():
     with pytest.raises(ValueError, match="two micro-batches"):
-        within_rank_variance(1.0, 1.0, 4, 4)
+        within_rank_grad_variance(1.0, 1.0, 4, 4)
     assert (
-        estimate_data_skew(np.ones(MIN_MEASURED_STEPS - 1), np.ones(MIN_MEASURED_STEPS - 1)) is None
+        estimate_rank_data_skew(np.ones(MIN_MEASURED_STEPS - 1), np.ones(MIN_MEASURED_STEPS - 1))
+        is None
     )
-    assert estimate_data_skew(np.ones(20), np.zeros(20)) is None
+    assert estimate_rank_data_skew(np.ones(20), np.zeros(20)) is None
 
 
 # --- formatting -----------------------------------------------------------------------------------
@@ -415,5 +420,5 @@ def test_estimates_are_formatted_compactly():
     bound = NoiseEstimate(-5.0, 4200.0, math.inf, False, 1.0, -1.0, 10)
     assert format_noise_estimate(bound) == "B_S at least 4.2k"
     assert format_sample_efficiency(bound, 512) == "sample efficiency at least 89 %"
-    texts = [format_compact(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
+    texts = [format_compact_number(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
     assert texts == ["1.0", "10", "870", "1.0k", "33k", "1.2M", "2.5G", "7T"]

@@ -13,9 +13,9 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import MuonOptimiser, _newton_schulz, add_orthogonalized
+from hpctrain.optimiser.muon import MuonOptimiser, _newton_schulz, apply_muon_update
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -55,7 +55,7 @@ def train(folder, steps, ranks=2, apart=True, **table):
         "exchange": {"kind": "none" if apart else "dense"},
         "sync": [{"kind": "average", "every": 4}] * apart,
     }  # fmt: skip
-    loaded, options = load_config_from_dict(tree), StartOptions(out=folder, resume="auto")
+    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=folder, resume="auto")
     return run_threads(ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[
         0
     ].results
@@ -146,7 +146,7 @@ def test_muon_and_adamw_groups_match_torch(table, atol, torchs_muon):
 
 def orthogonal(matrix):
     result = torch.zeros_like(matrix)
-    add_orthogonalized(result, matrix, beta=1.0, alpha=1.0)
+    apply_muon_update(result, matrix, beta=1.0, alpha=1.0)
     return result
 
 

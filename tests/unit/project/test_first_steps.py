@@ -10,7 +10,7 @@ import pytest
 
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 PAGE = Path(__file__).parents[3] / "docs/first-steps.md"
@@ -28,7 +28,7 @@ def folder(tmp_path, monkeypatch):
 
 def train(file, *settings):
     run = load_config(file, ["record.progress=none", *settings])
-    options = StartOptions(out=file.with_suffix(".run"))
+    options = TrainCommandOptions(out=file.with_suffix(".run"))
     return run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), run, options))[
         0
     ].results

@@ -47,30 +47,30 @@ def program(folder: Path, name: str, text: str = "exit 0") -> Path:
 def test_complete_mpi_on_path_is_the_site_s(tmp_path):
     mpirun = program(tmp_path / "bin", "mpirun")
     mpicxx = program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
-    assert site == mpi_detection.SiteMpi(mpirun, mpicxx)
+    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert site == mpi_detection.SystemMpiInstallation(mpirun, mpicxx)
     assert note == ""
-    before = site.fingerprint()
+    before = site.installation_id()
     program(tmp_path / "bin", "mpicxx", "echo upgraded in place")
-    assert site.fingerprint() != before
+    assert site.installation_id() != before
 
 
 def test_mpi_of_the_own_environment_is_not_the_site_s(tmp_path):
     for name in ("mpirun", "mpicxx"):
         program(tmp_path / "bin", name)
-    assert mpi_detection.find_site_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
+    assert mpi_detection.find_system_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
 
 
 def test_launcher_without_compiler_is_reported(tmp_path):
     program(tmp_path / "bin", "mpirun")
-    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "no mpicxx beside it" in note
 
 
 def test_compiler_without_launcher_is_reported(tmp_path):
     program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find_site_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "neither mpirun nor mpiexec beside it" in note
 
@@ -78,7 +78,7 @@ def test_compiler_without_launcher_is_reported(tmp_path):
 def test_broken_mpi_compiler_is_refused(tmp_path):
     broken = program(tmp_path / "bin", "mpicxx", "echo no licence >&2; exit 3")
     with pytest.raises(SetupError, match="no licence"):
-        mpi_detection.query_mpicxx_library(broken, os.environ)
+        mpi_detection.query_mpicxx_mpi_version(broken, os.environ)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def nvcc(folder: Path, text: str) -> dict[str, str]:
 
 def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
     env = nvcc(tmp_path / "bin", f"echo '#$ TOP={tmp_path}/cuda/bin/..' >&2")
-    name, settings = cuda_detection.choose_gpu_build("13.0", env)
+    name, settings = cuda_detection.choose_horovod_gpu_build("13.0", env)
     assert name == "nccl"
     assert settings["HOROVOD_GPU_OPERATIONS"] == "NCCL"
     assert settings["HOROVOD_CUDA_HOME"] == settings["CUDA_HOME"] == str(tmp_path / "cuda")
@@ -113,7 +113,7 @@ def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
 def test_horovod_is_for_host_memory_where_half_a_toolkit_is_found(tmp_path, capsys):
     fault = "probe.cu:2:10: fatal error: nccl.h: No such file or directory"
     env = nvcc(tmp_path, f"echo '{fault}' >&2; exit 1")
-    assert cuda_detection.choose_gpu_build("13.0", env) == ("host", None)
+    assert cuda_detection.choose_horovod_gpu_build("13.0", env) == ("host", None)
     assert fault in capsys.readouterr().out
 
 
@@ -127,8 +127,11 @@ def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
 
 def test_torch_without_cuda_and_a_site_s_choice_need_no_nvcc(tmp_path):
     env = nvcc(tmp_path, f'touch "{tmp_path}/asked"')
-    assert cuda_detection.choose_gpu_build(None, env) == ("", None)
-    assert cuda_detection.choose_gpu_build("13.0", env | {"HOROVOD_GPU": "ROCM"}) == ("", {})
+    assert cuda_detection.choose_horovod_gpu_build(None, env) == ("", None)
+    assert cuda_detection.choose_horovod_gpu_build("13.0", env | {"HOROVOD_GPU": "ROCM"}) == (
+        "",
+        {},
+    )
     assert not (tmp_path / "asked").exists()
 
 
@@ -212,7 +215,7 @@ def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
 def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     with pytest.raises(SetupError) as caught:
-        commands.run("installing x", ["sh", "-c", "echo No space left on device; exit 4"])
+        commands.run_and_log("installing x", ["sh", "-c", "echo No space left on device; exit 4"])
     text = str(caught.value)
     assert "installing x failed with code 4" in text
     assert "| No space left on device" in text
@@ -267,7 +270,7 @@ def test_slow_command_is_ended_with_its_children(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     script = f"sleep 60 & echo $! > {tmp_path}/pid; wait"
     with pytest.raises(SetupError, match="not done after 1 s"):
-        commands.run("waiting", ["sh", "-c", script], limit_s=1)
+        commands.run_and_log("waiting", ["sh", "-c", script], limit_s=1)
     assert_gone(int((tmp_path / "pid").read_text()))
 
 
@@ -309,20 +312,20 @@ def test_lock_excludes_a_second_run_and_ends_with_the_process(tmp_path, capsys):
 
 def test_no_compiler_is_reported_with_a_remedy(tmp_path):
     with pytest.raises(SetupError, match=r"no C\+\+ compiler found(.|\n)*install g\+\+"):
-        steps.check_compiler({"PATH": str(tmp_path)})
+        steps.check_cxx17_compiler({"PATH": str(tmp_path)})
 
 
 def test_old_compiler_is_reported(tmp_path):
     program(tmp_path, "c++", "echo unknown option -std=c++17 >&2; exit 1")
     with pytest.raises(SetupError, match=r"does not compile C\+\+17(.|\n)*unknown option"):
-        steps.check_compiler({"PATH": str(tmp_path)})
+        steps.check_cxx17_compiler({"PATH": str(tmp_path)})
 
 
 def test_environment_of_commands_leaks_nothing(monkeypatch, tmp_path):
     monkeypatch.setenv("PYTHONPATH", "/site/modules")
     monkeypatch.setenv("MAKEFLAGS", "w -- CXX=x")
     monkeypatch.setenv("MPI4PY_MPIABI", "")
-    env = steps.clean_environment(tmp_path)
+    env = steps.clean_build_environment(tmp_path)
     assert not {"PYTHONPATH", "MAKEFLAGS", "MPI4PY_MPIABI"} & env.keys()
     assert env["PATH"].split(os.pathsep)[0] == str(tmp_path)
 
@@ -419,8 +422,8 @@ def test_an_environment_may_be_a_link_to_another_disk(tmp_path, monkeypatch):
     monkeypatch.setattr(setup, "VENV", link)
 
     class Quick(steps.CommandRunner):
-        def run(self, what, command):
-            super().run(what, [*command, "--without-pip"])
+        def run_and_log(self, what, command):
+            super().run_and_log(what, [*command, "--without-pip"])
 
     setup.make_environment(Quick(tmp_path / "log", {**os.environ}))
     assert (place / "bin" / "python").exists()

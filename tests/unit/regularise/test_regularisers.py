@@ -19,10 +19,14 @@ from hpctrain.exchange.topk import topk_exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regulariser, RegulariserChain
-from hpctrain.regularise.sharpness_aware import SamPerturbation
+from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation
 from hpctrain.regularise.spectral_penalty import power_iteration_step
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
@@ -43,12 +47,12 @@ KINDS: dict[str, dict[str, Any]] = {
 }
 
 
-def train(tree: dict[str, Any], size: int, folder: Path, **options: Any) -> list[RunOutcome]:
+def train(tree: dict[str, Any], size: int, folder: Path, **options: Any) -> list[TrainingResult]:
     loaded = load_config_from_dict(tree)
     return run_threads(
         size,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, **options)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, **options)
         ),
     )
 
@@ -250,7 +254,7 @@ def test_replicas_resume_bitwise(node_of, tmp_path):
     again = run_threads(
         len(node_of),
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=parts, resume="auto")
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=parts, resume="auto")
         ),
         node_of=node_of,
     )
@@ -264,7 +268,9 @@ def test_the_exchange_sees_the_gradient_of_the_data_alone(tmp_path):
 
     def first_gradient(comm: Communicator, regulariser: list[dict[str, Any]], folder: Path) -> Any:
         loaded = load_config_from_dict(BASE | {"regulariser": regulariser, "train": {"steps": 1}})
-        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(out=folder)) as trainer:
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(out=folder)
+        ) as trainer:
             settle, gradients = trainer.ctx.exchange.apply, []
 
             def spy(**how: Any) -> Any:
@@ -336,8 +342,10 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
     train(tree, 1, tmp_path / "unthreaded")
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
     monkeypatch.setattr(ThreadCommunicator, "any_thread", True)
-    restore = SamPerturbation.restore
-    monkeypatch.setattr(SamPerturbation, "restore", lambda sam: (time.sleep(0.01), restore(sam)))
+    restore = SharpnessAwarePerturbation.restore
+    monkeypatch.setattr(
+        SharpnessAwarePerturbation, "restore", lambda sam: (time.sleep(0.01), restore(sam))
+    )
     train(tree, 1, tmp_path / "threaded")
     assert step_losses(tmp_path / "threaded") == step_losses(tmp_path / "unthreaded")
 

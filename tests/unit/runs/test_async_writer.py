@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from hpctrain.runs.lock.lease import LeaseLostError
-from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.lock.lease import FolderLockLostError
+from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 
@@ -30,7 +30,7 @@ def test_work_is_done_in_order_and_never_waited_for():
     def second():
         done.append("second")
 
-    with BackgroundWriter(lease_ok) as writer:
+    with BackgroundFileWriter(lease_ok) as writer:
         writer.submit(slow)
         assert began.wait(30)
         for _ in range(1000):
@@ -47,7 +47,7 @@ def test_work_is_done_in_order_and_never_waited_for():
 def test_wait_ignores_tasks_submitted_later():
     """On a slow file system a training loop submits tasks faster than files are written."""
     ended = threading.Event()
-    with BackgroundWriter(lease_ok) as writer:
+    with BackgroundFileWriter(lease_ok) as writer:
 
         def resubmit():
             if not ended.is_set():
@@ -65,7 +65,7 @@ def test_an_error_is_raised_at_the_next_submit_and_other_tasks_still_run():
     def fails():
         raise ValueError("planted")
 
-    writer = BackgroundWriter(lease_ok).__enter__()
+    writer = BackgroundFileWriter(lease_ok).__enter__()
     writer.submit(fails)
     with pytest.raises(ValueError, match="planted"):
         writer.wait_for_tasks()
@@ -81,17 +81,17 @@ def test_a_folder_that_is_lost_gets_nothing_more(tmp_path):
 
     def hold():
         if lost.is_set():
-            raise LeaseLostError("taken")
+            raise FolderLockLostError("taken")
 
     def train(path):
-        writer = BackgroundWriter(hold)
+        writer = BackgroundFileWriter(hold)
         with MetricsWriter(path, submit=writer.submit) as recorder, writer:
             recorder.write("note", 1, text="mine")
             writer.wait_for_tasks()
             lost.set()
             recorder.write("note", 2, text="too late")
 
-    with pytest.raises(LeaseLostError):
+    with pytest.raises(FolderLockLostError):
         train(tmp_path / "metrics.jsonl")
     assert [line["text"] for line in read_jsonl(tmp_path / "metrics.jsonl")] == ["mine"]
 
@@ -103,7 +103,7 @@ def test_lines_are_buffered_while_the_lease_cannot_be_renewed(tmp_path, caplog):
         if down.is_set():
             raise OSError(5, "Input/output error")
 
-    writer, path = BackgroundWriter(hold), tmp_path / "metrics.jsonl"
+    writer, path = BackgroundFileWriter(hold), tmp_path / "metrics.jsonl"
     with MetricsWriter(path, submit=writer.submit) as recorder, writer:
         down.set()
         recorder.write("note", 1, text="a")

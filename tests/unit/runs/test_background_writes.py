@@ -32,7 +32,7 @@ def test_another_thread_runs_while_safetensors_serializes(tmp_path):
     sys.setprofile(profile)
     try:
         for _ in range(200):
-            snapshot.write_tensors(tmp_path / "tensors.safetensors", tensors)
+            snapshot.write_safetensors(tmp_path / "tensors.safetensors", tensors)
             if counted_inside[-1] > counted_inside[-2]:
                 break
     finally:

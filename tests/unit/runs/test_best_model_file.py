@@ -16,14 +16,14 @@ from hpctrain.errors import WriteError
 from hpctrain.runs.metrics import run_logger
 from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 
 @pytest.fixture
 def disk(monkeypatch):
     """Takes no best model while `free` is False; evaluations get worse from the first one on."""
-    fake_disk, write = types.SimpleNamespace(free=True, tries=0), run_logger.write_model
+    fake_disk, write = types.SimpleNamespace(free=True, tries=0), run_logger.write_model_safetensors
 
     def write_where_free(tensors, out):
         fake_disk.tries += 1
@@ -34,7 +34,7 @@ def disk(monkeypatch):
     users = types.ModuleType("users")
     users.worse = lambda outputs, targets: {"score": -outputs.norm().item()}
     monkeypatch.setitem(sys.modules, "users", users)
-    monkeypatch.setattr(run_logger, "write_model", write_where_free)
+    monkeypatch.setattr(run_logger, "write_model_safetensors", write_where_free)
     return fake_disk
 
 
@@ -47,7 +47,7 @@ def train(folder, resume="never", **checkpoint):
             "every_epochs": 0, "every_steps": 3, "metrics": "users:worse", "keep_best": "score",
         },
     }  # fmt: skip
-    options = StartOptions(out=folder, resume=resume)
+    options = TrainCommandOptions(out=folder, resume=resume)
     try:
         run_threads(
             1,

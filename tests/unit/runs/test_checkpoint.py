@@ -22,10 +22,14 @@ from hpctrain.errors import DataError, WriteError
 from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
-from hpctrain.runs.checkpoint.restore import load_states
-from hpctrain.runs.checkpoint.snapshot import SnapshotMemory, decode_counter, encode_counter
+from hpctrain.runs.checkpoint.restore import load_checkpoint_states
+from hpctrain.runs.checkpoint.snapshot import (
+    CheckpointHostBuffers,
+    scalar_from_json,
+    scalar_to_json,
+)
 from hpctrain.runs.config import CheckpointConfig
-from hpctrain.state import PieceLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 
 SHARDED = 11
 
@@ -141,7 +145,7 @@ def test_every_dtype_and_shape_comes_back_bitwise(tmp_path):
     parts = {"all": State({k: Placed(t) for k, t in tensors.items()}, counters), "bare": State()}
     saver.save(3, parts)
     assert saver.wait_for_save(reduce_single_rank).ok
-    loaded = load_states(manifest.find_latest(tmp_path).path, 0, 1)
+    loaded = load_checkpoint_states(manifest.find_latest_checkpoint(tmp_path).path, 0, 1)
     assert set(loaded) == {"all", "bare"}
     assert set(loaded["all"].tensors) == set(tensors)
     for name, tensor in tensors.items():
@@ -165,11 +169,14 @@ def test_snapshot_does_not_change_with_the_training(tmp_path, monkeypatch):
     outcome = saver.wait_for_save(reduce_single_rank)
     assert outcome.stall_s == stall_s >= 0
     assert outcome.save_s >= stall_s
-    assert load_states(tmp_path / "step-00000001", 0, 1)["m"].tensors["w"].tensor.sum() == 1000
+    assert (
+        load_checkpoint_states(tmp_path / "step-00000001", 0, 1)["m"].tensors["w"].tensor.sum()
+        == 1000
+    )
 
 
 def test_host_memory_is_reused_from_save_to_save():
-    copy = SnapshotMemory(0, 1)
+    copy = CheckpointHostBuffers(0, 1)
     weight = torch.ones(10)
     first = copy.take_snapshot(1, {"m": State({"w": Placed(weight)})}).replicated["m/w"]
     second = copy.take_snapshot(2, {"m": State({"w": Placed(weight + 1)})}).replicated["m/w"]
@@ -178,7 +185,7 @@ def test_host_memory_is_reused_from_save_to_save():
 
 def test_reserve_allocates_before_the_first_save(tmp_path):
     saver = single_rank_saver(tmp_path)
-    saver.preallocate(make_states(0, 1, 1))
+    saver.preallocate_host_buffers(make_states(0, 1, 1))
     reserved = {key: t.data_ptr() for key, t in saver._snapshot_memory._buffers.items()}
     saver.save(1, make_states(0, 1, 1))
     assert saver.wait_for_save(reduce_single_rank).ok
@@ -204,10 +211,10 @@ def test_files_of_a_checkpoint(tmp_path):
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_same_number_of_ranks_is_bitwise(tmp_path, size):
     assert all(outcome.ok for outcome in write(tmp_path, size, [5]))
-    result = manifest.find_latest(tmp_path)
+    result = manifest.find_latest_checkpoint(tmp_path)
     assert (result.step, result.size, result.rejected) == (5, size, ())
     for rank in range(size):
-        loaded = load_states(result.path, rank, size)
+        loaded = load_checkpoint_states(result.path, rank, size)
         for part, state in make_states(rank, size, 5).items():
             assert loaded[part].counters == state.counters
             assert loaded[part].tensors.keys() == state.tensors.keys()
@@ -223,7 +230,7 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
     ranks = Ranks(4)
 
     def parts(rank: int) -> dict[str, State]:
-        pieces = PieceLayout(0, 1, (StridedRange.contiguous(2 * rank, 2 * rank + 2),))
+        pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(2 * rank, 2 * rank + 2),))
         vector = torch.full((2,), float(rank))
         return {"p": State({n: Placed(vector, "pieces", "sum", pieces) for n in ("one", "two")})}
 
@@ -234,7 +241,7 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
 
     assert all(ranks.run(save))
     opened = []
-    path, real = manifest.find_latest(tmp_path).path, io.open
+    path, real = manifest.find_latest_checkpoint(tmp_path).path, io.open
 
     def noting(file, *args, **kwargs):
         opened.append(Path(file).name)
@@ -242,15 +249,15 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
 
     monkeypatch.setattr("builtins.open", noting)
     monkeypatch.setattr(Path, "open", noting)
-    loaded = load_states(path, 2, 4, parts(2))["p"].tensors
+    loaded = load_checkpoint_states(path, 2, 4, parts(2))["p"].tensors
     assert loaded["two"].tensor.tolist() == [2.0, 2.0]
     assert sorted(opened) == ["rank-00002.json", "rank-00002.safetensors", "state.json"]
 
 
 def test_four_to_two_to_three_ranks(tmp_path):
     write(tmp_path / "four", 4, [5])
-    path = manifest.find_latest(tmp_path / "four").path
-    two = [load_states(path, rank, 2) for rank in range(2)]
+    path = manifest.find_latest_checkpoint(tmp_path / "four").path
+    two = [load_checkpoint_states(path, rank, 2) for rank in range(2)]
     residuals = [state["exchange"].tensors["residual"].tensor for state in two]
     # step + 1, 2, 3, 4 on four ranks: rank 0 takes old 0 and 2, rank 1 takes old 1 and 3
     assert residuals[0].tolist() == [6.0 + 8.0] * 4
@@ -275,8 +282,8 @@ def test_four_to_two_to_three_ranks(tmp_path):
         return saver.wait_for_save(ranks.reduce_max(rank)).ok
 
     assert ranks.run(save_again) == [True, True]
-    path = manifest.find_latest(tmp_path / "two").path
-    three = [load_states(path, rank, 3)["exchange"].tensors for rank in range(3)]
+    path = manifest.find_latest_checkpoint(tmp_path / "two").path
+    three = [load_checkpoint_states(path, rank, 3)["exchange"].tensors for rank in range(3)]
     total = sum(tensors["residual"].tensor.double() for tensors in three)
     assert total.tolist() == [6.0 + 7 + 8 + 9] * 4
     assert three[2]["residual"].tensor.tolist() == [0.0] * 4
@@ -290,8 +297,8 @@ def test_four_to_two_to_three_ranks(tmp_path):
 @pytest.mark.parametrize("new", [1, 2, 3, 5, 12])
 def test_any_change_of_ranks_conserves_sum_and_shards(tmp_path, old, new):
     write(tmp_path, old, [1])
-    path = manifest.find_latest(tmp_path).path
-    states = [load_states(path, rank, new)["exchange"].tensors for rank in range(new)]
+    path = manifest.find_latest_checkpoint(tmp_path).path
+    states = [load_checkpoint_states(path, rank, new)["exchange"].tensors for rank in range(new)]
     residual = sum(state["residual"].tensor for state in states)
     assert residual.tolist() == [float(sum(rank + 2 for rank in range(old)))] * 4
     assert is_bitwise_equal(torch.cat([state["moment"].tensor for state in states]), full_vector(1))
@@ -302,7 +309,7 @@ def test_the_names_that_a_compiled_module_had_are_read_as_the_plain_ones(tmp_pat
     saver = single_rank_saver(tmp_path)
     saver.save(1, {"model": old})
     assert saver.wait_for_save(reduce_single_rank).ok
-    loaded = load_states(manifest.find_latest(tmp_path).path, 0, 1)["model"]
+    loaded = load_checkpoint_states(manifest.find_latest_checkpoint(tmp_path).path, 0, 1)["model"]
     assert (list(loaded.tensors), loaded.counters) == (["param.0.weight"], {"layout": "0.w"})
 
 
@@ -315,10 +322,10 @@ def test_sum_of_different_shapes_fails_with_advice(tmp_path):
         return saver.wait_for_save(ranks.reduce_max(rank)).ok
 
     assert ranks.run(save) == [True, True]
-    path = manifest.find_latest(tmp_path).path
-    assert len(load_states(path, 1, 2)["p"].tensors["t"].tensor) == 2
+    path = manifest.find_latest_checkpoint(tmp_path).path
+    assert len(load_checkpoint_states(path, 1, 2)["p"].tensors["t"].tensor) == 2
     with pytest.raises(DataError, match="p/t differs in shape.*Resume at 2 ranks"):
-        load_states(path, 0, 1)
+        load_checkpoint_states(path, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -332,13 +339,13 @@ def test_sum_of_different_shapes_fails_with_advice(tmp_path):
 )
 def test_what_could_not_be_resized_is_refused_at_save(placed, message):
     with pytest.raises(ValueError, match=message):
-        SnapshotMemory(0, 1).take_snapshot(1, {"p": State({"t": placed})})
+        CheckpointHostBuffers(0, 1).take_snapshot(1, {"p": State({"t": placed})})
 
 
 def test_counters_of_foreign_types_are_refused():
     with pytest.raises(ValueError, match="counter p/x: got a float64"):
-        encode_counter("p/x", np.float64(1.0))
-    assert decode_counter(encode_counter("p/x", float("inf"))) == float("inf")
+        scalar_to_json("p/x", np.float64(1.0))
+    assert scalar_from_json(scalar_to_json("p/x", float("inf"))) == float("inf")
 
 
 def test_keep_prunes_the_oldest(tmp_path):
@@ -354,7 +361,8 @@ def test_saving_a_step_again_replaces_it(tmp_path):
         assert saver.wait_for_save(reduce_single_rank).ok
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000009"]
     assert (
-        load_states(tmp_path / "step-00000009", 0, 1)["m"].tensors["w"].tensor.tolist() == [2.0] * 3
+        load_checkpoint_states(tmp_path / "step-00000009", 0, 1)["m"].tensors["w"].tensor.tolist()
+        == [2.0] * 3
     )
 
 
@@ -408,12 +416,13 @@ def test_damage_is_reported_and_the_older_one_is_used(tmp_path, case):
     damage, message = DAMAGE[case]
     write(tmp_path, 2, [1, 2])
     damage(tmp_path / "step-00000002")
-    loaded = manifest.find_latest(tmp_path)
+    loaded = manifest.find_latest_checkpoint(tmp_path)
     assert loaded.step == 1
     assert [refusal.name for refusal in loaded.rejected] == ["step-00000002"]
     assert message in loaded.rejected[0].reason
     assert is_bitwise_equal(
-        load_states(loaded.path, 1, 2)["exchange"].tensors["moment"].tensor, full_vector(1)[6:]
+        load_checkpoint_states(loaded.path, 1, 2)["exchange"].tensors["moment"].tensor,
+        full_vector(1)[6:],
     )
 
 
@@ -439,8 +448,8 @@ def test_all_bad_is_an_error_not_a_fresh_start(tmp_path):
     for name in ("step-00000001", "step-00000002"):
         (tmp_path / name / "state.json").unlink()
     with pytest.raises(DataError, match=r"none of its 2 checkpoints(.|\n)*state.json: is missing"):
-        manifest.find_latest(tmp_path)
-    assert manifest.find_latest(tmp_path / "absent") is None
+        manifest.find_latest_checkpoint(tmp_path)
+    assert manifest.find_latest_checkpoint(tmp_path / "absent") is None
 
 
 def test_a_manifest_cannot_name_files_outside(tmp_path):
@@ -469,8 +478,8 @@ def test_a_pickle_is_never_run(tmp_path, name):
     pickled = pickle.dumps(MaliciousPickle(str(target)))
     folder = tmp_path / "run" / "step-00000002"
     (folder / name).write_bytes(pickled)
-    loaded = manifest.find_latest(tmp_path / "run")
-    load_states(loaded.path, 0, 1)
+    loaded = manifest.find_latest_checkpoint(tmp_path / "run")
+    load_checkpoint_states(loaded.path, 0, 1)
     is_part_of_the_format = not name.endswith(("pt", "pkl"))
     assert loaded.step == (1 if is_part_of_the_format else 2)
     # Even with a manifest that vouches for it, nothing runs it.
@@ -479,7 +488,7 @@ def test_a_pickle_is_never_run(tmp_path, name):
     manifest.write_manifest(folder, 2, 1, files)
     # It may be refused again or fail to parse; what matters is what does not happen.
     with contextlib.suppress(DataError, ValueError, SafetensorError):
-        load_states(manifest.find_latest(tmp_path / "run").path, 0, 1)
+        load_checkpoint_states(manifest.find_latest_checkpoint(tmp_path / "run").path, 0, 1)
     assert not target.exists()
     pickle.loads(pickled)
     assert target.exists(), "the pickle was harmless, so this test proved nothing"
@@ -501,7 +510,7 @@ def test_a_failing_rank_discards_on_all_and_keeps_the_old_one(tmp_path, monkeypa
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000001"]
     monkeypatch.setattr(checkpoint, "write_snapshot", real)
     assert all(outcome.ok for outcome in write(tmp_path, 3, [2]))
-    assert manifest.find_latest(tmp_path).step == 2
+    assert manifest.find_latest_checkpoint(tmp_path).step == 2
 
 
 def test_a_failing_commit_discards(tmp_path, monkeypatch):
@@ -527,9 +536,9 @@ def test_on_error_stop_raises_on_all_ranks_alike(tmp_path):
         saver.save(4, make_states(rank, 2, 4))
         reduce = ranks.reduce_max(rank)
         for _ in range(5000):
-            vector = np.array(saver.progress_values())
+            vector = np.array(saver.status_for_allreduce())
             reduce(vector)
-            saver.advance(vector.tolist())
+            saver.update_save_state(vector.tolist())
         return "went on"
 
     errors = ranks.run(rank_main)
@@ -552,9 +561,9 @@ def test_polled_protocol_with_late_numbers(tmp_path):
         events, step = [], 0
         while step < 60 or saver.phase != "idle":
             step += 1
-            posted = np.array(saver.progress_values())
+            posted = np.array(saver.status_for_allreduce())
             if late is not None:
-                outcome = saver.advance(late)
+                outcome = saver.update_save_state(late)
                 if outcome:
                     events.append((step, "ok" if outcome.ok else "failed", outcome.step))
             if step <= 60 and saver.should_save(step):
@@ -572,7 +581,7 @@ def test_polled_protocol_with_late_numbers(tmp_path):
     assert saved == done == sorted(set(saved))
     for step in done:
         loaded = manifest.verify_checkpoint(tmp_path / manifest.step_folder_name(step))
-        tensors = load_states(loaded.path, 1, 3)["exchange"].tensors
+        tensors = load_checkpoint_states(loaded.path, 1, 3)["exchange"].tensors
         assert tensors["random"].tensor.tolist() == [1, step]
 
 
@@ -606,7 +615,7 @@ def test_the_default_checkpoint_interval_is_ten_minutes(options, after_s, tmp_pa
     config = CheckpointConfig(**options)
     saver = Checkpointer(tmp_path, config, rank=0, size=1, attempt=1)
     for now[0] in (599.0, 600.0, 1e6):
-        saver.advance(saver.progress_values())
+        saver.update_save_state(saver.status_for_allreduce())
         assert saver.should_save(1) == (after_s is not None and now[0] >= after_s)
 
 
@@ -615,14 +624,16 @@ def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path, now):
     savers = [Checkpointer(tmp_path, config, rank=rank, size=2, attempt=1) for rank in range(2)]
 
     def step_all(stale: list[float] | None = None) -> list[bool]:
-        reduced = stale or np.max([saver.progress_values() for saver in savers], axis=0).tolist()
+        reduced = (
+            stale or np.max([saver.status_for_allreduce() for saver in savers], axis=0).tolist()
+        )
         for saver in savers:
-            saver.advance(reduced)
+            saver.update_save_state(reduced)
         return [saver.should_save(1) for saver in savers]
 
     assert step_all() == [False, False]
     now[0] = 11.0
-    stale = np.max([saver.progress_values() for saver in savers], axis=0).tolist()
+    stale = np.max([saver.status_for_allreduce() for saver in savers], axis=0).tolist()
     assert step_all() == [True, True]
     for rank, saver in enumerate(savers):
         saver.save(1, make_states(rank, 2, 1))
@@ -643,7 +654,7 @@ def test_when_a_final_checkpoint_is_due(tmp_path, stopped, at_end, due):
     assert not saver.should_save_final(3, stopped=stopped), (
         "a step that is on disk is not saved twice"
     )
-    saver.raise_if_last_failed()
+    saver.raise_if_last_save_failed()
 
 
 @pytest.mark.parametrize("keep", [1, 2, 3])
@@ -700,17 +711,17 @@ def test_a_failed_final_checkpoint_is_an_error(tmp_path, monkeypatch):
     saver.save(5, make_states(0, 1, 5))
     assert not saver.wait_for_save(reduce_single_rank).ok
     with pytest.raises(WriteError, match=r"step 5 .*quota exceeded. No checkpoint is on disk"):
-        saver.raise_if_last_failed()
+        saver.raise_if_last_save_failed()
     assert saver.should_save_final(6, stopped=False), "once more, though at_end is off"
     monkeypatch.setattr(checkpoint, "write_snapshot", real)
     saver.save(6, make_states(0, 1, 6))
     assert saver.wait_for_save(reduce_single_rank).ok
-    saver.raise_if_last_failed()
+    saver.raise_if_last_save_failed()
     monkeypatch.setattr(checkpoint, "write_snapshot", refuse)
     saver.save(7, make_states(0, 1, 7))
     saver.wait_for_save(reduce_single_rank)
     with pytest.raises(WriteError, match=r"step 7 .*step 6 is good on disk") as caught:
-        saver.raise_if_last_failed()
+        saver.raise_if_last_save_failed()
     assert caught.value.exit_code == 73
 
 
@@ -720,22 +731,22 @@ def test_leftovers_of_dead_attempts_are_removed(tmp_path):
         (tmp_path / name).mkdir()
         (tmp_path / name / "state.json").write_text("{}")
     (tmp_path / "mine").mkdir()
-    manifest.remove_leftovers(tmp_path)
+    manifest.remove_partial_checkpoints(tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "step-00000001"]
 
 
 def test_a_replaced_checkpoint_counts_until_its_successor_is_there(tmp_path):
     write(tmp_path, 1, [4])
     (tmp_path / "step-00000004").rename(tmp_path / "step-00000004.old-2")
-    manifest.remove_leftovers(tmp_path)
+    manifest.remove_partial_checkpoints(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000004.old-2"]
-    assert manifest.find_latest(tmp_path).step == 4
+    assert manifest.find_latest_checkpoint(tmp_path).step == 4
 
 
 def test_rejected_checkpoints_are_neither_counted_nor_pruned(tmp_path):
     write(tmp_path, 1, [1, 2, 3], keep=5)
     (tmp_path / "step-00000003" / "state.json").unlink()
-    loaded = manifest.find_latest(tmp_path)
+    loaded = manifest.find_latest_checkpoint(tmp_path)
     saver = Checkpointer(
         tmp_path, CheckpointConfig(keep=1), rank=0, size=1, attempt=2, saved_step=2,
         refused=[refusal.name for refusal in loaded.rejected],

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.runs.find_runs import METRICS_FILE, find_run_folders, resolve_runs
+from hpctrain.runs.find_runs import METRICS_FILE, expand_run_folder_patterns, find_run_folders
 
 NOBODY = 65534
 
@@ -33,5 +33,5 @@ def shared(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("shared")
 def test_folders_of_colleagues_that_are_closed_hide_no_other_run():
     assert find_run_folders(Path(), METRICS_FILE) == [Path("mine"), Path("secret")]
-    assert resolve_runs(["."]) == ([Path("mine")], [Path("secret")])
-    assert resolve_runs(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])
+    assert expand_run_folder_patterns(["."]) == ([Path("mine")], [Path("secret")])
+    assert expand_run_folder_patterns(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])

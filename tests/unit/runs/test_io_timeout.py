@@ -15,11 +15,11 @@ import pytest
 import hpctrain
 from hpctrain.errors import WriteError
 from hpctrain.runs import io_timeout
-from hpctrain.runs.checkpoint.background_tasks import BackgroundTasks
-from hpctrain.runs.metrics.async_writer import BackgroundWriter
+from hpctrain.runs.checkpoint.background_tasks import CheckpointTaskRunner
+from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.trainer.trainer_builder import load_data
 from hpctrain.transport import node_heartbeat
-from hpctrain.transport.node_heartbeat import NodeHeartbeat
+from hpctrain.transport.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.threads import run_threads
 
 PACKAGE = Path(hpctrain.__file__).parent
@@ -91,7 +91,7 @@ def test_the_scanner_detects_an_endless_wait(line):
 
 def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs = threading.Event()
-    with BackgroundWriter(lambda: None) as writer:
+    with BackgroundFileWriter(lambda: None) as writer:
         writer.submit(hangs.wait)
         with pytest.raises(WriteError, match=r"^writing the metrics.*the file system does not ans"):
             writer.wait_for_tasks()
@@ -100,12 +100,12 @@ def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
 
 
 def test_a_checkpoint_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
-    hangs, jobs = threading.Event(), BackgroundTasks(0)
+    hangs, jobs = threading.Event(), CheckpointTaskRunner(0)
     jobs.start_task("writing the checkpoint of step 20", hangs.wait)
     with pytest.raises(WriteError, match="^writing the checkpoint of step 20: not done after"):
-        jobs.join()
+        jobs.wait_for_current_task()
     hangs.set()
-    jobs.join()
+    jobs.wait_for_current_task()
     assert caplog.messages == ["still writing the checkpoint of step 20"]
 
 
@@ -137,7 +137,7 @@ def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
 
     monkeypatch.setattr(socket, "create_server", create)
     watches = run_threads(
-        2, lambda comm: NodeHeartbeat(comm, print, host="127.0.0.1"), node_of=[0, 1]
+        2, lambda comm: NodeFailureDetector(comm, print, host="127.0.0.1"), node_of=[0, 1]
     )
     assert [(watch.note, len(watch._peers)) for watch in watches] == [("", 1), ("", 1)]
     for connection in [*watches, *strangers]:

@@ -19,23 +19,23 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.lock import lease, lock_owner
 from hpctrain.runs.lock.lease import (
     LEASES_DIR,
-    LeaseLostError,
-    LeaseTiming,
+    FolderLockLostError,
+    FolderLockTimeouts,
     RunLockedError,
-    acquire_lease,
-    latest_lease_number,
+    acquire_folder_lock,
+    latest_lock_number,
 )
 from hpctrain.runs.lock.lock_owner import LockOwner
 
-QUICK = LeaseTiming(heartbeat_s=0.1, valid_s=0.05, expiry_s=1.0, wait_s=0.5, poll_s=0.02)
+QUICK = FolderLockTimeouts(heartbeat_s=0.1, valid_s=0.05, expiry_s=1.0, wait_s=0.5, poll_s=0.02)
 CONTENDER = """
 import sys, time
 from pathlib import Path
-from hpctrain.runs.lock.lease import RunLockedError, LeaseTiming, acquire_lease
+from hpctrain.runs.lock.lease import RunLockedError, FolderLockTimeouts, acquire_folder_lock
 print("ready", flush=True)
 sys.stdin.readline()
 try:
-    lease = acquire_lease(Path(sys.argv[1]), lambda _: None, timing=LeaseTiming(heartbeat_s=0.1))
+    lease = acquire_folder_lock(Path(sys.argv[1]), lambda _: None, timing=FolderLockTimeouts(heartbeat_s=0.1))
 except RunLockedError as error:
     print("refused", error, flush=True)
 else:
@@ -97,11 +97,11 @@ def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages):
     with pytest.raises(
         RunLockedError, match=rf"still running \(process {child.pid} .*hpctrain stop"
     ):
-        acquire_lease(tmp_path, messages.append)
+        acquire_folder_lock(tmp_path, messages.append)
     child.send_signal(signal.SIGKILL)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet waited for
     began_s = time.monotonic()
-    first_lease = acquire_lease(tmp_path, messages.append)
+    first_lease = acquire_folder_lock(tmp_path, messages.append)
     assert time.monotonic() - began_s < 5, "the pace of real runs listens for a minute"
     assert (first_lease.number, messages) == (2, [])
     first_lease.release()
@@ -110,77 +110,81 @@ def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages):
 
 def test_release_lets_the_next_one_in(tmp_path, messages):
     for number in (1, 2, 3):
-        first_lease = acquire_lease(tmp_path, messages.append)
-        first_lease.check_held()
-        assert first_lease.number == latest_lease_number(tmp_path) == number
+        first_lease = acquire_folder_lock(tmp_path, messages.append)
+        first_lease.raise_if_lost()
+        assert first_lease.number == latest_lock_number(tmp_path) == number
         first_lease.release()
     assert messages == []
 
 
 def test_a_copy_of_a_locked_folder_is_free_and_a_moved_one_is_not(tmp_path, messages):
     run, copy, moved = (tmp_path / name for name in ("run", "copy", "moved"))
-    first = acquire_lease(run, messages.append, timing=QUICK)
+    first = acquire_folder_lock(run, messages.append, timing=QUICK)
     shutil.copytree(run, copy)
-    second = acquire_lease(copy, messages.append, timing=QUICK)
-    first.check_held()
+    second = acquire_folder_lock(copy, messages.append, timing=QUICK)
+    first.raise_if_lost()
     second.release()
     run.rename(moved)
     with pytest.raises(RunLockedError):
-        acquire_lease(moved, messages.append, timing=QUICK)
+        acquire_folder_lock(moved, messages.append, timing=QUICK)
 
 
 def test_a_running_job_on_another_host_is_detected_and_named(tmp_path, messages, other_host):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     with pytest.raises(RunLockedError, match=r"still running \(process \d+ on .*, job 12\)"):
-        acquire_lease(tmp_path, messages.append, timing=replace(QUICK, expiry_s=60.0))
+        acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, expiry_s=60.0))
     assert len(messages) == 1, "one sentence while it listens"
-    first.check_held()
+    first.raise_if_lost()
     first.release()
 
 
 def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, messages, other_host):
-    first = acquire_lease(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
+    first = acquire_folder_lock(
+        tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0)
+    )
     other_host()
-    second = acquire_lease(tmp_path, messages.append, timing=QUICK)
+    second = acquire_folder_lock(tmp_path, messages.append, timing=QUICK)
     assert second.number == 2
     assert [
         text for text in messages if "gave no sign of life for 1 s; this job takes over" in text
     ]
     with pytest.raises(
-        LeaseLostError, match=r"process \d+ on node2 has taken this run over"
+        FolderLockLostError, match=r"process \d+ on node2 has taken this run over"
     ) as caught:
-        first.check_held()
+        first.raise_if_lost()
     assert caught.value.exit_code == 73
     first.release()
-    second.check_held()
+    second.raise_if_lost()
     second.release()
 
 
 def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, other_host):
-    first = acquire_lease(tmp_path, print, timing=replace(QUICK, heartbeat_s=1000.0))
+    first = acquire_folder_lock(tmp_path, print, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
     with pytest.raises(UsageError, match="was asked to stop while this job waited"):
-        acquire_lease(tmp_path, lambda text: (tmp_path / "STOP").touch(), timing=QUICK)
+        acquire_folder_lock(tmp_path, lambda text: (tmp_path / "STOP").touch(), timing=QUICK)
     first.release()
 
 
 def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, messages, other_host):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     patient = replace(QUICK, wait_s=60.0, expiry_s=60.0)
     ending = threading.Thread(target=lambda: (wait_for(lambda: messages), first.release()))
     ending.start()
-    second = acquire_lease(tmp_path, messages.append, timing=patient, environment=in_job("13"))
+    second = acquire_folder_lock(
+        tmp_path, messages.append, timing=patient, environment=in_job("13")
+    )
     ending.join()
     assert second.number == 2
     with pytest.raises(RunLockedError, match="job 13"):
-        acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("14"))
+        acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("14"))
     second.release()
 
 
 def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, messages, other_host):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     patient = replace(QUICK, wait_s=60.0, expiry_s=60.0)
 
@@ -192,10 +196,10 @@ def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, mess
     person = threading.Thread(target=stop)
     person.start()
     with pytest.raises(UsageError, match="was asked to stop while this job waited"):
-        acquire_lease(tmp_path, messages.append, timing=patient, environment=in_job("13"))
+        acquire_folder_lock(tmp_path, messages.append, timing=patient, environment=in_job("13"))
     person.join()
     assert (tmp_path / "STOP").exists(), "the first job's script looks for it"
-    acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("14")).release()
+    acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("14")).release()
 
 
 def wait_for(condition, limit_s: float = 30) -> None:
@@ -219,28 +223,28 @@ def wait_for(condition, limit_s: float = 30) -> None:
 def test_which_jobs_take_over_at_once_on_another_host(
     tmp_path, messages, other_host, before, after, at_once
 ):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK, environment=before)
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=before)
     other_host()
     if at_once:
-        second = acquire_lease(
+        second = acquire_folder_lock(
             tmp_path, messages.append, timing=replace(QUICK, expiry_s=60), environment=after
         )
-        with pytest.raises(LeaseLostError):
-            first.check_held()
-        second.check_held()
+        with pytest.raises(FolderLockLostError):
+            first.raise_if_lost()
+        second.raise_if_lost()
         second.release()
         assert messages == []
     else:
         with pytest.raises(RunLockedError):
-            acquire_lease(tmp_path, messages.append, timing=QUICK, environment=after)
-        first.check_held()
+            acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=after)
+        first.raise_if_lost()
     first.release()
 
 
 def test_the_owner_itself_notices_without_writing(tmp_path, messages, other_host):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
-    second = acquire_lease(
+    second = acquire_folder_lock(
         tmp_path, messages.append, environment=in_job("12", SLURM_RESTART_COUNT="1")
     )
     wait_for(lambda: not first._thread.is_alive())
@@ -248,13 +252,13 @@ def test_the_owner_itself_notices_without_writing(tmp_path, messages, other_host
 
 
 def test_contenders_that_revoke_the_same_lease_do_not_both_win(tmp_path, messages, other_host):
-    acquire_lease(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
+    acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
     won, refused = [], []
 
     def contend():
         try:
-            won.append(acquire_lease(tmp_path, messages.append, timing=QUICK))
+            won.append(acquire_folder_lock(tmp_path, messages.append, timing=QUICK))
         except RunLockedError:
             refused.append(1)
 
@@ -264,25 +268,25 @@ def test_contenders_that_revoke_the_same_lease_do_not_both_win(tmp_path, message
     for thread in threads:
         thread.join()
     assert (len(won), len(refused)) == (1, 7)
-    won[0].check_held()
+    won[0].raise_if_lost()
     won[0].release()
 
 
 def test_an_old_view_of_the_folder_does_no_harm(tmp_path, messages, monkeypatch):
     """A node that sees no leases tries number 1 again, and the server rejects that."""
-    acquire_lease(tmp_path, messages.append).release()
-    first_lease = acquire_lease(tmp_path, messages.append)
-    monkeypatch.setattr(lease, "latest_lease_number", lambda run: 0)
+    acquire_folder_lock(tmp_path, messages.append).release()
+    first_lease = acquire_folder_lock(tmp_path, messages.append)
+    monkeypatch.setattr(lease, "latest_lock_number", lambda run: 0)
     with pytest.raises(RunLockedError):
-        acquire_lease(tmp_path, messages.append)
+        acquire_folder_lock(tmp_path, messages.append)
     first_lease.release()
-    assert acquire_lease(tmp_path, messages.append).number == 3
+    assert acquire_folder_lock(tmp_path, messages.append).number == 3
 
 
 def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
-    acquire_lease(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
+    acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     (tmp_path / LEASES_DIR / "00000001" / "owner.json").write_text("")
-    second = acquire_lease(tmp_path, messages.append, timing=QUICK)
+    second = acquire_folder_lock(tmp_path, messages.append, timing=QUICK)
     assert second.number == 2
     assert "an unknown host" in messages[-1]
     second.release()
@@ -290,15 +294,15 @@ def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
 
 @pytest.mark.parametrize("purged", [["owner.json"], ["owner.json", "ended.json"]])
 def test_a_lease_whose_files_were_purged_has_ended(tmp_path, messages, other_host, purged):
-    acquire_lease(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
+    acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
-    acquire_lease(tmp_path, messages.append, timing=QUICK).release()
+    acquire_folder_lock(tmp_path, messages.append, timing=QUICK).release()
     messages.clear()
     for claim in (tmp_path / LEASES_DIR).iterdir():
         for name in purged:
             (claim / name).unlink(missing_ok=True)
     began_s = time.monotonic()
-    third = acquire_lease(tmp_path, messages.append)
+    third = acquire_folder_lock(tmp_path, messages.append)
     assert third.number == 3
     assert time.monotonic() - began_s < 5
     assert [text.partition("its ")[2][:18] for text in messages] == ["owner.json is gone"]
@@ -306,29 +310,29 @@ def test_a_lease_whose_files_were_purged_has_ended(tmp_path, messages, other_hos
 
 
 def test_a_living_job_without_its_owner_file_keeps_the_folder(tmp_path, messages):
-    first = acquire_lease(tmp_path, messages.append, timing=QUICK)
+    first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK)
     (tmp_path / LEASES_DIR / "00000001" / "owner.json").unlink()
     with pytest.raises(RunLockedError, match="still running .a process on an unknown host"):
-        acquire_lease(tmp_path, messages.append, timing=replace(QUICK, expiry_s=60.0))
-    first.check_held()
+        acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, expiry_s=60.0))
+    first.raise_if_lost()
     first.release()
 
 
 def test_waiting_for_an_invisible_lease_times_out(tmp_path, messages, monkeypatch):
     monkeypatch.setattr(lease, "WARN_AFTER_S", 0.1)
-    monkeypatch.setattr(lease, "_try_create_lease", lambda run, number, me: False)
+    monkeypatch.setattr(lease, "_try_create_lock", lambda run, number, me: False)
     with pytest.raises(OSError, match="00000001"):
-        acquire_lease(tmp_path, messages.append, timing=QUICK)
+        acquire_folder_lock(tmp_path, messages.append, timing=QUICK)
     assert messages == [f"{tmp_path}: waiting for an existing lease to become visible on this node"]
 
 
 def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, messages):
     run = tmp_path / "run"
-    first = acquire_lease(run, messages.append, timing=QUICK)
+    first = acquire_folder_lock(run, messages.append, timing=QUICK)
     run.rename(tmp_path / "elsewhere")
     wait_for(lambda: not first._thread.is_alive())
-    with pytest.raises(LeaseLostError, match="was removed or moved while this job wrote it"):
-        first.check_held()
+    with pytest.raises(FolderLockLostError, match="was removed or moved while this job wrote it"):
+        first.raise_if_lost()
 
 
 def test_a_process_whose_start_is_unknown_is_not_taken_for_dead():

@@ -11,7 +11,7 @@ import torch
 import hpctrain
 from hpctrain.analysis.report.export_rows import rows_to_csv
 from hpctrain.analysis.report.run_comparison import build_comparison_table
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.runs import run_listing, status_text
 from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
@@ -68,7 +68,7 @@ def test_names_forge_no_lines(tmp_path):
     assert status.count(SHOWN) == 2
     assert "80 more metrics" in status
     assert len(run_listing.format_run_table(tmp_path).splitlines()) == 2
-    heads, (row,) = build_comparison_table([load_history(run)])
+    heads, (row,) = build_comparison_table([load_run_history(run)])
     assert (row[0], heads[1]) == (SHOWN, f"last {SHOWN}")
 
 

@@ -19,7 +19,7 @@ from hpctrain.errors import BackendError, WriteError
 from hpctrain.runs import environment_info, log_files
 from hpctrain.runs.config import RecordConfig
 from hpctrain.runs.metrics import jsonl
-from hpctrain.runs.metrics.jsonl import encode_line, read_jsonl
+from hpctrain.runs.metrics.jsonl import encode_json_line, read_jsonl
 from hpctrain.runs.metrics.metrics_file import FIELDS, MetricsWriter
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
 from hpctrain.transport.topology import Topology
@@ -66,7 +66,7 @@ def test_unknown_fields_are_refused(tmp_path):
 
 
 def test_inf_and_nan_are_valid_json_and_not_lost():
-    line = strict(encode_line({"loss": float("nan"), "lr": float("-inf"), "step": 1}))
+    line = strict(encode_json_line({"loss": float("nan"), "lr": float("-inf"), "step": 1}))
     assert line == {
         "loss": None, "lr": None, "step": 1, "non_finite": {"loss": "nan", "lr": "-inf"}
     }  # fmt: skip
@@ -218,9 +218,9 @@ def test_environment_of_a_run(tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "77")
     monkeypatch.setenv("APPTAINER_CONTAINER", "/images/hpctrain.sif")
     monkeypatch.setenv("SECRET_TOKEN", "hunter2")
-    topology = Topology.from_labels(["a", "a", "b"])
+    topology = Topology.from_node_labels(["a", "a", "b"])
     monkeypatch.chdir(tmp_path)
-    facts = environment_info.collect_info(topology, {"mpi": "Open MPI 5.0"})
+    facts = environment_info.collect_environment_info(topology, {"mpi": "Open MPI 5.0"})
     text = json.dumps(facts)
     assert "hunter2" not in text
     assert facts["versions"]["torch"]

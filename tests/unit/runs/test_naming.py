@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from hpctrain.cli.console_output import print_safe
+from hpctrain.cli.console_output import print_escaped
 from hpctrain.config.toml_read import parse_toml
 from hpctrain.runs.run_names import RUN_NAME_RE, make_run_name
 
@@ -67,6 +67,6 @@ def test_an_ascii_locale_gives_the_same_name_and_prints_valid_toml(monkeypatch):
         patch.setattr(os, "fsencode", lambda text: text.encode("ascii"))
         assert make_run_name("M\xfcller") == name
     output = io.TextIOWrapper(io.BytesIO(), "ascii")
-    print_safe('targets = "Gr\xf6\xdfe \U0001f600"', file=output)
+    print_escaped('targets = "Gr\xf6\xdfe \U0001f600"', file=output)
     output.seek(0)
     assert parse_toml(output.read(), "output") == {"targets": "Gr\xf6\xdfe \U0001f600"}

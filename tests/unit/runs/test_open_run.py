@@ -11,8 +11,8 @@ import pytest
 
 from hpctrain.errors import UsageError, WriteError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.lock.lease import LeaseLostError, RunLockedError, acquire_lease
-from hpctrain.runs.lock.open_run import LockedRun, open_locked_run
+from hpctrain.runs.lock.lease import FolderLockLostError, RunLockedError, acquire_folder_lock
+from hpctrain.runs.lock.open_run import LockedRunFolder, open_and_lock_run_folder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
@@ -22,14 +22,16 @@ Made = TypeVar("Made")
 
 
 def start(
-    out: Path | None, resume: str = "auto", inside: Callable[[LockedRun], None] = lambda run: None
+    out: Path | None,
+    resume: str = "auto",
+    inside: Callable[[LockedRunFolder], None] = lambda run: None,
 ) -> Path:
     """One start on two ranks; `inside` is called on rank 0 while it has the folder."""
 
     def rank_main(comm):
-        with open_locked_run("x", out, resume, comm) as run:
+        with open_and_lock_run_folder("x", out, resume, comm) as run:
             if comm.rank == 0:
-                run.folder.start_attempt("", {})
+                run.folder.write_startup_files("", {})
                 inside(run)
             return run.folder.path
 
@@ -62,7 +64,7 @@ def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch,
     monkeypatch.chdir(cwd)
 
     def rank_main(comm):
-        with open_locked_run("x", Path(out), "never", comm):
+        with open_and_lock_run_folder("x", Path(out), "never", comm):
             raise WriteError("planted")
 
     with pytest.raises(WriteError, match="planted"):
@@ -71,18 +73,22 @@ def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch,
 
 
 def test_an_old_request_to_stop_does_not_stop_the_next_start(tmp_path):
-    make_run(tmp_path / "a", "failed", checkpoint=False).stop_file.touch()
+    make_run(tmp_path / "a", "failed", checkpoint=False).stop_request_file.touch()
     stop_files: list[bool] = []
-    start(tmp_path / "a", inside=lambda run: stop_files.append(run.folder.stop_file.exists()))
+    start(
+        tmp_path / "a", inside=lambda run: stop_files.append(run.folder.stop_request_file.exists())
+    )
     assert stop_files == [False]
 
 
 def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(manifest, "find_latest", lambda folder: None)  # the checkpoints are empty
+    monkeypatch.setattr(
+        manifest, "find_latest_checkpoint", lambda folder: None
+    )  # the checkpoints are empty
     for name in ("x-001", "x-002"):
         make_run(Path("runs") / name)
-    living = acquire_lease(Path("runs/x-002"), print)
+    living = acquire_folder_lock(Path("runs/x-002"), print)
     assert start(None) == tmp_path / "runs/x-001"
     with pytest.raises(RunLockedError, match="x-002: this run is still running"):
         start(Path("runs/x-002"))
@@ -91,11 +97,11 @@ def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
 
 
 def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):
-    def lose(run: LockedRun) -> None:
+    def lose(run: LockedRunFolder) -> None:
         next(run.folder.path.glob("claims/*/heartbeat")).unlink()
         while True:  # what a renewal just said holds for 2 s
             run.check_writable()
             time.sleep(0.01)
 
-    with pytest.raises(LeaseLostError):
+    with pytest.raises(FolderLockLostError):
         start(tmp_path / "a", inside=lose)

@@ -19,12 +19,17 @@ from hpctrain.runs.progress_display import (
     ProgressDisplay,
     RunSummary,
     format_batch_split,
-    format_event,
-    format_step,
+    format_log_event,
+    format_progress_line,
 )
-from hpctrain.runs.terminal_output import Terminal, choose_display, find_terminal, make_console
+from hpctrain.runs.terminal_output import (
+    TerminalInfo,
+    choose_progress_display,
+    find_terminal,
+    make_console,
+)
 
-TERMINAL = Terminal("/dev/pts/3", 100, 40)
+TERMINAL = TerminalInfo("/dev/pts/3", 100, 40)
 LINE = {
     "kind": "step", "step": 1200, "epoch": 2.14, "loss": 0.123, "accuracy": 0.95, "lr": 0.05,
     "samples_per_s": 5321.4, "step_s": 0.1, "exchange_s": 0.012,
@@ -47,7 +52,7 @@ LINE = {
     ],
 )
 def test_choice_of_display(mode, terminal, variables, expected):
-    assert choose_display(mode, terminal, variables) == expected
+    assert choose_progress_display(mode, terminal, variables) == expected
 
 
 def fake_process(proc: Path, pid: str, parent: int, name: str, out: str, err: str, args=()) -> None:
@@ -251,15 +256,16 @@ def test_replicas_have_a_separate_summary_row():
 
 
 def test_formatting_of_steps_batches_and_events():
-    assert format_step(3, None, {}, None) == "step 3"
+    assert format_progress_line(3, None, {}, None) == "step 3"
     assert format_batch_split(1024, 8) == "batch_global 1,024 = 8 ranks x 128"
     assert format_batch_split(10, 3) == "batch_global 10 = 3 ranks x 3 + 1"
     good = {"kind": "checkpoint", "ok": True, "saved_step": 5, "save_s": 0.4, "stall_s": 0.0123}
     assert (
-        format_event(good) == "checkpoint of step 5 on disk after 0.4 s; training stalled 12.3 ms"
+        format_log_event(good)
+        == "checkpoint of step 5 on disk after 0.4 s; training stalled 12.3 ms"
     )
     bad = good | {"ok": False, "reason": "rank 1: No space left on device"}
-    assert format_event(bad).startswith("checkpoint of step 5 FAILED: rank 1: No space left")
+    assert format_log_event(bad).startswith("checkpoint of step 5 FAILED: rank 1: No space left")
     unknown = summary(bytes_sent_intra=None, bytes_source=None, steps=0)
     assert (
         progress_display.build_summary_rows(unknown)[-1][1]

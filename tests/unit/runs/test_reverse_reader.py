@@ -7,7 +7,7 @@ import io
 import pytest
 
 from hpctrain.runs.metrics import reverse_line_reader
-from hpctrain.runs.metrics.reverse_line_reader import read_reversed
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 3, 7, 1000])
@@ -18,7 +18,7 @@ def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, bl
     monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(content)
-    lines = list(read_reversed(path))
+    lines = list(read_lines_reversed(path))
     assert [line for _, line in lines] == io.BytesIO(content).readlines()[::-1]
     assert all(content[start:].startswith(line) for start, line in lines)
     assert [start for start, _ in lines] == sorted((start for start, _ in lines), reverse=True)
@@ -29,7 +29,7 @@ def test_a_rare_word_is_looked_for_in_the_end_of_the_file(tmp_path, monkeypatch,
     monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(b"eval 1\nstep 2\neval 3\nstep 4\nstep 5\n")
-    assert list(read_reversed(path, b"eval")) == [(14, b"eval 3\n"), (0, b"eval 1\n")]
-    assert (14, b"eval 3\n") in read_reversed(path, b"eval", last_bytes=28)
+    assert list(read_lines_reversed(path, b"eval")) == [(14, b"eval 3\n"), (0, b"eval 1\n")]
+    assert (14, b"eval 3\n") in read_lines_reversed(path, b"eval", last_bytes=28)
     if block_bytes < 8:
-        assert not list(read_reversed(path, b"eval", last_bytes=8))
+        assert not list(read_lines_reversed(path, b"eval", last_bytes=8))

@@ -16,10 +16,10 @@ import pytest
 from hpctrain.errors import NewerFormatError, UsageError, WriteError
 from hpctrain.runs import run_folder, status_text
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
-from hpctrain.runs.lock.lease import acquire_lease
+from hpctrain.runs.lock.lease import acquire_folder_lock
 from hpctrain.runs.lock.select_run_folder import select_run_folder
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
-from hpctrain.runs.run_folder import RunFolder, log_path
+from hpctrain.runs.run_folder import RunFolder, rank_log_file
 from hpctrain.runs.status import is_running, read_status
 
 needs_permissions = pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
@@ -33,7 +33,7 @@ def base(tmp_path, monkeypatch) -> Path:
 
 def make_run(path: Path, state: str = "stopped", checkpoint: bool = True, attempt: int = 1):
     run = RunFolder(path, attempt)
-    run.start_attempt("x = 1\n", {"hosts": ["a"]})
+    run.write_startup_files("x = 1\n", {"hosts": ["a"]})
     if state != "running":
         run.write_final_status(
             state, 100, 12800, 2.5, {"stopped": 75, "complete": 0, "failed": 70}[state]
@@ -100,7 +100,7 @@ def test_out_never(base, tmp_path):
 
 def test_a_start_corrected_after_its_first_error_takes_the_same_folder(tmp_path):
     run = RunFolder(tmp_path / "a")
-    run.start_attempt("seed = 0\n", {})
+    run.write_startup_files("seed = 0\n", {})
     with pytest.raises(UsageError, match="already holds a run|still running"):
         select_run_folder("x", run.path, "never")
     run.write_final_status("failed", 0, 0, 0.0, 78)
@@ -233,11 +233,11 @@ def test_a_folder_without_permission(tmp_path):
 
 def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
     run = RunFolder(tmp_path / "a")
-    run.start_attempt("seed = 1\n", {"ranks": 2})
+    run.write_startup_files("seed = 1\n", {"ranks": 2})
     again = RunFolder(tmp_path / "a", 2)
-    again.start_attempt("seed = 1\n", {"ranks": 4})
+    again.write_startup_files("seed = 1\n", {"ranks": 4})
     assert run.config.read_text() == "seed = 1\n"
-    assert json.loads(run.environment.read_text()) == {"ranks": 4}
+    assert json.loads(run.env_json_path.read_text()) == {"ranks": 4}
     assert json.loads((run.path / "env.attempt-1.json").read_text()) == {"ranks": 2}
     assert not (run.path / "config.attempt-1.toml").exists()
     # The command line that env.json keeps may hold a password.
@@ -250,7 +250,7 @@ def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
 def test_status_is_replaced_atomically_and_holds_the_final_state(tmp_path, monkeypatch):
     monkeypatch.setenv("PBS_JOBID", "12.pbs")
     run = RunFolder(tmp_path / "a")
-    run.start_attempt("", {})
+    run.write_startup_files("", {})
     status = read_status(run.path)
     assert (status.state, status.pid, status.job_id, status.exit_code) == (
         "running", os.getpid(), "12.pbs", None,
@@ -261,7 +261,7 @@ def test_status_is_replaced_atomically_and_holds_the_final_state(tmp_path, monke
     status = read_status(run.path)
     assert (status.state, status.step, status.samples, status.exit_code) == ("stopped", 7, 896, 75)
     assert is_running(status) is False
-    RunFolder(tmp_path / "a", 2).start_attempt("", {})
+    RunFolder(tmp_path / "a", 2).write_startup_files("", {})
     assert read_status(run.path).step == 7, "until the next attempt knows better"
     assert not list(run.path.glob("*.tmp*"))
 
@@ -278,7 +278,7 @@ def test_a_disk_that_fails_does_not_end_the_run_but_is_logged(tmp_path, monkeypa
     assert "Input/output error" in caplog.text
     assert (run.path / "status.json").read_text() == before
     with pytest.raises(WriteError, match="Input/output error"):
-        RunFolder(tmp_path / "a", 2).start_attempt("another = 1\n", {})
+        RunFolder(tmp_path / "a", 2).write_startup_files("another = 1\n", {})
     assert run.config.read_text() == "x = 1\n", "the next start finds the run's configuration"
 
 
@@ -337,15 +337,15 @@ def test_status_text(tmp_path):
 )
 def test_status_explains_why_a_run_ended(line, expected, tmp_path):
     run = make_run(tmp_path / "a")
-    log_path(run.path, 0).parent.mkdir(exist_ok=True)
-    log_path(run.path, 0).write_text(f"Traceback\n{line}\n")
+    rank_log_file(run.path, 0).parent.mkdir(exist_ok=True)
+    rank_log_file(run.path, 0).write_text(f"Traceback\n{line}\n")
     assert f"\nlog         {expected}" in status_text.format_status(run.path)
 
 
 def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
     """This also holds for a script that was killed right after logging them."""
     run = RunFolder(tmp_path / "a", 1)
-    run.start_attempt(None, {"script": "train"})
+    run.write_startup_files(None, {"script": "train"})
     as_of(run, pid=dead_pid(), step=3, samples=0)
     custom = {"metrics": {"f1": 0.5, "auc": math.nan}, "samples": 400, "epoch": 1.5}
     sent = {"bytes_sent_intra": 1e6, "bytes_sent_inter": 5e4, "bytes_source": "formula"}
@@ -378,7 +378,7 @@ def test_a_start_is_seen_and_can_be_stopped_before_its_first_step(tmp_path):
     """Minutes can pass until all data are loaded."""
     run = make_run(tmp_path / "a", attempt=1)
     as_of(run, pid=dead_pid())
-    claim = acquire_lease(run.path, print)
+    claim = acquire_folder_lock(run.path, print)
     text = status_text.format_status(run.path)
     assert f"state  starting, its first step is still to come (process {os.getpid()} on" in text
     assert "exits with 75" in status_text.request_stop(run.path)
@@ -392,15 +392,15 @@ def test_stop_writes_the_file_only_for_a_running_run(tmp_path):
     run = make_run(tmp_path / "a", "running")
     as_of(run, host="another-host")
     assert "exits with 75" in status_text.request_stop(run.path)
-    assert run.stop_file.exists()
-    run.stop_file.unlink()
+    assert run.stop_request_file.exists()
+    run.stop_request_file.unlink()
     as_of(run, state="complete")
     with pytest.raises(UsageError, match=r"is not running \(complete"):
         status_text.request_stop(run.path)
     as_of(run, state="running", host=os.uname().nodename, pid=dead_pid())
     with pytest.raises(UsageError, match="nothing to stop; killed"):
         status_text.request_stop(run.path)
-    assert not run.stop_file.exists()
+    assert not run.stop_request_file.exists()
 
 
 def test_unknown_runs_name_those_nearby(tmp_path):

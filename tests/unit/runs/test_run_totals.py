@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.analysis.report.run_history import load_history
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.config.loader import load_config
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
-from hpctrain.runs.metrics.run_totals import read_totals
+from hpctrain.runs.metrics.run_totals import read_time_and_bytes_totals
 from hpctrain.runs.progress_display import ProgressDisplay, build_summary_rows
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 LEADERS = ["model.kind=logistic", "exchange.kind=none", 'sync=[{kind="leader", every=20}]']
@@ -28,7 +28,7 @@ def train(tmp_path, monkeypatch):
 
     def run(steps, **options):
         loaded = load_config(None, [*LEADERS, f"train.steps={steps}", "record.progress=none"])
-        start_options = StartOptions(out=tmp_path, resume="auto", **options)
+        start_options = TrainCommandOptions(out=tmp_path, resume="auto", **options)
         run_threads(
             2,
             lambda comm: run_training(ProcessGroupInfo(comm), loaded, start_options),
@@ -40,7 +40,7 @@ def train(tmp_path, monkeypatch):
 
 
 def assert_reported(summary, folder):
-    totals = load_history(folder).totals
+    totals = load_run_history(folder).totals
     assert (totals["step"], totals["bytes_sent_intra"]) == (summary.steps, summary.bytes_sent_intra)
     assert totals["seconds"] == summary.duration_s
     assert totals["samples_per_s"] == summary.samples / summary.duration_s
@@ -54,7 +54,7 @@ def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
     assert complete.steps == 40
     assert complete.bytes_sent_intra > 2 * MODEL_BYTES, "with the round in the last step"
     assert_reported(complete, tmp_path)
-    assert 1e9 * load_history(tmp_path).steps["intra"][-1] == pytest.approx(
+    assert 1e9 * load_run_history(tmp_path).steps["intra"][-1] == pytest.approx(
         complete.bytes_sent_intra
     )
     assert build_summary_rows(train(40)) == build_summary_rows(complete)
@@ -77,5 +77,8 @@ def test_a_killed_attempt_is_estimated_from_its_step_lines(tmp_path):
         for step, mean in ((20, 2), (30, 3), (40, 4)):
             recorder.write("step", step, bytes_sent_inter=mean)
     for step, expected in ((5, 0), (10, 12), (35, 12 + 20 + 45), (40, 102)):
-        assert read_totals(path, ProgressSnapshot(step, 0, 0.0))["bytes_sent_inter"] == expected
-    assert load_history(tmp_path).totals["bytes_sent_inter"] == 102
+        assert (
+            read_time_and_bytes_totals(path, ProgressSnapshot(step, 0, 0.0))["bytes_sent_inter"]
+            == expected
+        )
+    assert load_run_history(tmp_path).totals["bytes_sent_inter"] == 102

@@ -19,8 +19,8 @@ from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot
 from hpctrain.runs.file_formats import FORMATS, add_version_header
 from hpctrain.runs.metrics import jsonl
-from hpctrain.trainer.entrypoint import RunOutcome, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.entrypoint import TrainingResult, run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 
 TREE: dict[str, Any] = {
@@ -34,9 +34,11 @@ TREE: dict[str, Any] = {
 }
 
 
-def train(folder: Path, size: int = 1, resume: str = "never", **tables: Any) -> list[RunOutcome]:
+def train(
+    folder: Path, size: int = 1, resume: str = "never", **tables: Any
+) -> list[TrainingResult]:
     loaded = load_config_from_dict(TREE | tables)
-    options = StartOptions(out=folder, resume=resume)
+    options = TrainCommandOptions(out=folder, resume=resume)
     try:
         return run_threads(size, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
     except RankError as error:
@@ -57,7 +59,7 @@ def content_of(folder: Path) -> dict[str, bytes]:
 def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_end):
     real = checkpoint.write_snapshot
 
-    def full_from_step_4(used: snapshot.Snapshot, folder: Path) -> None:
+    def full_from_step_4(used: snapshot.CheckpointSnapshot, folder: Path) -> None:
         if used.step >= 4:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         real(used, folder)
@@ -101,7 +103,7 @@ def test_leftovers_of_a_killed_first_checkpoint_are_removed_at_the_next_launch(t
     train(tmp_path / "run", resume="auto")
     assert not left.exists()
     assert not best.exists()
-    assert manifest.find_latest(left.parent).step == 6
+    assert manifest.find_latest_checkpoint(left.parent).step == 6
 
 
 def bump_format(path: Path) -> None:
@@ -182,7 +184,7 @@ def test_a_plan_of_a_newer_hpctrain_is_not_replayed(tmp_path):
     plan = tmp_path / "plan.jsonl"
     plan.write_text('{"format": 2, "batch": 3}\n')
     with pytest.raises(NewerFormatError, match="plan.jsonl: written by a newer"):
-        replay_policy.read_plan(plan)
+        replay_policy.read_batch_plan_file(plan)
     assert FORMATS[replay_policy.PLAN_FILENAME] == replay_policy.PLAN_FORMAT_VERSION
 
 
@@ -192,8 +194,8 @@ def test_status_reads_only_the_end_of_the_metrics_file(tmp_path, monkeypatch):
     step = next(line for line in record.read_bytes().splitlines(True) if b'"kind": "step"' in line)
     record.write_bytes(b"no JSON at all\n" * 1000 + record.read_bytes() + step * 200)
     parsed = []
-    real = status_text.parse_line
-    monkeypatch.setattr(status_text, "parse_line", lambda raw: parsed.append(raw) or real(raw))
+    real = status_text.parse_json_line
+    monkeypatch.setattr(status_text, "parse_json_line", lambda raw: parsed.append(raw) or real(raw))
     text = status_text.format_status(tmp_path / "run")
     assert "training" in text
     assert "evaluation" in text

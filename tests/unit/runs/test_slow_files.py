@@ -10,13 +10,13 @@ import pytest
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs import run_folder
-from hpctrain.runs.lock.lease import LeaseLostError
+from hpctrain.runs.lock.lease import FolderLockLostError
 from hpctrain.runs.metrics import jsonl
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP, step_losses
 
@@ -28,7 +28,7 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
     real_step = RunLogger.log_step
     write_status, write_lines = (
         run_folder.RunFolder._write_latest_status,
-        jsonl.JsonlWriter.write_pending,
+        jsonl.JsonlWriter.write_buffered_lines,
     )
 
     def stand_still():
@@ -54,12 +54,14 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
 
     monkeypatch.setattr(run_folder, "_STATUS_EVERY_S", 0.0)
     monkeypatch.setattr(run_folder.RunFolder, "_write_latest_status", slow_status)
-    monkeypatch.setattr(jsonl.JsonlWriter, "write_pending", slow_lines)
+    monkeypatch.setattr(jsonl.JsonlWriter, "write_buffered_lines", slow_lines)
     monkeypatch.setattr(RunLogger, "log_step", log_step)
     run_threads(
         1,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), load_config_from_dict(MLP), StartOptions(out=tmp_path / "run")
+            ProcessGroupInfo(comm),
+            load_config_from_dict(MLP),
+            TrainCommandOptions(out=tmp_path / "run"),
         ),
     )
     assert in_time == [True], "the loop went on while the file stood still"
@@ -91,15 +93,15 @@ def test_a_job_that_lost_the_lease_adds_no_line_to_the_new_metrics_file(tmp_path
 
     def hold():
         if lost:
-            raise LeaseLostError("planted")
+            raise FolderLockLostError("planted")
 
     first = MetricsWriter(path, check_lease=hold)
     first.write("step", 1)
     with MetricsWriter(path, attempt=2, step=1) as second:
         lost.append(True)
-        with pytest.raises(LeaseLostError):
+        with pytest.raises(FolderLockLostError):
             first.write("step", 2)
-        with pytest.raises(LeaseLostError):
+        with pytest.raises(FolderLockLostError):
             MetricsWriter(path, check_lease=hold)
         second.write("step", 2)
     assert [(line["attempt"], line["step"]) for line in jsonl.read_jsonl(path)] == [(1, 1), (2, 2)]
@@ -107,7 +109,7 @@ def test_a_job_that_lost_the_lease_adds_no_line_to_the_new_metrics_file(tmp_path
 
 def test_the_final_status_is_written_on_a_full_disk(tmp_path, monkeypatch):
     run = run_folder.RunFolder(tmp_path)
-    run.start_attempt(None, {})
+    run.write_startup_files(None, {})
 
     def full(path, data):
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -25,10 +25,10 @@ from hpctrain.sync import (
 )
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -90,7 +90,7 @@ def build_rule(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel
     flat.grads_P.fill_(1.0)
     alone = comm.split(comm.rank, 0)
     assert alone is not None
-    payload = SyncPayload(flat, {}, alone)
+    payload = FlatParameterPacker(flat, {}, alone)
     members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, payload.size)
     return flat, RuleContext(members, payload, flat.grad_norm)
 
@@ -99,7 +99,7 @@ def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
     def body(comm: Communicator) -> int:
         _, context = build_rule(config, comm, n)
         rule = config.build(context)  # type: ignore[attr-defined]
-        at = StepInfo(ElapsedProgress(1, 0.0), 0.1, 1.0, 1)
+        at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
         rule.observe(at)
         before = comm.ledger.bytes_sent_inter
         rule.meet(at, context.payload.pack())
@@ -161,7 +161,9 @@ def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> Non
             rule = config.build(context)  # type: ignore[attr-defined]
             before = comm.ledger.bytes_sent_inter
             for step in range(1, 9):  # one exchange is asked for every two steps
-                rule.observe(StepInfo(ElapsedProgress(step, 0.0), 0.1, 1.0 + comm.rank, 1))
+                rule.observe(
+                    TrainingStepInfo(ElapsedStepsAndTime(step, 0.0), 0.1, 1.0 + comm.rank, 1)
+                )
                 comm.barrier()
             tally = rule.tally()
             return comm.ledger.bytes_sent_inter - before, tally.get("pulls", tally.get("exchanges"))

@@ -10,19 +10,19 @@ from torch import nn
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
-from hpctrain.sync.leader_election_score import TrainLossScore
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.leader_election_score import TrainLossElectionScore
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.rule_chain import NamedRule, RuleChain
-from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.threads import RankError, run_threads
 
 
 def build_rule(comm, module, config, group_of=None):
     """Return a rule over single-rank replicas, and its payload."""
     flat = FlatModel(module)
-    payload = SyncPayload(flat, {}, comm.split_by(range(comm.size)), config.buffers)
+    payload = FlatParameterPacker(flat, {}, comm.split_by(range(comm.size)), config.buffers)
     members = ReplicaGroup(comm, range(comm.size), group_of or [0] * comm.size, payload.size)
     return config.build(RuleContext(members, payload, flat.grad_norm)), payload
 
@@ -30,13 +30,13 @@ def build_rule(comm, module, config, group_of=None):
 def restore_from(rule, first, payload):
     """Load the first rule's checkpoint state into the other rule."""
     first.finish_pending()
-    saved = RuleChain([NamedRule("0", first, payload)]).state()
-    RuleChain([NamedRule("0", rule, payload)]).load_state(saved)
+    saved = RuleChain([NamedSyncRule("0", first, payload)]).state()
+    RuleChain([NamedSyncRule("0", rule, payload)]).load_state(saved)
 
 
 @torch.no_grad()
 def step(rule, payload, elapsed, loss=1.0, lr=0.1):
-    at = StepInfo(elapsed, lr, loss, 1)
+    at = TrainingStepInfo(elapsed, lr, loss, 1)
     rule.observe(at)
     if met := rule.due(at):
         rule.meet(at, payload.pack())
@@ -48,11 +48,11 @@ def test_a_period_in_seconds_restarts_at_every_launch():
     def body(comm):
         config = Average(every=10, unit="seconds")
         first, payload = build_rule(comm, nn.Linear(1, 1), config)
-        assert step(first, payload, ElapsedProgress(50, 0.0, seconds=500.0))
+        assert step(first, payload, ElapsedStepsAndTime(50, 0.0, seconds=500.0))
         again, payload = build_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
         return [
-            step(again, payload, ElapsedProgress(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)
+            step(again, payload, ElapsedStepsAndTime(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)
         ]
 
     assert run_threads(2, body) == [[False, True, False]] * 2
@@ -61,10 +61,12 @@ def test_a_period_in_seconds_restarts_at_every_launch():
 def test_replicas_sync_at_once_after_a_change_of_the_unit():
     def body(comm):
         first, payload = build_rule(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
-        assert step(first, payload, ElapsedProgress(500, 0.0, seconds=7200.0))
+        assert step(first, payload, ElapsedStepsAndTime(500, 0.0, seconds=7200.0))
         again, payload = build_rule(comm, nn.Linear(1, 1), Average(every=10))
         restore_from(again, first, payload)
-        return [step(again, payload, ElapsedProgress(number, 0.0)) for number in (501, 502, 511)]
+        return [
+            step(again, payload, ElapsedStepsAndTime(number, 0.0)) for number in (501, 502, 511)
+        ]
 
     assert run_threads(2, body) == [[True, False, True]] * 2
 
@@ -88,9 +90,9 @@ def test_replicas_sync_at_once_after_a_change_of_the_unit():
 def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fits):
     def body(comm):
         first, again = (build_rule(comm, nn.Linear(2, 1), config) for config in (before, after))
-        saved = RuleChain([NamedRule(before.kind, *first)]).state()
-        RuleChain([NamedRule(after.kind, *again)]).load_state(saved)
-        step(*again, ElapsedProgress(50, 0.0))
+        saved = RuleChain([NamedSyncRule(before.kind, *first)]).state()
+        RuleChain([NamedSyncRule(after.kind, *again)]).load_state(saved)
+        step(*again, ElapsedStepsAndTime(50, 0.0))
 
     with nullcontext() if fits else pytest.raises(RankError, match=f'rule "{after.kind}". Res'):
         run_threads(2, body)
@@ -100,10 +102,10 @@ def test_leader_with_drip_resumes_from_before_the_first_election():
     def body(comm):
         config = Leader(every=3, drip=0.5)
         first, payload = build_rule(comm, nn.Linear(1, 1), config)
-        step(first, payload, ElapsedProgress(1, 0.0))
+        step(first, payload, ElapsedStepsAndTime(1, 0.0))
         again, payload = build_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
-        return [step(again, payload, ElapsedProgress(n, 0.0)) for n in (2, 3)]
+        return [step(again, payload, ElapsedStepsAndTime(n, 0.0)) for n in (2, 3)]
 
     assert run_threads(2, body) == [[False, True]] * 2
 
@@ -114,7 +116,7 @@ def test_asynchronous_replicas_break_ties_alike():
         leaders = []
         for total in range(1, 9):
             assert step(
-                rule, payload, ElapsedProgress(total * (1 + comm.rank), 0.0, total), loss=0.0
+                rule, payload, ElapsedStepsAndTime(total * (1 + comm.rank), 0.0, total), loss=0.0
             )
             leaders.append(rule.tally()["leader"])
         return leaders
@@ -135,7 +137,7 @@ def test_replicas_with_unequal_learning_rates_agree_after_a_round():
         for number in range(1, 40):
             module.weight.data -= 0.1 * (1 + comm.rank)
             lr = 0.1 * (1 + comm.rank * (number % 3))
-            if step(rule, payload, ElapsedProgress(number, 0.0), lr=lr):
+            if step(rule, payload, ElapsedStepsAndTime(number, 0.0), lr=lr):
                 met.append((number, float(module.weight.detach())))
         return met
 
@@ -153,7 +155,7 @@ def positions_after_rounds(config, rates):
         met = []
         for number, lr in enumerate(rates, start=1):
             module.weight.data -= lr
-            if step(rule, payload, ElapsedProgress(number, 0.0), lr=lr):
+            if step(rule, payload, ElapsedStepsAndTime(number, 0.0), lr=lr):
                 met.append((number, float(module.weight.detach())))
         return met
 
@@ -212,7 +214,7 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
             if number == 5:
                 restore_from(rules[1][0], *rules[0])
             module.weight.data += 0.1 * (1 + comm.rank)
-            step(*rules[number > 4], ElapsedProgress(number, 0.0))
+            step(*rules[number > 4], ElapsedStepsAndTime(number, 0.0))
         return module.weight.tolist()
 
     result = run_threads(4, body)
@@ -223,11 +225,11 @@ def test_an_old_leader_pulls_nobody_after_regrouping():
     def body(comm):
         config = Leader(every=4, drip=0.5)
         first, payload = build_rule(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
-        assert step(first, payload, ElapsedProgress(4, 0.0))
+        assert step(first, payload, ElapsedStepsAndTime(4, 0.0))
         again, payload = build_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
         before = payload.pack().clone()
-        step(again, payload, ElapsedProgress(5, 0.0))
+        step(again, payload, ElapsedStepsAndTime(5, 0.0))
         return torch.equal(payload.pack(), before)
 
     assert run_threads(4, body) == [True] * 4
@@ -237,8 +239,8 @@ def test_an_old_leader_pulls_nobody_after_regrouping():
 def test_only_a_leader_of_all_replicas_is_named_in_evaluations(group_of, leaders):
     def body(comm):
         rule, payload = build_rule(comm, nn.Linear(1, 1), Leader(every=1), group_of)
-        step(rule, payload, ElapsedProgress(1, 0.0), loss=2.0 - comm.rank)
-        return RuleChain([NamedRule("0", rule, payload)]).leader
+        step(rule, payload, ElapsedStepsAndTime(1, 0.0), loss=2.0 - comm.rank)
+        return RuleChain([NamedSyncRule("0", rule, payload)]).leader_replica
 
     assert set(run_threads(2, body)) == leaders
 
@@ -250,7 +252,7 @@ def test_a_replica_averages_its_buffers_in_one_allreduce():
             buffer.fill_(comm.rank)
         sums, allreduce = [], comm.allreduce
         comm.allreduce = lambda vector, *how: sums.append(allreduce(vector, *how))
-        SyncPayload(FlatModel(module), {}, comm).average_buffers()
+        FlatParameterPacker(FlatModel(module), {}, comm).average_buffers()
         return len(sums), module[0].running_mean.tolist(), module[1].running_var.tolist()
 
     assert run_threads(2, body) == [(1, [0.5] * 2, [0.5] * 3)] * 2
@@ -263,7 +265,7 @@ def test_an_attention_mask_is_not_synchronized(config):
     def body(comm):
         module = nn.Linear(2, 1)
         module.register_buffer("mask", mask.clone())
-        step(*build_rule(comm, module, config), ElapsedProgress(1, 0.0))
+        step(*build_rule(comm, module, config), ElapsedStepsAndTime(1, 0.0))
         return torch.equal(module.mask, mask)
 
     assert run_threads(2, body) == [True, True]
@@ -279,7 +281,7 @@ def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
         variances = []
         for number in range(1, 1 + 80 // turns_here):
             layer(0.1 * torch.randn(64, 1, generator=samples))
-            step(rule, payload, ElapsedProgress(number, 0.0))
+            step(rule, payload, ElapsedStepsAndTime(number, 0.0))
             variances.append(float(layer.running_var))
             for _ in range(1, turns_here):
                 comm.yield_to_other_ranks()
@@ -290,7 +292,7 @@ def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
 
 def test_a_score_keeps_its_losses_to_the_last_bit():
     def body(comm):
-        first, later = TrainLossScore(comm, 3), TrainLossScore(comm, 3)
+        first, later = TrainLossElectionScore(comm, 3), TrainLossElectionScore(comm, 3)
         for loss in (1 / 3, 0.1, 2 / 7, 5 / 11):
             first.record_loss(loss, 7)
         later.load_state(first.state())
@@ -302,8 +304,10 @@ def test_a_score_keeps_its_losses_to_the_last_bit():
 def test_the_leader_is_restored_until_the_next_election():
     def body(comm):
         first, again = (build_rule(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
-        step(*first, ElapsedProgress(4, 0.0), loss=2.0 - comm.rank)
+        step(*first, ElapsedStepsAndTime(4, 0.0), loss=2.0 - comm.rank)
         restore_from(again[0], *first)
-        return first[0].tally() == again[0].tally(), RuleChain([NamedRule("0", *again)]).leader
+        return first[0].tally() == again[0].tally(), RuleChain(
+            [NamedSyncRule("0", *again)]
+        ).leader_replica
 
     assert run_threads(2, body) == [(True, 1)] * 2

@@ -11,18 +11,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from hpctrain.data.array_dataset import ArraySamples
-from hpctrain.data.replica_probe_set import split_probe_set
-from hpctrain.data.spec import StoredSamples
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.replica_probe_set import hold_out_scoring_samples
+from hpctrain.data.spec import CompactDataset
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, FedAware, Leader
-from hpctrain.sync.fedaware import min_norm_weights
+from hpctrain.sync.fedaware import min_norm_convex_weights
 from hpctrain.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix
-from hpctrain.sync.parameter_payload import SyncPayload
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import check_replicas_connected
-from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.sync_schedule import ElapsedProgress
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.threads import run_threads
 
 D = 960
@@ -127,7 +127,7 @@ def test_one_peer_rounds_average_exactly(size):
 def test_least_norm_is_optimal(count, dimension, seed):
     """At the point p of least norm <p, v_i> >= |p|^2 for all i."""
     v = np.random.default_rng(seed).normal(size=(count, dimension))
-    w = min_norm_weights(v @ v.T, tolerance=1e-9, max_iters=20_000)
+    w = min_norm_convex_weights(v @ v.T, tolerance=1e-9, max_iters=20_000)
     p = w @ v
     assert w.min() >= 0
     assert w.sum() == pytest.approx(1.0)
@@ -142,10 +142,10 @@ def elect(losses, vectors, **keys):
         module = nn.Linear(len(vectors[0]), 1, bias=False, dtype=torch.float64)
         module.weight.data[:] = torch.tensor(vectors[comm.rank], dtype=torch.float64)
         flat = FlatModel(module)
-        payload = SyncPayload(flat, {}, comm.split(comm.rank, 0))
+        payload = FlatParameterPacker(flat, {}, comm.split(comm.rank, 0))
         members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, payload.size)
         rule = config.build(RuleContext(members, payload, flat.grad_norm))
-        at = StepInfo(ElapsedProgress(1, 0.0), 0.1, losses[comm.rank], 1)
+        at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, losses[comm.rank], 1)
         rule.observe(at)
         rule.meet(at, payload.pack())
         return flat.params_P.tolist(), rule.tally()["leader"]
@@ -169,10 +169,10 @@ def test_a_replica_without_samples_does_not_stop_the_common_direction(form, move
         flat = FlatModel(nn.Linear(2, 1, bias=False, dtype=torch.float64))
         start = flat.params_P.clone()
         members = ReplicaGroup(comm, range(3), [0] * 3, 2)
-        payload = SyncPayload(flat, {}, members.inside)
+        payload = FlatParameterPacker(flat, {}, members.inside)
         rule = FedAware(form=form).build(RuleContext(members, payload, flat.grad_norm))
         flat.params_P.sub_(torch.tensor(moves[comm.rank]))
-        rule.meet(StepInfo(ElapsedProgress(16, 0.0), 0.1, 1.0, 1), payload.pack())
+        rule.meet(TrainingStepInfo(ElapsedStepsAndTime(16, 0.0), 0.1, 1.0, 1), payload.pack())
         payload.unpack()
         return (start - flat.params_P).tolist()
 
@@ -209,9 +209,9 @@ def test_ties_are_broken_alike_everywhere_and_not_always_for_the_same():
         def body(comm, seed=seed, config=config):
             flat = FlatModel(nn.Linear(1, 1, bias=False))
             members = ReplicaGroup(comm, range(3), [0] * 3, 1)
-            payload = SyncPayload(flat, {}, members.inside)
+            payload = FlatParameterPacker(flat, {}, members.inside)
             rule = config.build(RuleContext(members, payload, flat.grad_norm, seed=seed))
-            at = StepInfo(ElapsedProgress(1, 0.0), 0.1, 1.0, 1)
+            at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
             rule.observe(at)
             rule.meet(at, flat.params_P.detach())
             return rule.tally()["leader"]
@@ -236,7 +236,7 @@ class Numbers:
 
 
 def test_probe_samples_are_excluded_from_training():
-    rest, probe = split_probe_set(Numbers(), 10, seed=3)
+    rest, probe = hold_out_scoring_samples(Numbers(), 10, seed=3)
     trained = rest.batch(np.arange(len(rest)), 0)[0].tolist()
     probed = probe.batch(np.arange(len(probe)), 0)[0].tolist()
     assert len(trained) == 40
@@ -246,12 +246,12 @@ def test_probe_samples_are_excluded_from_training():
 
 def test_images_are_still_sent_to_a_gpu_as_bytes_with_a_probe():
     pixels = np.arange(50, dtype=np.uint8).reshape(50, 1, 1, 1)
-    rest, _ = split_probe_set(ArraySamples(pixels, np.arange(50)), 10, seed=3)
-    assert isinstance(rest, StoredSamples)
-    inputs, targets = rest.stored(np.arange(40), 0)
+    rest, _ = hold_out_scoring_samples(InMemoryArrayDataset(pixels, np.arange(50)), 10, seed=3)
+    assert isinstance(rest, CompactDataset)
+    inputs, targets = rest.read_raw_batch(np.arange(40), 0)
     assert inputs.dtype == torch.uint8
     assert inputs.flatten().tolist() == targets.tolist()
-    assert torch.equal(rest.expand(inputs), rest.batch(np.arange(40), 0)[0])
+    assert torch.equal(rest.to_model_inputs(inputs), rest.batch(np.arange(40), 0)[0])
 
 
 def test_momentum_is_reset_in_sync_rounds_and_not_by_the_drip():
@@ -260,13 +260,13 @@ def test_momentum_is_reset_in_sync_rounds_and_not_by_the_drip():
         flat.params_P.add_(comm.rank)
         memory_P = torch.ones(2, dtype=torch.float64)
         alone = comm.split(comm.rank, 0)
-        payload = SyncPayload(flat, {}, alone, reset_optimizer=memory_P.zero_)
+        payload = FlatParameterPacker(flat, {}, alone, reset_optimizer=memory_P.zero_)
         members = ReplicaGroup(comm, range(2), [0, 0], payload.size)
         rule = Leader(every=2, drip=0.5).build(RuleContext(members, payload, flat.grad_norm))
         momentum = []
         for step in (1, 2, 3):
             memory_P.fill_(1.0)
-            at = StepInfo(ElapsedProgress(step, 0.0), 0.1, float(comm.rank), 1)
+            at = TrainingStepInfo(ElapsedStepsAndTime(step, 0.0), 0.1, float(comm.rank), 1)
             rule.observe(at)
             if rule.due(at):
                 rule.meet(at, payload.pack())
@@ -281,13 +281,13 @@ def test_a_replica_without_a_gradient_has_no_weight():
     def body(comm):
         flat = FlatModel(nn.Linear(2, 1, bias=False, dtype=torch.float64))
         flat.params_P.fill_(comm.rank)
-        payload = SyncPayload(flat, {}, comm.split(comm.rank, 0))
+        payload = FlatParameterPacker(flat, {}, comm.split(comm.rank, 0))
         members = ReplicaGroup(comm, range(3), [0] * 3, payload.size)
         norm = [0.0, 1.0, 3.0][comm.rank]
         rule = Average(every=1, weights="inverse_gradient_norm").build(
             RuleContext(members, payload, lambda: norm)
         )
-        rule.meet(StepInfo(ElapsedProgress(1, 0.0), 0.1, 1.0, 1), payload.pack())
+        rule.meet(TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1), payload.pack())
         return flat.params_P.tolist()
 
     assert run_threads(3, body) == [pytest.approx([1.25, 1.25])] * 3

@@ -9,7 +9,7 @@ from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
 
@@ -24,7 +24,7 @@ def train(folder, ranks, tree):
         }
         | tree
     )  # fmt: skip
-    options = StartOptions(out=folder, resume="auto")
+    options = TrainCommandOptions(out=folder, resume="auto")
     return run_threads(
         ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
     )[0]
@@ -47,8 +47,8 @@ def test_a_legacy_clock_without_summed_samples_resumes():
     clock = TrainingClock(1000, 4000, None, asynchronous=True)
     clock.load_state(State({"own": local}, {"step": 10, "samples": 640}))
     assert (clock.local_step, clock.samples) == (12, 640)
-    clock.advance(64, 16)
-    clock.update_from_totals(4 * clock.local_step, 4 * clock.local_samples, 4)
+    clock.count_step(64, 16)
+    clock.set_from_allreduced_counts(4 * clock.local_step, 4 * clock.local_samples, 4)
     assert (clock.step, clock.samples) == (13, 704)
 
 
@@ -57,12 +57,12 @@ def test_a_synchronous_run_resumes_asynchronously():
         TrainingClock(1000, 4000, None),
         TrainingClock(1000, 4000, None, asynchronous=True),
     )
-    together.advance(64, 16)
+    together.count_step(64, 16)
     apart.load_state(together.state())
     again = TrainingClock(1000, 4000, None, asynchronous=True)
-    apart.advance(64, 16)
+    apart.count_step(64, 16)
     again.load_state(apart.state())
-    again.update_from_totals(4 * again.local_step, 4 * again.local_samples, 4)
+    again.set_from_allreduced_counts(4 * again.local_step, 4 * again.local_samples, 4)
     assert (again.step, again.samples) == (2, 128)
 
 

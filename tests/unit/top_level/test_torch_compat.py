@@ -34,7 +34,7 @@ def test_the_backward_pass_can_be_observed():
     loss = weight.square().sum()
 
     def hook(gradient):
-        roots = [compat.backward_roots(frame) for frame in current_frames()]
+        roots = [compat.backward_root_tensors(frame) for frame in current_frames()]
         ((root,),) = [tensors for tensors in roots if tensors is not None]
         events.extend([root is loss, compat.current_autograd_node().variable is weight])
         events.append(isinstance(compat.backward_pass_id(), int))
@@ -53,29 +53,32 @@ def test_autograd_nodes_reveal_their_reduction_and_divisor():
         assert compat.is_sum_reduction(loss.grad_fn) == (reduction == "sum")
     quotient = values / 4
     assert float(compat.saved_divisor(quotient.grad_fn)) == 4
-    shape = compat.node_output_shape(quotient.grad_fn)
+    shape = compat.autograd_node_output_shape(quotient.grad_fn)
     assert shape == (3, 3) or (shape == () and torch.__version__ < "2.6")
 
 
 def test_a_function_transform_is_noticed():
     inside = []
-    torch.func.grad(lambda x: inside.append(compat.inside_func_transform()) or x)(torch.ones(()))
-    assert (inside, compat.inside_func_transform()) == ([True], False)
+    torch.func.grad(lambda x: inside.append(compat.in_torch_func_transform()) or x)(torch.ones(()))
+    assert (inside, compat.in_torch_func_transform()) == ([True], False)
 
 
 def test_tensor_internals():
     tensor = torch.zeros(2)
     before = compat.tensor_version(tensor)
     assert compat.tensor_version(tensor.add_(1)) == before + 1
-    assert compat.local_tensor(tensor) is tensor
+    assert compat.dtensor_local_shard(tensor) is tensor
     assert compat.tree_map_only(torch.Tensor, len, {"a": [tensor, "b"]}) == {"a": [2, "b"]}
     sparse = torch.cat([torch.ones(1).to_sparse()] * 2)
-    assert [part.tolist() for part in compat.sparse_parts(sparse)] == [[[0, 1]], [1.0, 1.0]]
+    assert [part.tolist() for part in compat.sparse_indices_and_values(sparse)] == [
+        [[0, 1]],
+        [1.0, 1.0],
+    ]
 
 
 def test_module_internals():
     layer, alias = nn.Linear(2, 2, bias=False), nn.Module()
-    compat.share_buffers(layer, alias)
+    compat.share_module_buffers(layer, alias)
     layer.register_buffer("cache", torch.ones(1), persistent=False)
     assert (alias.cache is layer.cache, alias.state_dict()) == (True, {})
     assert compat.parameter_dict(layer).keys() == {"weight", "bias"}
@@ -105,9 +108,9 @@ def test_the_compiler():
     layer = nn.Linear(1, 1)
     compiled = torch.compile(layer, backend="eager")
     assert compat.child_dict(compiled) == {compat.COMPILE_WRAPPER_CHILD: layer}
-    assert compat.compiler_is_loaded()
+    assert compat.is_dynamo_imported()
     with torch._dynamo.config.patch(cache_size_limit=8):
-        compat.raise_recompile_limit(77)
+        compat.increase_recompile_limit(77)
         config = torch._dynamo.config
         assert getattr(config, "recompile_limit", config.cache_size_limit) == 77
 
@@ -121,13 +124,16 @@ def test_gpu_queries_work_without_a_gpu():
 def test_optimizer_internals():
     weight = nn.Parameter(torch.ones(1))
     optimizer = torch.optim.AdamW([weight])
-    assert (compat.has_step_hooks(optimizer), compat.has_step_hooks(object())) == (True, False)
+    assert (compat.supports_step_hooks(optimizer), compat.supports_step_hooks(object())) == (
+        True,
+        False,
+    )
     assert not compat.can_skip_step_on_device(optimizer)
     assert compat.can_skip_step_on_device(torch.optim.AdamW([weight], fused=True))
     assert not compat.has_lr_scheduler(optimizer)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     assert compat.has_lr_scheduler(optimizer)
-    compat.mark_stepped(optimizer)
+    compat.mark_optimizer_stepped(optimizer)
     scheduler.step()  # a warning about the order of the steps would be an error here
 
 
@@ -155,7 +161,7 @@ def test_loader_internals():
 
 def test_worker_info(monkeypatch):
     monkeypatch.setattr(compat.worker, "_worker_info", None)
-    compat.set_worker_info(id=1, num_workers=2, seed=3, dataset=None)
+    compat.set_dataloader_worker_info(id=1, num_workers=2, seed=3, dataset=None)
     assert (get_worker_info().id, get_worker_info().num_workers) == (1, 2)
 
 
@@ -167,7 +173,7 @@ def check_distributed():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
     assert compat.process_group_timeouts(dist.group.WORLD) == {timeout}
     sharded = DTensor.from_local(torch.ones(2), init_device_mesh("cpu", (1,)))
-    assert type(compat.local_tensor(sharded)) is torch.Tensor
+    assert type(compat.dtensor_local_shard(sharded)) is torch.Tensor
 
     layer, active = nn.Sequential(nn.Linear(2, 2)), []
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(layer, ["0.bias"])
@@ -177,9 +183,9 @@ def check_distributed():
     ddp.register_comm_hook(None, allreduce_hook)
     assert compat.ddp_comm_hooks(ddp) == [(allreduce_hook, None)]
     ddp(torch.ones(2)).sum().backward()
-    assert (active, compat.rebuilt_ddp_buckets(ddp)) == ([ddp], None)
+    assert (active, compat.get_ddp_buckets_if_rebuilt(ddp)) == ([ddp], None)
     compat.rebuild_ddp_buckets(ddp)
-    (bucket,) = compat.rebuilt_ddp_buckets(ddp)
+    (bucket,) = compat.get_ddp_buckets_if_rebuilt(ddp)
     assert bucket.parameters()[0] is layer[0].weight
     compat.remove_ddp_hooks(ddp)
     dist.destroy_process_group()

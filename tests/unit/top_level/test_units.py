@@ -8,18 +8,18 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.units import (
+    format_bytes,
     format_duration,
     format_hms,
     format_memory,
-    format_size,
     parse_duration_option,
-    parse_seconds,
+    parse_duration_s,
     parse_walltime,
 )
 
 
 def test_sizes_are_formatted():
-    texts = [format_size(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
+    texts = [format_bytes(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
     assert texts == ["0 B", "999 B", "1 kB", "12.3 MB", "1,500 TB", "-"]
     assert [format_memory(n) for n in (8, 1 << 20, 3.5 * 2**40)] == ["8 B", "1 MiB", "3.5 TiB"]
 
@@ -46,13 +46,13 @@ def test_durations_are_formatted():
     ],
 )
 def test_durations_are_parsed(value, expected):
-    assert parse_seconds(value) == expected
+    assert parse_duration_s(value) == expected
 
 
 @pytest.mark.parametrize("value", ["", "ten", "-5", -5, "5 weeks", "10:30", True, None])
 def test_invalid_durations_are_rejected(value):
     with pytest.raises(ValueError, match=f'"{value}" is not a duration; write 90, "90s"'):
-        parse_seconds(value)
+        parse_duration_s(value)
     with pytest.raises(UsageError, match=f"^--limit {value}: "):
         parse_duration_option("--limit", value)
 

@@ -8,11 +8,11 @@ from trained import trained
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, ControlPlane
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StepStatsAllreducer
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import MaxStats, SumStats
+from hpctrain.transport.control_allreduce import MaxReducedFlags, SummedStepStats
 from hpctrain.transport.threads import run_threads
 
 STEPS, REQUESTED_AT, STOP = 200, 100, 3
@@ -20,15 +20,17 @@ STEPS, REQUESTED_AT, STOP = 200, 100, 3
 
 def run_control_plane(comm: Communicator, step_s: float) -> tuple[int, float, list[int]]:
     """Return the step at which rank 1's stop request arrives, the total loss, and its steps."""
-    control_plane = ControlPlane(comm, ReplicaLayout.from_assignment(comm, range(comm.size)))
+    control_plane = StepStatsAllreducer(
+        comm, ReplicaLayout.from_replica_indices(comm, range(comm.size))
+    )
     stopped_at, losses, steps = 0, 0.0, []
     for step in range(1, STEPS + 1):
         is_requested = comm.rank == 1 and step >= REQUESTED_AT
         code = STOP if is_requested else 0
-        maxima = MaxStats(code, seconds=step * step_s + comm.rank / 100)
-        control_plane.start_allreduce(SumStats(loss=1.0), maxima)
-        control_plane.wait_for_replica()
-        control = control_plane.collect_reduced(step, done=step == STEPS)
+        maxima = MaxReducedFlags(code, seconds=step * step_s + comm.rank / 100)
+        control_plane.start_allreduce(SummedStepStats(loss=1.0), maxima)
+        control_plane.wait_for_replica_sums()
+        control = control_plane.collect_finished_allreduces(step, done=step == STEPS)
         if control.sums:
             losses += control.sums.loss
             steps.append(step)
@@ -69,7 +71,7 @@ def test_sums_that_are_pending_at_a_stop_are_logged_after_the_resume(left_at, tm
     config = tree(40, **APART, checkpoint=checkpoint)
     uninterrupted = trained(config, [0, 1])
     run = uninterrupted.left_at(left_at, tmp_path / "run")
-    options = StartOptions(out=run, resume="auto")
+    options = TrainCommandOptions(out=run, resume="auto")
     run_threads(
         2, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(config), options)
     )

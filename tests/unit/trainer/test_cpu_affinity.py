@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.custom_loop.track import get_or_create_handle
+from hpctrain.custom_loop.track import get_or_create_loop_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
 from hpctrain.trainer import cpu_affinity
@@ -30,18 +30,20 @@ def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
     """Two ranks share the cores to which they are bound."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: cores if pid == 0 else ALL)
     monkeypatch.setattr(
-        cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family=family)
+        cpu_affinity, "detect_launcher_from_env", lambda: SimpleNamespace(family=family)
     )
     for affinity in run_threads(2, find_cpu_affinity):
         assert affinity.rank_cores == share
-        assert warning in affinity.warning
-        assert bool(affinity.warning) == bool(warning)
+        assert warning in affinity.idle_cores_warning
+        assert bool(affinity.idle_cores_warning) == bool(warning)
 
 
 ENTRY_POINTS = {
     "attach": hpctrain.attach,
     "reconcile": lambda *args, comm: hpctrain.reconcile(*args, Average(), comm=comm),
-    "track and the callbacks": lambda *args, comm: get_or_create_handle(*args, comm, lambda: False),
+    "track and the callbacks": lambda *args, comm: get_or_create_loop_handle(
+        *args, comm, lambda: False
+    ),
 }
 
 
@@ -53,7 +55,7 @@ def test_a_custom_loop_warns_once_of_idle_cores(name, monkeypatch, capsys):
 
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
     monkeypatch.setattr(
-        cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family="openmpi")
+        cpu_affinity, "detect_launcher_from_env", lambda: SimpleNamespace(family="openmpi")
     )
     run_threads(2, rank_program)
     assert "".join(capsys.readouterr()).count("mpirun --bind-to none") == 1
@@ -63,7 +65,10 @@ def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
     (affinity,) = run_threads(1, find_cpu_affinity)
     config = ImageFolder(train="x")
-    assert config.with_default_workers(affinity.loader_workers).workers == 7
+    assert config.with_default_workers(affinity.n_dataloader_workers).workers == 7
     assert (
-        ImageFolder(train="x", workers=3).with_default_workers(affinity.loader_workers).workers == 3
+        ImageFolder(train="x", workers=3)
+        .with_default_workers(affinity.n_dataloader_workers)
+        .workers
+        == 3
     )

@@ -15,7 +15,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -80,7 +80,7 @@ def train(folder, ranks=1, steps=40, resume="never", lr=0.2, tables=None, **eval
     outcomes = run_threads(
         ranks,
         lambda comm: run_training(
-            ProcessGroupInfo(comm), loaded, StartOptions(out=folder, resume=resume)
+            ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=folder, resume=resume)
         ),
         only_waits=True,
     )

@@ -20,7 +20,7 @@ from hpctrain.errors import HpctrainError
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs.checkpoint import snapshot
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -60,7 +60,7 @@ def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
         tree |= {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 7}]}
     loaded = load_config_from_dict(tree)
     first, _ = run_threads(
-        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=run))
     )
     model = Tied().double()
     model.load_state_dict(load_file(run / "model.safetensors"), strict=True)
@@ -92,7 +92,7 @@ def test_any_number_of_ranks_measures_a_run_whose_settings_are_for_two(
     }  # fmt: skip
     run, loaded = tmp_path / "run", load_config_from_dict(tree)
     first, _ = run_threads(
-        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, StartOptions(out=run))
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, TrainCommandOptions(out=run))
     )
     three = lambda body: run_threads(3, lambda comm: body(ProcessGroupInfo(comm)))[0]  # noqa: E731
     monkeypatch.setattr("hpctrain.trainer.entrypoint.call_on_all_ranks", three)
@@ -106,7 +106,7 @@ def test_a_run_starts_from_the_model_of_another(tmp_path, capsys, monkeypatch):
     def train(folder: str, **model):
         tree = MLP | {"model": {"kind": "mlp", "widths": [24]} | model, "train": {"steps": 3}}
         loaded = load_config_from_dict(tree | {"lr": {"base": 1e-12}})
-        options = StartOptions(out=tmp_path / folder, resume="auto")
+        options = TrainCommandOptions(out=tmp_path / folder, resume="auto")
         run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
         return load_file(tmp_path / folder / "model.safetensors")
 
@@ -167,7 +167,7 @@ def test_a_full_disk_at_the_export_does_not_fail_a_complete_run(tmp_path, monkey
 
     monkeypatch.setattr(snapshot, "save_file", save_file)
     tree = MLP | {"train": {"steps": 2}, "record": {"progress": "plain"}}
-    options = StartOptions(out=tmp_path / "run")
+    options = TrainCommandOptions(out=tmp_path / "run")
     (outcome,) = run_threads(
         1, lambda comm: run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
     )

@@ -13,7 +13,7 @@ from hpctrain.config_base import Train
 from hpctrain.errors import BackendError
 from hpctrain.state import Placed, State
 from hpctrain.trainer.device_setup import (
-    apply_numeric_settings,
+    apply_tf32_and_determinism,
     check_same_gpu_model,
     choose_device,
     describe_device,
@@ -146,8 +146,8 @@ def test_gpus_that_torch_cannot_use_are_refused_with_the_remedy(monkeypatch):
 
 
 def test_a_rank_takes_the_gpu_beside_its_cores():
-    assert gpu_assignment.assign_gpus([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
-    assert gpu_assignment.assign_gpus([ALL[:2], ALL[1:2]], [[1], [0]]) == [
+    assert gpu_assignment.assign_gpus_to_ranks([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
+    assert gpu_assignment.assign_gpus_to_ranks([ALL[:2], ALL[1:2]], [[1], [0]]) == [
         0,
         0,
     ]  # who sees fewest is first
@@ -178,7 +178,7 @@ def test_ranks_choose_by_the_cores_that_they_are_bound_to(monkeypatch):
     [([0, 0], (0, 0), 3), ([0, 1, 1], (0, 0, 0), 2), ([0, 0], (0, 1), 0), ([0, 1, 2], None, 0)],
 )
 def test_ranks_that_share_a_gpu_beside_an_idle_one_are_refused(monkeypatch, used, node_of, idle):
-    monkeypatch.setattr(gpu_assignment, "gpu_id", ALL.__getitem__)
+    monkeypatch.setattr(gpu_assignment, "unique_gpu_id", ALL.__getitem__)
     monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: list(ALL))
 
     def rank_program(comm):
@@ -257,12 +257,12 @@ def test_a_run_leaves_its_settings_to_none_after_it(monkeypatch):
 
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     before = settings()
-    with apply_numeric_settings(
+    with apply_tf32_and_determinism(
         Train(steps=1, deterministic=True), torch.device("cpu"), fixed_shapes=True
     ):
         torch.set_num_threads(before[1] + 1)
         assert settings() == (True, before[1] + 1, "highest", False)  # of convolutions, too
-    with apply_numeric_settings(
+    with apply_tf32_and_determinism(
         Train(steps=1, precision="tf32", device="cuda"), torch.device("cpu"), fixed_shapes=True
     ):
         assert settings()[2:] == ("high", True)
@@ -281,7 +281,7 @@ def test_a_script_may_set_fp32_precision(where, value, precision):
     try:
         before = [operation.fp32_precision for operation in operations]
         train = Train(steps=1, precision=precision, device="cuda")
-        with apply_numeric_settings(train, torch.device("cpu"), fixed_shapes=False):
+        with apply_tf32_and_determinism(train, torch.device("cpu"), fixed_shapes=False):
             wanted = "ieee" if precision == "float32" else "tf32"
             assert [operation.fp32_precision for operation in operations] == [wanted] * 3
             assert (
@@ -302,7 +302,7 @@ def test_cudnn_tries_its_kernels_where_shapes_stay(monkeypatch, fixed, determini
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     train = Train(steps=1, deterministic=deterministic)
-    with apply_numeric_settings(train, torch.device("cpu"), fixed_shapes=fixed):
+    with apply_tf32_and_determinism(train, torch.device("cpu"), fixed_shapes=fixed):
         assert torch.backends.cudnn.benchmark == tries
     assert not torch.backends.cudnn.benchmark
 

@@ -16,7 +16,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed
 from hpctrain.models import Mlp
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
@@ -62,7 +62,10 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
         "train": {"steps": 8, "dtype": "float64"},
         "checkpoint": {"every_steps": 1},
     }
-    loaded, options = load_config_from_dict(tree | tables), StartOptions(out=folder, resume=resume)
+    loaded, options = (
+        load_config_from_dict(tree | tables),
+        TrainCommandOptions(out=folder, resume=resume),
+    )
     run_threads(
         ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), only_waits=True
     )

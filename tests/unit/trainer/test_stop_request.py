@@ -15,12 +15,16 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.stop_request import StopRequest, describe_stop_reason, stop_margin_s
+from hpctrain.trainer.stop_request import (
+    StopRequestWatcher,
+    describe_stop_reason,
+    walltime_safety_margin_s,
+)
 
 CHILD = """
 import sys, time
-from hpctrain.trainer.stop_request import StopRequest, describe_stop_reason
-with StopRequest() as stop:
+from hpctrain.trainer.stop_request import StopRequestWatcher, describe_stop_reason
+with StopRequestWatcher() as stop:
     print("ready", flush=True)
     while not (code := stop.poll(0.0)):
         time.sleep(0.01)
@@ -74,10 +78,10 @@ print("alive")
 def test_what_ends_a_job_stops_the_later_runs_of_a_script_too(monkeypatch):
     monkeypatch.setattr(signals, "_early_signal", signals.NONE)
     for number, later in ((signal.SIGINT, signals.NONE), (signal.SIGUSR1, signals.USR1)):
-        with StopRequest(environment={}) as stop:
+        with StopRequestWatcher(environment={}) as stop:
             signal.raise_signal(number)
-            assert stop.poll(0.0)
-        assert StopRequest(environment={}).poll(0.0) == later
+            assert stop.poll_stop_reason(0.0)
+        assert StopRequestWatcher(environment={}).poll_stop_reason(0.0) == later
 
 
 def test_a_storm_of_signals_does_no_harm():
@@ -106,7 +110,7 @@ def test_the_second_interrupt_kills():
 def test_old_handlers_come_back_and_usr2_is_left_alone():
     numbers = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGUSR2)
     before = [signal.getsignal(number) for number in numbers]
-    with StopRequest():
+    with StopRequestWatcher():
         inside = [signal.getsignal(number) for number in numbers]
     assert [signal.getsignal(number) for number in numbers] == before
     assert inside[3] == before[3]
@@ -118,7 +122,7 @@ def test_outside_of_the_main_thread_the_rest_still_works(tmp_path):
     codes = []
 
     def rank_main():
-        with StopRequest(stop_file=tmp_path / "STOP") as stop:
+        with StopRequestWatcher(stop_file=tmp_path / "STOP") as stop:
             codes.append(poll_until_stop(stop))
 
     thread = threading.Thread(target=rank_main)
@@ -154,32 +158,32 @@ class Clock:
     ],
 )
 def test_budget(save, poll, total, expected):
-    assert stop_margin_s(save, poll, total) == pytest.approx(expected)
+    assert walltime_safety_margin_s(save, poll, total) == pytest.approx(expected)
 
 
 def test_deadline_by_walltime_counts_from_the_start_and_knows_the_longest_step():
     clock = Clock(1000.0)
-    stop = StopRequest(3600.0, environment={}, start_s=900.0, clock=clock)
-    assert stop.end_s == 4500.0
-    assert stop.poll(10.0) == signals.NONE
+    stop = StopRequestWatcher(3600.0, environment={}, start_s=900.0, clock=clock)
+    assert stop.job_end_time_s == 4500.0
+    assert stop.poll_stop_reason(10.0) == signals.NONE
     clock.now = 1030.0  # one slow step of 30 s: budget 2 x 10 + 2 x 30 + 60 = 140
-    assert stop.poll(10.0) == signals.NONE
+    assert stop.poll_stop_reason(10.0) == signals.NONE
     for clock.now in range(1031, 4359, 20):
-        assert stop.poll(10.0) == signals.NONE
+        assert stop.poll_stop_reason(10.0) == signals.NONE
     clock.now = 4361.0
-    assert stop.poll(10.0) == signals.DEADLINE
+    assert stop.poll_stop_reason(10.0) == signals.DEADLINE
     clock.now = 2000.0
-    assert stop.poll(10.0) == signals.DEADLINE, "once asked, it stays asked"
+    assert stop.poll_stop_reason(10.0) == signals.DEADLINE, "once asked, it stays asked"
 
 
 def test_the_earlier_of_walltime_and_slurm_counts():
     for walltime, end in ((100.0, 1100.0), (9000.0, 5000.0), (None, 5000.0)):
         environment = {"SLURM_JOB_END_TIME": "5000"}
-        stop = StopRequest(walltime, Path("STOP"), environment=environment, start_s=1000.0)
-        assert stop.end_s == end
+        stop = StopRequestWatcher(walltime, Path("STOP"), environment=environment, start_s=1000.0)
+        assert stop.job_end_time_s == end
     for odd in ("", "0", "Unknown"):
-        stop = StopRequest(stop_file=Path("STOP"), environment={"SLURM_JOB_END_TIME": odd})
-        assert stop.end_s == math.inf
+        stop = StopRequestWatcher(stop_file=Path("STOP"), environment={"SLURM_JOB_END_TIME": odd})
+        assert stop.job_end_time_s == math.inf
 
 
 @pytest.mark.parametrize(
@@ -194,29 +198,31 @@ def test_a_job_that_was_given_more_time_uses_it(tmp_path, monkeypatch, squeue_ou
     (tmp_path / "squeue").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     clock, environment = Clock(), {"SLURM_JOB_ID": "12", "SLURM_JOB_END_TIME": "5000"}
-    stop = StopRequest(None, tmp_path / "STOP", environment=environment, start_s=0.0, clock=clock)
-    assert stop.poll(10.0) == signals.NONE
+    stop = StopRequestWatcher(
+        None, tmp_path / "STOP", environment=environment, start_s=0.0, clock=clock
+    )
+    assert stop.poll_stop_reason(10.0) == signals.NONE
     clock.now = 4900.0  # it would stop 80 s before the end, and one step takes 3900 s
     stop._last_poll_s = None
-    assert stop.poll(10.0) == signals.NONE
+    assert stop.poll_stop_reason(10.0) == signals.NONE
     for thread in threading.enumerate():
         if thread.name == "query SLURM":
             thread.join(30)
     stop._last_poll_s = None
     clock.now = 4950.0
-    assert stop.poll(10.0) == (signals.NONE if seconds else signals.DEADLINE)
-    assert stop.end_s == 4900.0 + (seconds or 100)
+    assert stop.poll_stop_reason(10.0) == (signals.NONE if seconds else signals.DEADLINE)
+    assert stop.job_end_time_s == 4900.0 + (seconds or 100)
     assert (tmp_path / "asked").read_text() == "--noheader --jobs=12 --format=%L\n"
 
 
 def test_walltime_must_be_positive():
     with pytest.raises(UsageError, match="--walltime -1"):
-        StopRequest(-1.0)
+        StopRequestWatcher(-1.0)
 
 
-def poll_until_stop(stop: StopRequest) -> int:
+def poll_until_stop(stop: StopRequestWatcher) -> int:
     until = time.monotonic() + 30
-    while not (code := stop.poll(0.0)):
+    while not (code := stop.poll_stop_reason(0.0)):
         assert time.monotonic() < until
         time.sleep(0.01)
     return code
@@ -230,13 +236,13 @@ def test_a_slow_stat_of_the_stop_file_keeps_no_step_waiting(tmp_path, monkeypatc
         return answer.wait(30)
 
     monkeypatch.setattr(signals.os.path, "exists", exists)
-    with StopRequest(stop_file=tmp_path / "STOP", environment={}) as stop:
+    with StopRequestWatcher(stop_file=tmp_path / "STOP", environment={}) as stop:
         assert looking.wait(30)
-        assert stop.poll(0.0) == signals.NONE
+        assert stop.poll_stop_reason(0.0) == signals.NONE
         answer.set()
         assert poll_until_stop(stop) == signals.STOP_FILE
 
 
 def test_process_start_lies_in_the_past_but_after_boot():
-    age_s = time.time() - signals.process_start_s()
+    age_s = time.time() - signals.process_start_time_s()
     assert 0 <= age_s < time.clock_gettime(time.CLOCK_BOOTTIME) + 1

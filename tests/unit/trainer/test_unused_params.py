@@ -13,8 +13,12 @@ from torch import Tensor, nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, StartOptions, open_trainer
-from hpctrain.trainer.unused_params import UnusedParameters
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
+from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.threads import run_threads
 
 
@@ -26,10 +30,10 @@ def branches() -> FlatModel:
 def test_one_rank_is_enough_and_a_checkpoint_knows(told):
     def body(comm):
         flat = branches()
-        unreached, left = UnusedParameters(flat, comm), []
+        unreached, left = UnusedParameterTracker(flat, comm), []
         used = [("b", 0), None, ("a", 1), ("abc", 1), ("ab", 0)]
         for step in used:
-            unreached.begin_step()
+            unreached.clear_used_flags()
             for name in step[0] if step and step[1] == comm.rank else ():
                 flat.module[name](torch.zeros(1, 2)).sum().backward()  # a gradient of zeros
             all_somewhere = False
@@ -37,14 +41,14 @@ def test_one_rank_is_enough_and_a_checkpoint_knows(told):
                 messages = np.array([unreached.all_used_locally], float)
                 comm.allreduce(messages)
                 all_somewhere = bool(messages[0])
-            unreached.allreduce_flags(all_somewhere)
-            left.append((unreached.positions, unreached.names))
+            unreached.allreduce_used_flags(all_somewhere)
+            left.append((unreached.positions, unreached.never_used_names))
             if len(left) == 3:
-                later = UnusedParameters(branches(), comm)
-                later.load_counters(unreached.state_counters())
-                released = UnusedParameters(branches(), comm)
-                released.load_counters({})
-        return left, later.names, released.names
+                later = UnusedParameterTracker(branches(), comm)
+                later.load_never_used_state(unreached.never_used_state_dict())
+                released = UnusedParameterTracker(branches(), comm)
+                released.load_never_used_state({})
+        return left, later.never_used_names, released.never_used_names
 
     ac, bc, c = ["a.weight", "c.weight"], [1, 2], ["c.weight"]
     expected = [([0, 2], ac), ([0, 1, 2], ac), (bc, c), ([], []), ([2], [])]
@@ -98,8 +102,8 @@ def trained(tree: dict[str, Any], folder: Any, ranks: int = 2, steps: int = STEP
     loaded = load_config_from_dict(BASE | tree | {"train": {"steps": steps}})
 
     def body(comm: Any) -> Any:
-        with open_trainer(
-            loaded, ProcessGroupInfo(comm), StartOptions(out=folder, resume="auto")
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(out=folder, resume="auto")
         ) as trainer:
             trainer.train()
             module = trainer.ctx.flat.module
@@ -114,7 +118,9 @@ def in_one_process(make: Any, tree: dict[str, Any]) -> dict[str, Tensor]:
     loaded = load_config_from_dict(BASE | tree)
 
     def body(comm: Any) -> Any:
-        with open_trainer(loaded, ProcessGroupInfo(comm), StartOptions(dry_run=True)) as trainer:
+        with build_or_resume_trainer(
+            loaded, ProcessGroupInfo(comm), TrainCommandOptions(dry_run=True)
+        ) as trainer:
             module = Sometimes()
             module.load_state_dict(
                 {n: v.clone() for n, v in trainer.ctx.flat.module.state_dict().items()}

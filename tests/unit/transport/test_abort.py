@@ -8,13 +8,13 @@ import threading
 import pytest
 
 from hpctrain.errors import BackendError, DataError
-from hpctrain.transport.abort import AbortGuard, exit_code_of
+from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
 
 
 class Fake:
     def __init__(self, *, all_leave: bool = False) -> None:
         self.codes: list[int] = []
-        self.guard = AbortGuard(
+        self.guard = AbortAllRanksGuard(
             label="rank 0/2 here",
             rank=0,
             abort_all=self.codes.append,
@@ -35,7 +35,7 @@ class Fake:
     ],
 )
 def test_exit_codes(error: BaseException, code: int) -> None:
-    assert exit_code_of(error) == code
+    assert exit_code_for_exception(error) == code
 
 
 def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None:
@@ -55,7 +55,7 @@ def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None
 def test_rank_0_reports_a_common_error_first(monkeypatch, rank, waits_s):
     waited: list[float] = []
     monkeypatch.setattr("time.sleep", waited.append)
-    guard = AbortGuard(
+    guard = AbortAllRanksGuard(
         label="", rank=rank, abort_all=lambda _: None, all_ranks_exit=lambda word: False
     )
     with pytest.raises(SystemExit), guard.abort_on_error():
@@ -77,7 +77,7 @@ def test_an_error_with_a_remedy_has_no_traceback(capsys: pytest.CaptureFixture[s
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_user_error_on_all_ranks_prints_once_without_an_abort(rank, capsys):
     codes = []
-    guard = AbortGuard(
+    guard = AbortAllRanksGuard(
         label="",
         rank=rank,
         abort_all=codes.append,
@@ -94,7 +94,7 @@ def test_a_callback_that_fails_does_not_stop_the_abort() -> None:
     fake = Fake()
     fake.guard.before_abort.append(lambda code: 1 // 0)  # type: ignore[arg-type, return-value]
     with pytest.raises(SystemExit):
-        fake.guard.abort(3)
+        fake.guard.abort_all_ranks(3)
     assert fake.codes == [3]
 
 
@@ -121,7 +121,7 @@ def test_hooks_catch_uncaught_exceptions(
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
     monkeypatch.setattr(threading, "excepthook", threading.excepthook)
     fake = Fake()
-    fake.guard.install()
+    fake.guard.install_excepthooks()
 
     def body() -> None:
         raise OSError("gone")
@@ -132,7 +132,7 @@ def test_hooks_catch_uncaught_exceptions(
     assert fake.codes == [70]
     assert "in thread loader" in capsys.readouterr().err
     other = Fake()
-    other.guard.install()
+    other.guard.install_excepthooks()
     with pytest.raises(SystemExit):
         sys.excepthook(DataError, DataError("bad"), None)
     assert other.codes == [65]
@@ -143,9 +143,11 @@ def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch
     pauses: list[float] = []
     monkeypatch.setattr("time.sleep", pauses.append)
     for rank in (0, 1, 2, 1000):
-        guard = AbortGuard(label="", rank=rank, abort_all=id, all_ranks_exit=lambda word: False)
+        guard = AbortAllRanksGuard(
+            label="", rank=rank, abort_all=id, all_ranks_exit=lambda word: False
+        )
         with pytest.raises(SystemExit):
-            guard.abort(1)
+            guard.abort_all_ranks(1)
     assert pauses[0] == 0
     assert 0 < pauses[1] < pauses[2] <= pauses[3] <= 1
 
@@ -155,7 +157,7 @@ def test_a_clean_exit_exception_acts_like_sys_exit(monkeypatch):
     monkeypatch.setattr("threading.Timer.start", lambda timer: None)
     fake.guard.is_clean_exit = lambda error: isinstance(error, NameError)
     try:
-        fake.guard.install()
+        fake.guard.install_excepthooks()
         with pytest.raises(SystemExit) as left:
             sys.excepthook(NameError, NameError("loss"), None)
     finally:

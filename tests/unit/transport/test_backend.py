@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hpctrain.transport import backend_selection, gpu_assignment, horovod_reducer, nccl_reducer
-from hpctrain.transport.backend_selection import choose_backend
+from hpctrain.transport.backend_selection import choose_allreduce_backend
 from hpctrain.transport.threads import RankError, run_threads
 
 CPU = torch.device("cpu")
@@ -23,12 +23,12 @@ def pretend(monkeypatch):
         groups: tuple[str, ...] = ("", ""),
     ) -> None:
         monkeypatch.setattr(backend_selection, "_has_nccl", lambda: with_nccl)
-        monkeypatch.setattr(nccl_reducer, "process_group_status", lambda comm: groups[comm.rank])
+        monkeypatch.setattr(nccl_reducer, "default_group_creator", lambda comm: groups[comm.rank])
         monkeypatch.setattr(
-            horovod_reducer, "is_usable", lambda comm, *_: (comm.rank in horovod, fault)
+            horovod_reducer, "can_use_horovod", lambda comm, *_: (comm.rank in horovod, fault)
         )
         monkeypatch.setattr(
-            gpu_assignment, "gpu_id", lambda index: ["GPU-a", "GPU-b", "MIG-c"][index]
+            gpu_assignment, "unique_gpu_id", lambda index: ["GPU-a", "GPU-b", "MIG-c"][index]
         )
 
     return _pretend
@@ -42,7 +42,7 @@ def chosen(
     def rank_program(comm):
         spec = devices[comm.rank]
         device = torch.device("cuda", spec) if isinstance(spec, int) else spec
-        return choose_backend(choice, comm, device, "native")
+        return choose_allreduce_backend(choice, comm, device, "native")
 
     (answer,) = set(run_threads(len(devices), rank_program, node_of=node_of))
     return answer[0] + (f": {answer[1]}" if answer[1] else "")

@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.launcher_env import LaunchInfo, check_launch, launch_from_environment
+from hpctrain.transport.launcher_env import (
+    LauncherInfo,
+    check_launcher_matches_mpi,
+    detect_launcher_from_env,
+)
 
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "3",
@@ -42,7 +46,7 @@ BATCH_SCRIPT = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_NTASKS": "8"}
 def test_rank_and_size_are_read_for_each_launcher(
     environ: dict[str, str], expected: tuple[object, ...]
 ) -> None:
-    launch = launch_from_environment(environ)
+    launch = detect_launcher_from_env(environ)
     actual = (launch.family, launch.rank, launch.size, launch.local_rank, launch.in_batch_job)
     assert actual == expected
 
@@ -58,7 +62,7 @@ def test_rank_and_size_are_read_for_each_launcher(
     ],
 )
 def test_a_launcher_is_called_by_its_name(environ: dict[str, str], title: str) -> None:
-    assert launch_from_environment(environ).title == title
+    assert detect_launcher_from_env(environ).title == title
 
 
 def test_a_foreign_launcher_is_refused() -> None:
@@ -68,9 +72,9 @@ def test_a_foreign_launcher_is_refused() -> None:
         (STEP, "I_MPI_PMI_LIBRARY"),
         (STEP | {"PMI_RANK": "2", "PMI_SIZE": "8"}, "srun --mpi=list"),
     ):
-        launch = launch_from_environment(environ)
+        launch = detect_launcher_from_env(environ)
         with pytest.raises(BackendError, match="each process would train alone") as caught:
-            check_launch(launch, 1, "Some MPI 1.2\n")
+            check_launcher_matches_mpi(launch, 1, "Some MPI 1.2\n")
         message = str(caught.value)
         assert remedy in message
         assert "Some MPI 1.2" in message
@@ -81,4 +85,4 @@ def test_a_foreign_launcher_is_refused() -> None:
     ("size", "mpi_size"), [(1, 1), (4, 4), (None, 1), (4, 2)], ids=lambda value: str(value)
 )
 def test_fitting_launches_pass(size: int | None, mpi_size: int) -> None:
-    check_launch(LaunchInfo("openmpi", 0, size, 0, False), mpi_size, "any")
+    check_launcher_matches_mpi(LauncherInfo("openmpi", 0, size, 0, False), mpi_size, "any")

@@ -79,7 +79,7 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(gpu):
         other = comm.duplicate()
         reducers = [NcclReducer(comm, names=["a"]) for _ in range(2)]
         for reducer in reducers:
-            reducer.warm_up([torch.ones(3, device="cuda")])
+            reducer.warm_up_connections([torch.ones(3, device="cuda")])
         return [one_sum(reducer, comm, other.barrier) for reducer in reducers]
 
     assert run_threads(2, rank_program, only_waits=True) == [[[2.0] * 3] * 2] * 2
@@ -91,10 +91,10 @@ def test_a_bucket_still_in_flight_on_the_gpu_is_reported(gpu, monkeypatch):
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"])
         one_sum(reducer, comm)
-        indices.append(reducer.current)
+        indices.append(reducer.awaited_bucket_index)
         with monkeypatch.context() as patch:
             patch.setattr(fake_gpu_nccl.Work, "is_completed", lambda _: False)
-            indices.append(reducer.current)
+            indices.append(reducer.awaited_bucket_index)
 
     indices = []
     run_threads(1, rank_program)
@@ -141,7 +141,7 @@ def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
 
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"], timeout_s=7200.0)
-        reducer.make_collectives([[0], [1]])
+        reducer.make_two_level_collectives([[0], [1]])
         reducer.close()
 
     monkeypatch.setattr(nccl_reducer.dist, "new_group", recorded)

@@ -12,16 +12,16 @@ import threading
 
 import pytest
 
-from hpctrain.transport.node_heartbeat import NodeHeartbeat
+from hpctrain.transport.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.threads import run_threads
 
 NODES = [0, 0, 1, 1, 2]
 
 
-def watched(messages: queue.Queue[tuple[int, str]]) -> list[NodeHeartbeat]:
+def watched(messages: queue.Queue[tuple[int, str]]) -> list[NodeFailureDetector]:
     return run_threads(
         len(NODES),
-        lambda comm: NodeHeartbeat(
+        lambda comm: NodeFailureDetector(
             comm, lambda text: messages.put((comm.rank, text)), host="127.0.0.1"
         ),
         node_of=NODES,

@@ -23,10 +23,10 @@ def test_domain_that_holds_all_cores(machine, cores, domain):
 
 
 def test_groups_are_of_node_and_domain():
-    topology = Topology.from_labels([0, 1, 0, 1, 0])
+    topology = Topology.from_node_labels([0, 1, 0, 1, 0])
     assert group_ranks_by_numa([0, 0, 1, 0, 0], topology) == (0, 1, 2, 1, 0)
 
 
 def test_an_unbound_rank_is_named():
     with pytest.raises(UsageError, match="rank 1 on node0 is not"):
-        group_ranks_by_numa([0, None], Topology.from_labels([0, 0]))
+        group_ranks_by_numa([0, None], Topology.from_node_labels([0, 0]))

@@ -11,13 +11,13 @@ from hpctrain.errors import BackendError
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.openmpi_tuning import (
     RING_FROM_BYTES,
-    apply_tuning,
-    choose_tuning,
-    describe_allreduce,
+    choose_mca_params,
+    coll_han_rules_file,
+    coll_tuned_rules_file,
+    describe_mpi_allreduce,
     find_mca_param_files,
     find_virtual_bridges,
-    han_rules,
-    tuned_rules,
+    set_mca_params_in_env,
 )
 
 OPEN_MPI_4 = "Open MPI v4.1.4, package: Debian OpenMPI, ident: 4.1.4"
@@ -37,17 +37,17 @@ def numbers(text: str) -> list[str]:
 def test_rules_leave_small_sizes_to_the_library() -> None:
     # collectives, all-reduce, sizes of communicators, from 2 ranks, sizes of messages, and then
     # from bytes, algorithm, fan-out, segment
-    assert " ".join(numbers(tuned_rules(4096))) == "1 2 1 2 2 0 0 0 0 4096 4 0 0"
-    assert " ".join(numbers(han_rules(4096))) == "1 allreduce 1 2 1 1 2 0 han 4096 tuned"
+    assert " ".join(numbers(coll_tuned_rules_file(4096))) == "1 2 1 2 2 0 0 0 0 4096 4 0 0"
+    assert " ".join(numbers(coll_han_rules_file(4096))) == "1 allreduce 1 2 1 1 2 0 han 4096 tuned"
 
 
 def test_open_mpi_gets_rules() -> None:
-    four = choose_tuning(OPEN_MPI_4, {}, [])
+    four = choose_mca_params(OPEN_MPI_4, {}, [])
     assert list(four.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     assert four.variables == {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | EAGER
     assert "ring from 1 MiB" in four.description
     assert "Open MPI 4.1" in four.description
-    five = choose_tuning(OPEN_MPI_5, {}, [])
+    five = choose_mca_params(OPEN_MPI_5, {}, [])
     assert "OMPI_MCA_coll_han_dynamic_rules_filename" in five.files
     assert five.variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] == "1"
     assert (five.variables["OMPI_MCA_osc"], five.variables["OMPI_MCA_btl"]) == ("^ucx", "^ofi")
@@ -58,7 +58,7 @@ def test_open_mpi_gets_rules() -> None:
     "name", ["OMPI_MCA_coll", "OMPI_MCA_coll_tuned_allreduce_algorithm", "OMPI_MCA_coll_han_x"]
 )
 def test_the_sites_environment_wins(name: str) -> None:
-    choice = choose_tuning(OPEN_MPI_5, {name: "3"}, [])
+    choice = choose_mca_params(OPEN_MPI_5, {name: "3"}, [])
     assert not choice.files
     assert not any("coll" in name for name in choice.variables)
     assert f"as the site set it (Open MPI 5.0: {name}=3)" in choice.description
@@ -67,46 +67,47 @@ def test_the_sites_environment_wins(name: str) -> None:
 def test_the_sites_configuration_wins(tmp_path: Path) -> None:
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("# coll = commented\nbtl = ^openib\ncollisions = 3\n")
-    assert choose_tuning(OPEN_MPI_4, {}, [path]).files
+    assert choose_mca_params(OPEN_MPI_4, {}, [path]).files
     path.write_text("btl = ^openib\n  coll_tuned_use_dynamic_rules = 1\n")
-    choice = choose_tuning(OPEN_MPI_4, {}, [path])
+    choice = choose_mca_params(OPEN_MPI_4, {}, [path])
     assert not choice.files
     assert "coll_tuned_use_dynamic_rules = 1" in choice.description
     assert str(path) in choice.description
 
 
 def test_under_the_launcher_of_open_mpi_4_han_is_off() -> None:
-    choice = choose_tuning(OPEN_MPI_5, {"OMPI_MCA_orte_launch": "1"}, [])
+    choice = choose_mca_params(OPEN_MPI_5, {"OMPI_MCA_orte_launch": "1"}, [])
     assert choice.variables["OMPI_MCA_coll_han_priority"] == "0"
     assert list(choice.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     for environment in ({}, {"OMPI_MCA_orte_precondition_transports": "1-1"}):  # srun's pmix
         assert (
-            "OMPI_MCA_coll_han_priority" not in choose_tuning(OPEN_MPI_5, environment, []).variables
+            "OMPI_MCA_coll_han_priority"
+            not in choose_mca_params(OPEN_MPI_5, environment, []).variables
         )
     assert (
         "OMPI_MCA_coll_han_priority"
-        not in choose_tuning(OPEN_MPI_4, {"OMPI_MCA_orte_launch": "1"}, []).variables
+        not in choose_mca_params(OPEN_MPI_4, {"OMPI_MCA_orte_launch": "1"}, []).variables
     )
 
 
 def test_a_site_that_tuned_its_tcp_keeps_it(tmp_path: Path) -> None:
     name = "OMPI_MCA_btl_tcp_eager_limit"
-    assert not choose_tuning(OPEN_MPI_5, {name: "65536"}, []).variables.keys() & EAGER.keys()
+    assert not choose_mca_params(OPEN_MPI_5, {name: "65536"}, []).variables.keys() & EAGER.keys()
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("btl_tcp_max_send_size = 262144\n")
-    assert not choose_tuning(OPEN_MPI_4, {}, [path]).variables.keys() & EAGER.keys()
+    assert not choose_mca_params(OPEN_MPI_4, {}, [path]).variables.keys() & EAGER.keys()
     path.write_text("btl_tcp_if_include = eth0\n")
-    assert choose_tuning(OPEN_MPI_4, {}, [path]).variables.keys() > EAGER.keys()
+    assert choose_mca_params(OPEN_MPI_4, {}, [path]).variables.keys() > EAGER.keys()
 
 
 def test_a_site_that_chose_its_transports_keeps_them(tmp_path: Path) -> None:
-    chosen = choose_tuning(OPEN_MPI_5, {"OMPI_MCA_btl": "self,sm,ofi"}, []).variables
+    chosen = choose_mca_params(OPEN_MPI_5, {"OMPI_MCA_btl": "self,sm,ofi"}, []).variables
     assert "OMPI_MCA_btl" not in chosen
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("btl_tcp_if_include = eth0\n")
-    assert choose_tuning(OPEN_MPI_5, {}, [path]).variables["OMPI_MCA_btl"] == "^ofi"
+    assert choose_mca_params(OPEN_MPI_5, {}, [path]).variables["OMPI_MCA_btl"] == "^ofi"
     path.write_text("btl = self,sm,ofi\nosc = rdma\n")
-    assert not choose_tuning(OPEN_MPI_5, {}, [path]).variables.keys() & {
+    assert not choose_mca_params(OPEN_MPI_5, {}, [path]).variables.keys() & {
         "OMPI_MCA_btl",
         "OMPI_MCA_osc",
     }
@@ -124,33 +125,37 @@ def test_container_bridges_are_excluded(tmp_path: Path) -> None:
     assert bridges == ["docker0", "virbr0"]
     name = "OMPI_MCA_btl_tcp_if_exclude"
     assert (
-        choose_tuning(OPEN_MPI_5, {}, [], bridges).variables[name]
+        choose_mca_params(OPEN_MPI_5, {}, [], bridges).variables[name]
         == "127.0.0.1/8,sppp,docker0,virbr0"
     )
-    assert name not in choose_tuning(OPEN_MPI_5, {}, []).variables
+    assert name not in choose_mca_params(OPEN_MPI_5, {}, []).variables
     site = {"OMPI_MCA_btl_tcp_if_include": "ib0"}
-    assert name not in choose_tuning(OPEN_MPI_5, site, [], bridges).variables
+    assert name not in choose_mca_params(OPEN_MPI_5, site, [], bridges).variables
     path = tmp_path / "mca-params.conf"
     path.write_text("btl_tcp_if_include = 10.1.0.0/16\n")
-    assert name not in choose_tuning(OPEN_MPI_4, {}, [path], bridges).variables
+    assert name not in choose_mca_params(OPEN_MPI_4, {}, [path], bridges).variables
 
 
 def test_other_libraries_are_reported() -> None:
-    assert choose_tuning(MPICH, {}, []).description == "library default (MPICH Version:      5.0.2)"
+    assert (
+        choose_mca_params(MPICH, {}, []).description
+        == "library default (MPICH Version:      5.0.2)"
+    )
     environ = {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": "ring"}
     assert (
-        "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM=ring" in choose_tuning(MPICH, environ, []).description
+        "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM=ring"
+        in choose_mca_params(MPICH, environ, []).description
     )
-    assert not choose_tuning("Open MPI v3.1.3", {}, []).files
-    assert not choose_tuning("", {}, []).files
+    assert not choose_mca_params("Open MPI v3.1.3", {}, []).files
+    assert not choose_mca_params("", {}, []).files
 
 
 def test_the_environment_is_restored_after_initialization() -> None:
     before = dict(os.environ)
-    choice = choose_tuning(OPEN_MPI_5, {}, [])
-    with apply_tuning(choice):
+    choice = choose_mca_params(OPEN_MPI_5, {}, [])
+    with set_mca_params_in_env(choice):
         path = Path(os.environ[next(iter(choice.files))])
-        assert path.read_text() == tuned_rules()
+        assert path.read_text() == coll_tuned_rules_file()
         assert path.parent.stat().st_mode & 0o077 == 0
         assert all(os.environ[name] == text for name, text in choice.variables.items())
     assert not path.parent.exists()
@@ -176,13 +181,13 @@ def test_configuration_files_are_found(tmp_path: Path) -> None:
 
 
 def test_hcoll_is_reported_when_it_takes_precedence(monkeypatch):
-    choice = choose_tuning(OPEN_MPI_5, {}, [])
-    assert describe_allreduce(choice, {}) == choice.description
+    choice = choose_mca_params(OPEN_MPI_5, {}, [])
+    assert describe_mpi_allreduce(choice, {}) == choice.description
     monkeypatch.setattr(
         openmpi_tuning, "find_loaded_library", lambda name: Path("/x/libhcoll.so.1")
     )
-    assert "hcoll" in describe_allreduce(choice, {})
-    assert describe_allreduce(choice, {"OMPI_MCA_coll_hcoll_enable": "0"}) == choice.description
+    assert "hcoll" in describe_mpi_allreduce(choice, {})
+    assert describe_mpi_allreduce(choice, {"OMPI_MCA_coll_hcoll_enable": "0"}) == choice.description
 
 
 def test_shared_memory_lies_in_a_private_folder(tmp_path):
@@ -190,10 +195,10 @@ def test_shared_memory_lies_in_a_private_folder(tmp_path):
     assert memory is not None
     assert memory.stat().st_mode & 0o777 == 0o700
     site = {"OMPI_MCA_osc_sm_backing_directory": "/mine"}
-    actual = choose_tuning(OPEN_MPI_5, site, [], [], memory).variables
+    actual = choose_mca_params(OPEN_MPI_5, site, [], [], memory).variables
     assert actual["OMPI_MCA_btl_sm_backing_directory"] == str(memory)
     assert "OMPI_MCA_osc_sm_backing_directory" not in actual
-    actual = choose_tuning(OPEN_MPI_4, {}, [], [], memory).variables
+    actual = choose_mca_params(OPEN_MPI_4, {}, [], [], memory).variables
     assert actual["OMPI_MCA_btl_vader_backing_directory"] == str(memory)
     assert openmpi_tuning.private_shm_dir(tmp_path / "none") is None
 
@@ -202,11 +207,11 @@ def test_a_launcher_in_a_folder_that_somebody_else_made_is_refused(tmp_path, mon
     session = tmp_path / "ompi.node1.1000/pid.7"
     session.mkdir(parents=True)
     environ = {"PMIX_SYSTEM_TMPDIR": str(tmp_path), "PMIX_SERVER_TMPDIR": str(session)}
-    openmpi_tuning.check_session_dir(environ)
-    openmpi_tuning.check_session_dir({})
+    openmpi_tuning.check_session_dir_owner(environ)
+    openmpi_tuning.check_session_dir_owner({})
     if os.geteuid() == 0:
         os.chown(session.parent, 12345, -1)
     else:
         monkeypatch.setattr(os, "geteuid", lambda: 12345)
     with pytest.raises(BackendError, match=r"ompi.node1.1000.* made by another user \(uid \d+\)"):
-        openmpi_tuning.check_session_dir(environ)
+        openmpi_tuning.check_session_dir_owner(environ)

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import read_status
-from hpctrain.transport.abort import exit_code_of
+from hpctrain.transport.abort import exit_code_for_exception
 
 HorovodError = type(
     "HorovodInternalError", (RuntimeError,), {"__module__": "horovod.common.exceptions"}
@@ -43,7 +43,7 @@ def raised_in(module, error):
     ids=lambda error: str(error)[:40],
 )
 def test_the_loss_of_another_process_can_be_retried(error):
-    assert exit_code_of(error) == 71
+    assert exit_code_for_exception(error) == 71
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_the_loss_of_another_process_can_be_retried(error):
     ids=lambda error: str(error)[:40],
 )
 def test_errors_that_would_recur_are_final(error):
-    assert exit_code_of(error) == 70
+    assert exit_code_for_exception(error) == 70
 
 
 @pytest.mark.parametrize("order", [(70, 71), (71, 70)])

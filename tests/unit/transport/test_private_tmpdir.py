@@ -59,31 +59,33 @@ def test_files_of_an_mpirun_that_hpctrain_starts_lie_there_unless_the_site_chose
     program.touch(mode=0o755)
     start, home = ["env", "A=1", str(program), "-n", "4"], {"HOME": str(tmp_path)}
     place = str(shared / f"hpctrain-mpi-{os.getuid()}")
-    assert mpirun_session_dir.session_dir_env(start, home) == {
+    assert mpirun_session_dir.mpirun_session_dir_env(start, home) == {
         "OMPI_MCA_orte_tmpdir_base": place,
         "PRTE_MCA_prte_tmpdir_base": place,
     }
-    assert mpirun_session_dir.session_dir_env(["srun", "-n", "4"], home) == {}
-    assert mpirun_session_dir.session_dir_env([*start, "--tmpdir", "/local"], home) == {}
+    assert mpirun_session_dir.mpirun_session_dir_env(["srun", "-n", "4"], home) == {}
+    assert mpirun_session_dir.mpirun_session_dir_env([*start, "--tmpdir", "/local"], home) == {}
     assert (
-        mpirun_session_dir.session_dir_env(start, home | {"OMPI_MCA_orte_local_tmpdir_base": "/l"})
+        mpirun_session_dir.mpirun_session_dir_env(
+            start, home | {"OMPI_MCA_orte_local_tmpdir_base": "/l"}
+        )
         == {}
     )
     (tmp_path / "etc").mkdir()
     for text, chosen in (("# prte_tmpdir_base = /l\n", False), ("\nprte_tmpdir_base = /l", True)):
         (tmp_path / "etc/prte-mca-params.conf").write_text(text)
-        assert (mpirun_session_dir.session_dir_env(start, home) == {}) is chosen
+        assert (mpirun_session_dir.mpirun_session_dir_env(start, home) == {}) is chosen
 
 
 def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkeypatch):
     monkeypatch.setattr(compile_caches.tempfile, "gettempdir", lambda: str(shared))
     at_a_desk = {}
-    compile_caches.use_private_cache_dirs(at_a_desk)
+    compile_caches.use_private_compile_caches(at_a_desk)
     (folder,) = shared.iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
     assert at_a_desk == {"TORCHINDUCTOR_CACHE_DIR": f"{folder}/inductor"}
     job = {compile_caches.CACHE_DIR_ENV: str(shared), "TRITON_CACHE_DIR": "/mine"}
-    compile_caches.use_private_cache_dirs(job)
+    compile_caches.use_private_compile_caches(job)
     assert job.pop("TRITON_CACHE_DIR") == "/mine"
     assert job.pop("XDG_CACHE_HOME") == str(folder)
     assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
@@ -99,8 +101,8 @@ def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
     monkeypatch.setattr(compile_caches, "make_private_dir", note)
     for mode in (0o1777, 0o777, 0o770):
         shared.chmod(mode)
-        compile_caches.use_private_cache_dirs({compile_caches.CACHE_DIR_ENV: str(shared)})
-    compile_caches.use_private_cache_dirs(
+        compile_caches.use_private_compile_caches({compile_caches.CACHE_DIR_ENV: str(shared)})
+    compile_caches.use_private_compile_caches(
         {compile_caches.CACHE_DIR_ENV: str(shared / "on another node")}
     )
     assert paths == [shared, *[Path("/tmp")] * 3]

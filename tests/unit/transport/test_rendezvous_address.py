@@ -8,8 +8,8 @@ import pytest
 
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_reducer, rendezvous_address
-from hpctrain.transport.node_heartbeat import NodeHeartbeat
-from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address, local_addresses
+from hpctrain.transport.node_heartbeat import NodeFailureDetector
+from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address, own_hostname_and_ips
 from hpctrain.transport.threads import RankError, run_threads
 
 NODES = (0, 1, 1)
@@ -20,7 +20,7 @@ def network(monkeypatch):
     """Rank 0's name leads to an interface that nobody else is on."""
     answering = {"10.0.0.1"}
     monkeypatch.setattr(
-        rendezvous_address, "local_addresses", lambda: ["node0", "192.0.2.1", "10.0.0.1"]
+        rendezvous_address, "own_hostname_and_ips", lambda: ["node0", "192.0.2.1", "10.0.0.1"]
     )
     monkeypatch.setattr(rendezvous_address, "_can_connect", lambda at, port: at in answering)
     return answering
@@ -41,9 +41,9 @@ def test_all_ranks_fail_immediately_if_no_address_works(network):
         *[("", problem)] * 2,
     ]
     with pytest.raises(RankError, match=f"{problem}.*{HOST_ENV}=ib0") as refused:
-        run_threads(3, lambda comm: nccl_reducer._create_store(comm, 1.0), node_of=NODES)
+        run_threads(3, lambda comm: nccl_reducer._create_tcp_store(comm, 1.0), node_of=NODES)
     assert isinstance(refused.value.__cause__, BackendError)
-    watches = run_threads(3, lambda comm: NodeHeartbeat(comm, print), node_of=NODES)
+    watches = run_threads(3, lambda comm: NodeFailureDetector(comm, print), node_of=NODES)
     assert [watch.note for watch in watches] == [problem] * 3
 
 
@@ -52,11 +52,11 @@ def test_an_address_is_named_by_the_user_or_the_site(monkeypatch):
         rendezvous_address, "_interface_addresses", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
     )
     monkeypatch.delenv(HOST_ENV, raising=False)
-    assert local_addresses() == [socket.gethostname(), "10.0.0.1"]
+    assert own_hostname_and_ips() == [socket.gethostname(), "10.0.0.1"]
     monkeypatch.setenv(HOST_ENV, "ib0")
-    assert local_addresses() == ["10.0.0.1"]
+    assert own_hostname_and_ips() == ["10.0.0.1"]
     monkeypatch.setenv(HOST_ENV, "node0i")
-    assert local_addresses() == ["node0i"]
+    assert own_hostname_and_ips() == ["node0i"]
 
 
 def test_an_address_of_this_node_itself_is_skipped():

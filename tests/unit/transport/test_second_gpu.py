@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from hpctrain.custom_loop.resume import metric_logging
-from hpctrain.data.device_prefetch import DeviceCopier
-from hpctrain.data.loader import Loader
+from hpctrain.data.device_prefetch import AsyncGpuCopier
+from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
 from hpctrain.transport import gpu_host_staging, nccl_reducer, pinned_memory
 from hpctrain.transport.nccl_reducer import NcclReducer
@@ -64,17 +64,17 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
     monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND)
     (reducer,) = run_threads(1, lambda comm: NcclReducer(comm, names=["a"]))
-    assert in_a_new_thread(lambda: reducer.current) == [("stream of", SECOND)]
+    assert in_a_new_thread(lambda: reducer.awaited_bucket_index) == [("stream of", SECOND)]
 
 
 def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
-    copier = DeviceCopier.__new__(DeviceCopier)
+    copier = AsyncGpuCopier.__new__(AsyncGpuCopier)
     copier._device = SECOND
     loader = SimpleNamespace(_copier=copier, _sampler=SimpleNamespace(rank_indices=lambda _: None))
 
     def make():
         with pytest.raises(AttributeError):  # nothing to read
-            Loader._load_batch(loader, None)
+            PrefetchingLoader._load_batch(loader, None)
 
     assert in_a_new_thread(make) == [("stream of", SECOND)]
 
@@ -103,10 +103,10 @@ def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
 
     monkeypatch.setattr(torch, "empty", unpinned)
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
-    monkeypatch.setattr(gpu_host_staging, "_CudaBucket", lambda *args: None)
+    monkeypatch.setattr(gpu_host_staging, "_CudaGradientBucket", lambda *args: None)
     bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
     with torch.device("meta"):
-        gpu_host_staging.HostStager("native").stage(0, bucket)
+        gpu_host_staging.GpuToHostBucketCopier("native").start_copy_to_host(0, bucket)
     assert calls == [("cpu", True)]
 
 
@@ -125,7 +125,9 @@ def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
             comm, None, 1, dict, start, synchronous=True, on_gpu=True
         )
         logger.add_values({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
-        logger.end_step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
+        logger.finish_step_metrics(
+            SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True
+        )
         return logger._closed_window.gpu_totals
 
     start = SimpleNamespace(step=0, samples=0, epoch=0.0)

@@ -8,26 +8,31 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import LastHeartbeat, RankStatus, Stall, diagnose_stall
-from hpctrain.transport.thread_stacks import locate_thread
+from hpctrain.transport.stall_diagnosis import (
+    LastHeartbeat,
+    RankProgressStatus,
+    StallReport,
+    diagnose_stall,
+)
+from hpctrain.transport.thread_stacks import get_thread_wait_and_line
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
-WAITS = RankStatus(
+WAITS = RankProgressStatus(
     step=12, phase="exchange", bucket=1, idle_s=64.0, waits=True, at="train.py:9 step"
 )
-BUSY = RankStatus(
+BUSY = RankProgressStatus(
     step=12, phase="compute", bucket=-1, idle_s=65.0, waits=False, at="model.py:3 forward"
 )
 READS = replace(BUSY, step=-1, phase="reading the data", at="idx.py:9 read")
 
 
 def diagnose(
-    *places: RankStatus | None,
+    *places: RankProgressStatus | None,
     silent_s: float = 1.0,
     asynchronous: bool = False,
     **silences: float,
-) -> Stall | None:
+) -> StallReport | None:
     heartbeats = [
         LastHeartbeat(place, silences.get(f"rank{rank}", silent_s))
         for rank, place in enumerate(places)
@@ -141,7 +146,7 @@ def test_the_key_stays_while_nothing_moves() -> None:
 
 
 def test_a_status_survives_serialization() -> None:
-    assert RankStatus.decode(WAITS.encode()) == WAITS
+    assert RankProgressStatus.from_json_bytes(WAITS.to_json_bytes()) == WAITS
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
@@ -156,7 +161,7 @@ def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool
     try:
         for _ in range(5000):
             assert thread.ident is not None
-            location = locate_thread(thread.ident)
+            location = get_thread_wait_and_line(thread.ident)
             if location[1].endswith("step_of_the_loop"):
                 return location
             time.sleep(0.001)
@@ -173,7 +178,7 @@ def test_the_stack_shows_whether_a_thread_communicates() -> None:
     waits, at = stack_while_waiting(transport["wait"])  # type: ignore[arg-type]
     assert waits
     assert at.startswith("test_stall.py:")
-    assert locate_thread(-1) == (False, "?")
+    assert get_thread_wait_and_line(-1) == (False, "?")
 
 
 def test_no_watchdog_where_threads_may_not_communicate() -> None:

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.runs.io_timeout import current_activity, warn_if_slow
+from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.transport import io_progress_detection, watchdog
-from hpctrain.transport.io_progress_detection import ActivityMonitor
+from hpctrain.transport.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -59,9 +59,9 @@ def compute_in_a_child():
     "work", [compute, read_metadata_slowly, lambda: np.ones(1 << 20), compute_in_a_child]
 )
 def test_work_counts_as_activity(work, other):
-    monitor = ActivityMonitor()
+    monitor = ProcessActivityMonitor()
     result = other.submit(work).result()
-    assert monitor.was_active()
+    assert monitor.did_io_or_cpu_work()
     if isinstance(result, subprocess.Popen):
         result.communicate(b"\n")
 
@@ -77,14 +77,14 @@ def test_a_slow_read_is_activity_and_a_blocked_read_is_not(fifo, other):
     reading = other.submit(read)
     with open(fifo, "wb", buffering=0) as file:
         for _ in range(3):
-            monitor = ActivityMonitor()
+            monitor = ProcessActivityMonitor()
             file.write(b".")
             arrived.acquire()
-            assert monitor.was_active()
+            assert monitor.did_io_or_cpu_work()
         still = []
         while len(still) < 50 and all(still):  # other threads of the test program may do something
             time.sleep(0.02)
-            still.append(monitor.was_active())
+            still.append(monitor.did_io_or_cpu_work())
     assert not all(still)
     reading.result()
 
@@ -93,8 +93,8 @@ def test_a_process_counts_as_active_without_proc_counters(monkeypatch):
     def refuse(process):
         raise PermissionError
 
-    monkeypatch.setattr(io_progress_detection, "_read_process_tree", refuse)
-    assert ActivityMonitor().was_active()
+    monkeypatch.setattr(io_progress_detection, "_sum_process_tree_counters", refuse)
+    assert ProcessActivityMonitor().did_io_or_cpu_work()
 
 
 def start(body, abort_s=0.6, release=lambda: None):
@@ -114,7 +114,7 @@ def start(body, abort_s=0.6, release=lambda: None):
             messages.append,
             end,
             heartbeat_s=0.05,
-            startup_phase=current_activity,
+            startup_phase=current_slow_operation,
         )
         with warn_if_slow("reading the data"):
             body()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.transport.thread_stacks import locate_thread
+from hpctrain.transport.thread_stacks import get_thread_wait_and_line
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -64,7 +64,7 @@ def test_a_stopped_watchdog_has_no_thread_that_could_still_use_mpi():
     def run(comm):
         watchdog = start_watchdog(comm, slow_phase)
         inside.wait()
-        watchdog.stop_locally()
+        watchdog.stop_without_waiting()
         return threads[0].is_alive()
 
     assert run_threads(1, run) == [False]
@@ -75,7 +75,7 @@ def test_reading_a_stack_keeps_none_of_its_variables_alive():
 
     def step():
         gradient = threading.Event()
-        reader = threading.Thread(target=locate_thread, args=[threading.get_ident()])
+        reader = threading.Thread(target=get_thread_wait_and_line, args=[threading.get_ident()])
         reader.start()
         reader.join()
         return weakref.ref(gradient)

@@ -76,9 +76,9 @@ def test_missing_overlap_is_reported() -> None:
 def test_half_precision_buckets_need_a_half_wire() -> None:
     def body(comm: Communicator) -> None:
         reducer = ThreadReducer(comm, names=["a"])
-        reducer.start(0, torch.ones(4, dtype=torch.bfloat16))
+        reducer.start_bucket_reduce(0, torch.ones(4, dtype=torch.bfloat16))
         with pytest.raises(TypeError, match="wire_dtype"):
-            reducer.finish()
+            reducer.wait_for_all_buckets()
         halves = ThreadReducer(comm, names=["a"], wire_dtype="bfloat16")
         bucket = torch.full((5,), comm.rank + 1.0, dtype=torch.bfloat16)
         reducers.reduce_step(halves, [bucket])
@@ -115,7 +115,7 @@ def test_ranks_run_one_at_a_time_and_repeatably() -> None:
                 assert running == [comm.rank]
                 running.clear()
                 steps.append((comm.rank, number))
-                box.post((comm.rank + 1) % comm.size, np.zeros(1))
+                box.start_send((comm.rank + 1) % comm.size, np.zeros(1))
 
         run_threads(3, body)
         return steps
@@ -130,7 +130,7 @@ def test_a_script_decides_the_interleaving() -> None:
         box = comm.mailbox()
         for _ in range(3):
             order.append(comm.rank)
-            box.poll()
+            box.poll_received()
 
     order: list[int] = []
     run_threads(2, partial(body, order=order))
@@ -256,11 +256,11 @@ def test_a_backward_pass_runs_in_its_ranks_thread() -> None:
 
         def hook(parameter: torch.Tensor) -> None:
             assert parameter.grad is not None
-            reducer.start(0, parameter.grad)
+            reducer.start_bucket_reduce(0, parameter.grad)
 
         weight.register_post_accumulate_grad_hook(hook)
         (weight.sum() * (comm.rank + 1)).backward()
-        reducer.finish()
+        reducer.wait_for_all_buckets()
         assert weight.grad is not None
         return weight.grad.tolist()
 

@@ -15,11 +15,11 @@ layouts = st.lists(st.integers(0, 4), min_size=1, max_size=12)
 
 
 def test_nodes_are_numbered_by_first_appearance() -> None:
-    topology = Topology.from_labels(["b", "a", "b", "c"], ["hb", "ha", "hb", "hc"])
+    topology = Topology.from_node_labels(["b", "a", "b", "c"], ["hb", "ha", "hb", "hc"])
     assert topology.node_of == (0, 1, 0, 2)
     assert topology.hosts == ("hb", "ha", "hb", "hc")
     assert (topology.size, topology.n_nodes) == (4, 3)
-    assert topology.ranks_on(0) == (0, 2)
+    assert topology.ranks_on_node(0) == (0, 2)
     assert [topology.local_rank(rank) for rank in range(4)] == [0, 0, 1, 0]
     assert topology.same_node(0, 2)
     assert not topology.same_node(0, 1)
@@ -44,27 +44,27 @@ def test_wrong_numbering_is_refused() -> None:
     ],
 )
 def test_describe(labels: list[int], text: str) -> None:
-    assert Topology.from_labels(labels).describe() == text
+    assert Topology.from_node_labels(labels).describe() == text
 
 
 def test_subset_renumbers_nodes() -> None:
-    topology = Topology.from_labels([0, 1, 2, 1], ["a", "b", "c", "b"])
-    part = topology.subset([3, 2, 1])
+    topology = Topology.from_node_labels([0, 1, 2, 1], ["a", "b", "c", "b"])
+    part = topology.for_rank_subset([3, 2, 1])
     assert part.node_of == (0, 1, 0)
     assert part.hosts == ("b", "c", "b")
 
 
 def test_ring_bytes_go_to_the_next_rank() -> None:
-    topology = Topology.from_labels([0, 0, 1, 1])
+    topology = Topology.from_node_labels([0, 0, 1, 1])
     assert topology.ring_allreduce_bytes(0, 400) == (600, 0)
     assert topology.ring_allreduce_bytes(1, 400) == (0, 600)
     assert topology.ring_allreduce_bytes(3, 400) == (0, 600)
-    assert Topology.from_labels([0]).ring_allreduce_bytes(0, 400) == (0, 0)
+    assert Topology.from_node_labels([0]).ring_allreduce_bytes(0, 400) == (0, 0)
 
 
 @given(layouts, st.integers(0, 1000))
 def test_totals_over_ranks(labels: list[int], nbytes: int) -> None:
-    topology = Topology.from_labels(labels)
+    topology = Topology.from_node_labels(labels)
     size = topology.size
     ring = sum(sum(topology.ring_allreduce_bytes(rank, nbytes * size)) for rank in range(size))
     assert ring == 2 * (size - 1) * nbytes * size
@@ -79,9 +79,9 @@ def test_totals_over_ranks(labels: list[int], nbytes: int) -> None:
 def test_a_broadcast_reaches_every_rank_and_enters_each_node_once(
     labels: list[int], data: st.DataObject
 ) -> None:
-    topology = Topology.from_labels(labels)
+    topology = Topology.from_node_labels(labels)
     root = data.draw(st.integers(0, topology.size - 1))
-    routes = [topology.broadcast_route(rank, root) for rank in range(topology.size)]
+    routes = [topology.broadcast_chain_neighbors(rank, root) for rank in range(topology.size)]
     assert routes[root][0] is None
     reached, front = {root}, [root]
     entered = []

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
 from hpctrain.transport import private_tmpdir
-from hpctrain.transport.thread_stacks import locate_thread
+from hpctrain.transport.thread_stacks import get_thread_wait_and_line
 
 
 class Missing:
@@ -44,7 +44,7 @@ def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
     thread = threading.Thread(target=disk["look"], args=[entered, answer])
     thread.start()
     entered.wait()
-    waits, _ = locate_thread(thread.ident)
+    waits, _ = get_thread_wait_and_line(thread.ident)
     answer.set()
     thread.join()
     assert not waits
@@ -59,7 +59,9 @@ def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
     main.start()
     _thread.start_new_thread(in_torch, (missing,))  # unknown to `threading`, as torch's
     deadline_s = time.monotonic() + 30.0
-    while not (location := locate_thread(main.ident))[0] and time.monotonic() < deadline_s:
+    while (
+        not (location := get_thread_wait_and_line(main.ident))[0] and time.monotonic() < deadline_s
+    ):
         time.sleep(0.001)
     passed.set()
     main.join()
@@ -74,7 +76,10 @@ def test_a_rank_that_waits_for_another_is_not_the_missing_one(wait):
     thread = threading.Thread(target=wait, args=[missing])
     thread.start()
     deadline_s = time.monotonic() + 30.0
-    while not (location := locate_thread(thread.ident))[0] and time.monotonic() < deadline_s:
+    while (
+        not (location := get_thread_wait_and_line(thread.ident))[0]
+        and time.monotonic() < deadline_s
+    ):
         time.sleep(0.001)
     missing.comes.set()
     thread.join()

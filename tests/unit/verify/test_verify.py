@@ -14,12 +14,12 @@ from hpctrain.cli.main import run_command_line
 from hpctrain.data.nested_batch import concat_batches
 from hpctrain.launch import local_launch
 from hpctrain.verify import single_process_baseline
-from hpctrain.verify.check_gradient import TraceSet, check_gradient
-from hpctrain.verify.check_samples import check_samples
-from hpctrain.verify.compare_traces import compare_traces
+from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
+from hpctrain.verify.check_samples import check_data_sharding
+from hpctrain.verify.compare_traces import compare_with_single_process
 from hpctrain.verify.mismatch_diagnoses import DIAGNOSES
-from hpctrain.verify.tensor_fingerprint import l2_norm, sketch_tensor
-from hpctrain.verify.training_trace import EpochRecord, StepRecord, Trace, save_atomic
+from hpctrain.verify.tensor_fingerprint import l2_norm, random_projection
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, TrainingTrace, save_atomic
 
 
 @pytest.fixture
@@ -63,10 +63,12 @@ def test_a_missing_mpirun_is_reported(verify, monkeypatch, tmp_path):
 def test_a_sketch_preserves_the_norm_of_a_difference():
     generator = torch.Generator().manual_seed(0)
     item, other = torch.randn(2, 300, 200, generator=generator)
-    result = l2_norm([sketch_tensor(item) - sketch_tensor(other)])
+    result = l2_norm([random_projection(item) - random_projection(other)])
     assert result == pytest.approx(float((item - other).norm()), rel=0.15)
     assert torch.allclose(
-        sketch_tensor(item) + sketch_tensor(other), sketch_tensor(item + other), atol=1e-3
+        random_projection(item) + random_projection(other),
+        random_projection(item + other),
+        atol=1e-3,
     )
 
 
@@ -83,9 +85,9 @@ def test_every_cause_names_a_line_that_steps_have():
     assert {cause.line_key for cause in DIAGNOSES.values()} == {*LINES}
 
 
-def trace(rank: int = 0) -> Trace:
+def trace(rank: int = 0) -> TrainingTrace:
     """Two updates of one parameter, in two epochs of 40 samples, without a mistake."""
-    result = Trace(eps=1e-7)
+    result = TrainingTrace(eps=1e-7)
     for number in range(2):
         weight, gradient = torch.full((4,), 1.0 - number), torch.full((4,), 0.5)
         step = StepRecord(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
@@ -110,11 +112,11 @@ TWICE = torch.full((4,), 1.0)
 NEW = torch.tensor([3.0, 0.0, 0.0, 1.0])
 
 
-def change(**values: Any) -> Callable[[Trace], None]:
+def change(**values: Any) -> Callable[[TrainingTrace], None]:
     return lambda trace: trace.steps[1].__dict__.update(values)
 
 
-def epochs(alter: Callable[[EpochRecord], None]) -> Callable[[Trace], None]:
+def epochs(alter: Callable[[EpochRecord], None]) -> Callable[[TrainingTrace], None]:
     return lambda trace: [alter(item) for item in trace.epochs]
 
 
@@ -122,7 +124,7 @@ def same_places(epoch: EpochRecord) -> None:
     epoch.batches, epoch.remaining_indices = [[0, 2, 4, 6], [8, 10, 12, 14]], [*range(16, 40, 2)]
 
 
-def same_order(trace: Trace) -> None:
+def same_order(trace: TrainingTrace) -> None:
     trace.epochs[1] = replace(trace.epochs[0], first_step=1)
 
 
@@ -159,11 +161,16 @@ def test_each_mismatch_is_reported_with_its_cause(cause, who, alter):
             place for place in range(40) if place not in sum(epoch.batches, [])
         ]
     assert {
-        item.level for item in compare_traces(TraceSet(ranks, [], trace(), full), [Trace()])
+        item.level
+        for item in compare_with_single_process(
+            VerificationTraces(ranks, [], trace(), full), [TrainingTrace()]
+        )
     } == {"ok"}
     for rank in who:
         alter(ranks[rank])
-    last = compare_traces(TraceSet(ranks, [], trace(), full), [Trace()])[-1]
+    last = compare_with_single_process(
+        VerificationTraces(ranks, [], trace(), full), [TrainingTrace()]
+    )[-1]
     assert last.values.get("cause") == cause, last
 
 
@@ -172,8 +179,8 @@ def test_parameters_that_are_not_averaged_are_named():
     for item, local in zip(ranks, (TWICE, NEW), strict=True):
         item.steps[0].names = ["weight", "bias", "scale"]
         item.steps[0].gradient = [TWICE, local, local]
-    result = check_gradient(
-        TraceSet(ranks, [], trace(), trace()), [item.steps[0] for item in ranks]
+    result = check_averaged_gradient(
+        VerificationTraces(ranks, [], trace(), trace()), [item.steps[0] for item in ranks]
     )
     assert result.values["missing"] == ["bias", "scale"]
     assert result.text.endswith("bias and scale")
@@ -185,8 +192,10 @@ def test_parameters_that_are_not_averaged_are_named():
 )
 def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, message, tmp_path):
     (tmp_path / "once").mkdir()
-    save_atomic(Trace(error=error), tmp_path / "once" / "rank-0")
-    save_atomic(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
+    save_atomic(TrainingTrace(error=error), tmp_path / "once" / "rank-0")
+    save_atomic(
+        TrainingTrace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1"
+    )
     single_process_baseline.main(tmp_path, 2, 1.0, [])
     assert message in (tmp_path / "found.json").read_text()
 
@@ -195,7 +204,7 @@ def test_two_views_of_a_sample_are_one_sample():
     ranks = [trace(rank) for rank in range(2)]
     for item in ranks:
         item.steps[0].n_rows, item.steps[0].n_loaded = 16, 8
-    assert check_samples(ranks, trace(), 0).text.startswith("16 at an update")
+    assert check_data_sharding(ranks, trace(), 0).text.startswith("16 at an update")
 
 
 @pytest.mark.parametrize(
@@ -211,8 +220,11 @@ def test_state_that_a_resume_changes_is_reported(cause, where, value):
     for item, other in zip(ranks, again, strict=True):
         item.saved_files, other.loaded_file, other.steps = {"file": 1}, "file", other.steps[1:]
         other.steps[0].number = 0
-    runs = TraceSet(ranks, [], trace(), trace())
-    assert compare_traces(runs, again)[-1].text == "started again, it resumes as without the stop"
+    runs = VerificationTraces(ranks, [], trace(), trace())
+    assert (
+        compare_with_single_process(runs, again)[-1].text
+        == "started again, it resumes as without the stop"
+    )
     for item in again:
         setattr(item.steps[0], where, value)
-    assert compare_traces(runs, again)[-1].values.get("cause") == cause
+    assert compare_with_single_process(runs, again)[-1].values.get("cause") == cause

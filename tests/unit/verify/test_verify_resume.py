@@ -13,14 +13,14 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader
 
 from hpctrain.verify import redirect_torch_save, truncate_epochs
-from hpctrain.verify.check_gradient import TraceSet, check_gradient
+from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
 from hpctrain.verify.compare_resume import compare_resumed_run
-from hpctrain.verify.compare_traces import compare_traces
-from hpctrain.verify.resume_test_job import JobTrace, UpdateRecord
-from hpctrain.verify.resume_test_runner import choose_stop_points
-from hpctrain.verify.state_snapshot import SnapshotBuilder, summarize_value
+from hpctrain.verify.compare_traces import compare_with_single_process
+from hpctrain.verify.resume_test_job import ResumeJobTrace, ResumeStepRecord
+from hpctrain.verify.resume_test_runner import choose_interruption_steps
+from hpctrain.verify.state_snapshot import ScriptStateCollector, summarize_value
 from hpctrain.verify.trace_recorder import ScriptRecorder, _find_loss_divisors
-from hpctrain.verify.training_trace import Trace
+from hpctrain.verify.training_trace import TrainingTrace
 from tests.unit.verify.test_verify import trace
 
 
@@ -36,10 +36,12 @@ def jobs(variables, weight=lambda step, resumed: 1.0 + step):
     """Six updates straight, and stopped after three; `variables(n)` after n updates of a start."""
 
     def job(steps, resumed):
-        result = JobTrace(at_start=SnapshotBuilder(variables(0).items(), {}).snapshot)
+        result = ResumeJobTrace(at_start=ScriptStateCollector(variables(0).items(), {}).snapshot)
         for local, step in enumerate(steps, start=1):
-            update = UpdateRecord(
-                step / 2, "train.py:9", state=SnapshotBuilder(variables(local).items(), {}).snapshot
+            update = ResumeStepRecord(
+                step / 2,
+                "train.py:9",
+                state=ScriptStateCollector(variables(local).items(), {}).snapshot,
             )
             update.weights = [("weight", summarize_value(torch.full((3,), weight(step, resumed))))]
             result.history.append(update)
@@ -116,7 +118,9 @@ def test_a_resume_that_fails_or_ends_early_is_a_fault():
     ],
 )
 def test_stops_lie_inside_epochs(epochs, expected_stops):
-    assert choose_stop_points([UpdateRecord(epoch) for epoch in epochs]) == expected_stops
+    assert (
+        choose_interruption_steps([ResumeStepRecord(epoch) for epoch in epochs]) == expected_stops
+    )
 
 
 def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
@@ -153,7 +157,9 @@ def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monk
 def test_missing_updates_are_not_passed():
     ranks = [trace(rank) for rank in range(2)]
     ranks[0].unfinished = "the script ends after 2 of 4 updates"
-    last = compare_traces(TraceSet(ranks, [], trace(), trace()), [Trace()])[-1]
+    last = compare_with_single_process(
+        VerificationTraces(ranks, [], trace(), trace()), [TrainingTrace()]
+    )[-1]
     assert (last.level, last.text) == ("warning", ranks[0].unfinished)
 
 
@@ -167,6 +173,6 @@ def test_a_mean_of_the_ranks_gradients_is_not_ok_by_itself(counts, level):
     ranks, parts = ([trace(rank) for rank in range(2)] for _ in range(2))
     for part, count, local in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
         part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(local)]
-    runs = TraceSet(ranks, parts, parts[0], Trace(error="other noise"))
-    result = check_gradient(runs, [item.steps[0] for item in ranks])
+    runs = VerificationTraces(ranks, parts, parts[0], TrainingTrace(error="other noise"))
+    result = check_averaged_gradient(runs, [item.steps[0] for item in ranks])
     assert (result.level, result.values.get("targets", [*counts])) == (level, [*counts])

@@ -10,5 +10,6 @@ def test_a_launcher_that_hangs_after_its_ranks_finished_is_killed(tmp_path, monk
     trace = tmp_path / "rank-0"
     command = ["bash", "-c", f"echo done; touch {trace}; exec sleep 60"]
     assert (
-        run_verification._run_and_capture(command, dict(os.environ), tmp_path, [trace]) == "done\n"
+        run_verification._run_and_capture_output(command, dict(os.environ), tmp_path, [trace])
+        == "done\n"
     )
