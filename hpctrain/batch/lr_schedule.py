@@ -214,7 +214,7 @@ class LrConfig(Table):
             delay: Steps between computing a gradient and applying it.
             gain: Multiplies the result: `Decision.gain`, which includes `adascale_lr_factor` for
                 kind = "adascale".
-            budget_factor: The budget's decay factor (`LrDecaySegment`), which replaces the schedule's.
+            budget_factor: The budget's decay factor (`LrDecaySegment`); replaces the schedule's.
         """
         warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
         ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0

@@ -137,7 +137,7 @@ class GradientProjectionAllreduce:
     ) -> None:
         """Start the non-blocking all-reduce of this rank's projected gradient. Collective.
 
-        The previous one must have been completed with `wait_for_sums`.
+        The previous one must have been completed with `wait_for_gradient_stats`.
 
         Args:
             sketch: Sketch of the sum of this rank's gradients divided by `batch_replica`.

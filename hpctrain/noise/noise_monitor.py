@@ -232,7 +232,7 @@ class GradientNoiseMonitor:
         to be copied along with them.
 
         On a GPU this is the one host sync, which includes waiting for the gradient exchange if
-        `measure_mean_gradient` was called first. Local.
+        `measure_reduced_grad_norm` was called first. Local.
         """
         step = self.current_step
         if step.mean_sq is not None:
@@ -257,7 +257,7 @@ class GradientNoiseMonitor:
     def record_reduced_grad_norms(self, sums: SummedStepStats, samples: int) -> GroupSums | None:
         """Add a step's all-reduced gradient statistics to the noise estimate, and return them.
 
-        Call it after `measure_mean_gradient`. Local.
+        Call it after `measure_reduced_grad_norm`. Local.
 
         Args:
             sums: The step's statistics, summed over the ranks of the replica.

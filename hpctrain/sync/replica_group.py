@@ -326,7 +326,7 @@ class ReplicaGroup:
     def mailbox(self) -> AsyncMailbox:
         """Create a mailbox for asynchronous messages between replicas. Collective over the group.
 
-        Its `poll` is collective over each replica.
+        Its `poll_received` is collective over each replica.
         """
         box = None
         if self.inside.rank == 0:

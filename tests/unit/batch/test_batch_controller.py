@@ -41,7 +41,7 @@ class FakeNoiseMonitor:
     def __init__(self, b_s: float | None = None, comm: Any = ALONE) -> None:
         self.b_s, self.comm = b_s, comm
 
-    def estimate_noise(self) -> Any:
+    def estimate_noise_scale(self) -> Any:
         return make_noise(self.b_s) if self.b_s else None
 
 
