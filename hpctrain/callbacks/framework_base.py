@@ -70,7 +70,7 @@ class FrameworkCheckpointer:
         manager = get_training_services(communicator_or_world(comm)).resume_manager
         assert manager is not None
         self._manager = manager
-        # The library or a callback holds these, and `AttributeCheckpointer` saves or names the others.
+        # The library or a callback holds these; `AttributeCheckpointer` saves or names the others.
         manager.untracked_check.ignored_categories |= {"scheduler", "scaler", "average"}
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""

@@ -229,7 +229,7 @@ def _start_data_fetcher(
         _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
-        tracker.reload_checkpoint_now()  # the next on_train_epoch_start is no repetition, and must stay
+        tracker.reload_checkpoint_now()  # the next on_train_epoch_start is new: do not undo it
     iter(fetcher)
 
 

@@ -109,7 +109,7 @@ class LightningTrainerState:
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
 
-        The result is empty until `watch_attributes` is called, since save hooks may fail before.
+        The result is empty until `snapshot_attributes` is called, as save hooks may fail before.
 
         Raises:
             UsageError: A hook has stored a value that a checkpoint cannot hold.

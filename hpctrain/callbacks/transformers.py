@@ -141,7 +141,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self._attributes = self._snapshot_attributes(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
-            self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new, and must not be undone
+            self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new: do not undo it
             self._ended = False
         if self._stopped_early or state.global_step >= state.max_steps:
             control.should_training_stop = True  # the Trainer reads this only after an epoch

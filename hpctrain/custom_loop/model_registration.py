@@ -37,7 +37,7 @@ class UnappliedGradDetector:
         self._sampled = evenly_spaced_parameters(optimizer)
         self._ran_forward = self._has_stepped = False
         self._marked: Tensor | None = None
-        """The parameter whose pending gradient was marked by the last read of `has_pending`."""
+        """The parameter whose gradient was marked by the last read of `has_unapplied_grads`."""
         self._are_discarded = False
         """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
         self._hooks = [optimizer.register_step_post_hook(self._mark_grads_as_applied)]

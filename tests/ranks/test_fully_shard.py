@@ -234,7 +234,7 @@ def test_pairs_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
 def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
     """Once to the rule and once back; the other steps touch nothing."""
     copies = []
-    for name in ("copy_from_model", "copy_to_model"):
+    for name in ("copy_params_from_fsdp", "copy_params_to_fsdp"):
         copy = getattr(LocalShardModule, name)
         monkeypatch.setattr(
             LocalShardModule, name, lambda parts, copy=copy: copies.append(copy(parts))

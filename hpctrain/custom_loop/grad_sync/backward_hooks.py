@@ -283,7 +283,7 @@ class BackwardCoordinator:
     ) -> None:
         """Average the gradients of every model that the pass reached on any rank. Collective.
 
-        `flags` holds the sums over ranks of the reducers' `grad_flags`, concatenated.
+        `flags` holds the sums over ranks of the reducers' `has_grad_flags`, concatenated.
         """
         accumulated = any(reducer.adds_to_grads for reducer in self.reducers)
         reached, rest = [], iter(flags)

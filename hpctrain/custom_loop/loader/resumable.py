@@ -119,7 +119,7 @@ class ResumableLoader(PositionTrackingLoader):
         """Yield only the loader's first batch, then restore its samplers' previous state."""
         before = self._attributes.changed_attributes()
         yield next(self._original_iter())
-        self._attributes.load(before)
+        self._attributes.restore_attributes(before)
 
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
         """Yield one epoch's batches after the first `start`, each with its global sample count.
@@ -129,7 +129,7 @@ class ResumableLoader(PositionTrackingLoader):
         """
         resuming, loop_rng = self._pass_start is not None, self._random.state()
         if resuming:
-            self._attributes.load(self._pass_start["numbers"])
+            self._attributes.restore_attributes(self._pass_start["numbers"])
             tensors = {name: Placed(tensor) for name, tensor in self._pass_start["random"].items()}
             self._random.restore(State(tensors), self.samples)
         else:
@@ -248,7 +248,7 @@ class ResumableLoader(PositionTrackingLoader):
         self._adapt_to_changed_sizes(state)
         began = state["began"]
         self._pass_start = began if "bits" in began else None
-        self._attributes.load(began["numbers"])
+        self._attributes.restore_attributes(began["numbers"])
         if _has_dataset_state(state["left"]):
             self._saved_state, self._must_replay = state["left"], False
 
@@ -258,7 +258,9 @@ class ResumableLoader(PositionTrackingLoader):
         The estimate uses the position that rank 0 saved.
         """
         attributes = state["began"]["numbers"].items()
-        self._attributes.load({k: value for k, value in attributes if type(value) in _SCALAR_TYPES})
+        self._attributes.restore_attributes(
+            {k: value for k, value in attributes if type(value) in _SCALAR_TYPES}
+        )
         before, now = state["length"], self.length
         if self._stateful:
             self._consumed = 0

@@ -1,9 +1,10 @@
 """Saves and replays the sampler of a script's `DataLoader`, to resume in the middle of an epoch.
 
 `SamplerAttributeState` checkpoints what the loader and its samplers change in themselves, such as
-generators and epoch counters. `ResumableSamplerIterator` iterates over the sampler in the order that the script
-has without hpctrain, and skips the consumed batches. It seeds worker processes for each batch by
-its position in the epoch, so random transforms do not depend on what a worker has loaded before.
+generators and epoch counters. `ResumableSamplerIterator` iterates over the sampler in the order
+that the script has without hpctrain, and skips the consumed batches. It seeds worker processes for
+each batch by its position in the epoch, so random transforms do not depend on what a worker has
+loaded before.
 """
 
 from __future__ import annotations

@@ -144,12 +144,12 @@ def _describe_restarting_counter(
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {_loader_variable_name(call)}.first_batch{offset})"
+                f"enumerate({ast.unparse(call.args[0])}, {_loader_name(call)}.first_batch{offset})"
             )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {_loader_variable_name(call)}.first_batch from that number"
+            f"Subtract {_loader_name(call)}.first_batch from that number"
         )
     per_batch = text.startswith("range(len(")
     is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
@@ -279,7 +279,7 @@ def _callee_name(call: ast.Call) -> str:
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
-def _loader_variable_name(call: ast.Call) -> str:
+def _loader_name(call: ast.Call) -> str:
     """Return the data loader's variable name in a call such as `enumerate(tqdm(loader))`.
 
     It is used in warnings, and defaults to "loader".
