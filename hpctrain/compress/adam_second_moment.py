@@ -86,7 +86,7 @@ class AdamSecondMoment:
             direction_K: The velocity u of the elements `region`.
             grad_K: The gradient g of the same elements.
             region: The elements of the shard to process.
-            dry_run: Do not store the updated v for the next `commit_step`.
+            dry_run: Do not store the updated v for the next `commit_second_moment`.
         """
         b2 = self._scaling.betas[1]
         out = None if dry_run else self._next_N[region]

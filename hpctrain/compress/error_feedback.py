@@ -115,7 +115,7 @@ class ResidualBuffers(Generic[Vector]):
     def prefetch_values_at_indices(self, indices_K: np.ndarray) -> Sequence[AsyncOpHandle]:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices.
 
-        Once the returned handles complete, `gather_values` does not block.
+        Once the returned handles complete, `accumulator_values_at` does not block.
         """
         return ()
 
@@ -161,7 +161,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             shard has no residual, but one loaded from a checkpoint is sent in the first step.
         second_moment: AdamW's second moment; `rule.momentum` is then AdamW's beta1.
         residual_N: A zeroed buffer in which the residual must stay; by default one is allocated.
-        block: Elements per call of `accumulate_block`.
+        block: Elements per call of `compute_accumulator_block`.
     """
 
     def __init__(
@@ -195,7 +195,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._lr, self._clip, self._track_norm = 0.0, 1.0, True
         self._accumulated, self._finite = False, True
         self._check_finite = False
-        """True if `accumulate_block` checks for inf and NaN."""
+        """True if `compute_accumulator_block` checks for inf and NaN."""
         self._grads = self._split_into_blocks(self._grad_N)
         self._accs = self._split_into_blocks(self.acc_N)
         self._residuals = self._split_into_blocks(self.residual_N)
@@ -216,7 +216,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         Args:
             lr: The learning rate.
             clip: The factor by which gradient clipping scales this step's gradient.
-            track_norm: Compute `residual_sq`, which takes one pass over the residual.
+            track_norm: Compute `residual_norm_sq`, which takes one pass over the residual.
             step: The step number. On a GPU it determines the threshold sample, so that a resumed
                 run samples the same elements.
         """
@@ -319,11 +319,11 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         """Select the k largest-magnitude elements of the error-corrected gradient to send.
 
         Only the range [start, stop) is searched, and the returned indices count from `start`. A
-        partial range requires `accumulate_all` first.
+        partial range requires `compute_accumulator` first.
         """
         if self._accumulated:
             return selector.select_topk(self.acc_N[start:stop], k)
-        assert (start, stop) == (0, None), "call accumulate_all() before selecting from a range"
+        assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
         return selector.select_topk(
             self.acc_N, k, sample=self.sample_accumulator, prepare=self.compute_accumulator_block
         )

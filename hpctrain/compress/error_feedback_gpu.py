@@ -71,7 +71,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
         Reading it waits for the GPU if the value has not been copied to the host yet.
         """
-        return float(self._residual_sq.read())
+        return float(self._residual_sq.wait_and_get_tensor())
 
     def begin_step(
         self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0

@@ -2,15 +2,15 @@
 
 For one matrix, with G this step's gradient and E this rank's residual:
 
-    A <- G + E                         `add_residual`
-    P <- A orth(Q)                     `compute_p`; the caller all-reduces P
-    P <- orth(P);  Q_local <- A^T P    `compute_q`; the caller all-reduces a copy, Q_sum
-    E <- A - P Q_local^T               `commit_step`
+    A <- G + E                         `add_residuals_to_gradients`
+    P <- A orth(Q)                     `compute_p_factors`; the caller all-reduces P
+    P <- orth(P);  Q_local <- A^T P    `compute_q_factors`; the caller all-reduces a copy, Q_sum
+    E <- A - P Q_local^T               `reconstruct_gradients`
     G <- P Q_sum^T
     Q <- Q_sum
 
-E and Q only change in `commit_step`, so a skipped step has no effect. orth is the orthonormal
-factor of a Householder QR decomposition, which needs no epsilon for vanishing columns.
+E and Q only change in `reconstruct_gradients`, so a skipped step has no effect. orth is the
+orthonormal factor of a Householder QR decomposition, which needs no epsilon for vanishing columns.
 
 Source: Vogels, Karimireddy, Jaggi 2019 (arXiv 1905.13727), Algorithm 1. Everything is local.
 """

@@ -105,7 +105,7 @@ class Quantiser:
 
         Args:
             message: A message from `encode`.
-            chunks: One of the ranges from `chunk_blocks`.
+            chunks: One of the ranges from `cache_sized_chunk_ranges`.
             out_N: float32 buffer for the block's elements; those beyond `n` become 0.
         """
         packed = self._view_packed_codes(message, chunks)

@@ -97,7 +97,7 @@ class SparseMessageBuffer:
     """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
     Args:
-        memory: uint8, at least `coding.slot_bytes(n, capacity)` long, aligned to 8 bytes.
+        memory: uint8, at least `coding.message_nbytes(n, capacity)` long, aligned to 8 bytes.
         n: Length of the dense vector.
         capacity: Maximum number of elements in the message.
         coding: The wire formats of indices and values.
@@ -154,7 +154,7 @@ class SparseMessageBuffer:
         """Validate the message's step, bucket and checksum, and return its header. Local.
 
         Raises:
-            WireError: the message belongs to another step or bucket, or is corrupt.
+            CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
         count = int(self._header_ints[_COUNT])
         received = (int(self._header_ints[_STEP]), int(self._header_ints[_BUCKET]))
@@ -175,7 +175,7 @@ class SparseMessageBuffer:
         """Validate the message; return its header, int64 indices and float32 values. Local.
 
         Raises:
-            WireError: the message belongs to another step or bucket, or is corrupt.
+            CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
         header, count = self.decode_header(step, bucket), int(self._header_ints[_COUNT])
         indices = self._indices[: count if self.coding.index != "none" else 0].astype(np.int64)

@@ -80,7 +80,7 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         """Bits per element of the current step."""
         self._tuner = WireDtypeTuner(formats, comm) if len(formats) > 1 else None
         self._next_bits: int | None = None
-        """The format that `end_step` chose; None before the first step and after a resume."""
+        """The next step's bits per element; None before the first step and after a resume."""
         self.residual_N = self._next_N = torch.zeros(size, device=device)
         self._buffers, self._residual_sq = [self.residual_N], 0.0
 

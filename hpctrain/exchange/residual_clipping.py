@@ -46,14 +46,14 @@ class ResidualClipping:
         self.enabled = _state_has_residual(exchange.state())
         self._usual_factor = 1.0
         self._factor: float | AsyncHostCopy | None = None
-        """The clipping factor of the last update, until `scale_if_outlier` has used it."""
+        """The clipping factor of the last update, until `scale_residual_if_outlier` uses it."""
 
     def record_gradient_clipping(
         self, before: float | Tensor | None, limit: float | Tensor | None
     ) -> None:
         """Record that a gradient of norm `before` was clipped to `limit`; None if it was not.
 
-        This does not wait for a GPU. Only the last call before `scale_if_outlier` counts.
+        This does not wait for a GPU. Only the last call before `scale_residual_if_outlier` counts.
         """
         if not self.enabled or before is None or limit is None:
             return

@@ -47,7 +47,7 @@ N_PHASE_COMMS = 4
 """
 _REPORT_COLUMNS = 6
 _GRAD_SQ_COLUMN = 5
-"""The report column for the gradient's squared norm; `write_report` fills the others."""
+"""The report column for the gradient's squared norm; `write_shard_stats` fills the others."""
 
 
 class CompressionGroups:
@@ -357,9 +357,9 @@ class TopkGradientShards:
 
         The residuals include those of the "owner" collective. With the same groups and shards they
         are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
-        to it (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up to
-        rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is designed
-        for.
+        to it (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up
+        to rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is
+        designed for.
         """
         residuals: list[torch.Tensor] = []
         velocities: list[torch.Tensor] = []
@@ -513,7 +513,7 @@ class TopkGradientShards:
 
         Args:
             is_dense: For each bucket, True if it was all-reduced densely.
-            report: The result of `read_report`.
+            report: The result of `read_combined_stats`.
         """
         entries, nbytes = 0, 0.0
         size, coding, kind = self.groups.count, self._coding, KINDS[self.kind]

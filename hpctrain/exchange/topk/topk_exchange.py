@@ -406,7 +406,7 @@ class SummedUpdateWriter:
     def __init__(self, vector_P: torch.Tensor, gives: Literal["update", "gradient"]) -> None:
         self._vector_P, self._subtracts = vector_P, gives == "update"
         self._pending: list[tuple[np.ndarray, np.ndarray]] = []
-        """Sparse (indices, values) pairs that `flush` will copy to the GPU."""
+        """Sparse (indices, values) pairs that `flush_sparse_values_to_gpu` will apply."""
         self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
 
     def write_dense_sum(self, start: int, stop: int, sum_N: np.ndarray) -> None:
@@ -432,7 +432,7 @@ class SummedUpdateWriter:
     def write_sparse_values(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
         """Subtract sparse top-k values from the weights, or add them to the gradient.
 
-        The indices are distinct and count from `start`. On a GPU, the values wait for `flush`.
+        The indices are distinct and count from `start`. On a GPU, the values are only queued.
         """
         if self._host_P is None:
             self._pending.append((indices_K + start, values_K))

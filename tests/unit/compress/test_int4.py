@@ -59,8 +59,8 @@ def test_compiled_code_gives_the_same_bits(to_zero):
     for form in (int4, int4_numba):
         left, out = x.copy(), np.ones_like(x)
         scales, codes = np.empty(200, np.int16), np.empty((200, CODE_BYTES), np.uint8)
-        form.encode_chunks(left, scales, codes)
-        form.decode_add_chunks(out, scales, codes, to_zero)
+        form.encode_int4_chunks(left, scales, codes)
+        form.decode_add_int4_chunks(out, scales, codes, to_zero)
         results.append([part.tobytes() for part in (left, scales, codes, out)])
     assert results[0] == results[1]
 
