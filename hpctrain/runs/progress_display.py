@@ -53,7 +53,7 @@ class ProgressDisplay:
 
     Args:
         console: The result of `make_console`; None on ranks other than 0.
-        display: The result of `choose_display`.
+        display: The result of `choose_progress_display`.
         fraction: The fraction of the run that is complete when this attempt starts.
         total_steps: None if the run's length is not given in steps.
         plain_every_s: The minimum number of seconds between two plain lines.

@@ -75,7 +75,7 @@ class ResumeWarnings:
         """Warn that something will differ after resuming from a checkpoint.
 
         Nothing is printed if the category is ignored or the warning is a repeat. Call
-        `load_previous` first.
+        `load_earlier_warnings` first.
 
         Args:
             category: One of `CATEGORIES`.

@@ -28,7 +28,7 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         pipe: Accept a pipe too. A pipe without a writer reads as empty.
 
     Raises:
-        RejectedFileError: The path names a device, a socket or a pipe that is not accepted.
+        OversizedOrSpecialFileError: The path is a device, socket or pipe that is not accepted.
         OSError: The file is missing or cannot be read.
     """
     mode = os.stat(path).st_mode
@@ -47,7 +47,7 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
     """Yield the remaining lines of an open file. Local.
 
     Raises:
-        RejectedFileError: A line is too long.
+        OversizedOrSpecialFileError: A line is too long.
     """
     while line := file.readline(MAX_JSON_BYTES + 1):
         check_line_length(file, len(line))
@@ -55,7 +55,7 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
 
 
 def check_line_length(file: BinaryIO, n_bytes: int) -> None:
-    """Raise `OversizedOrSpecialFileError` if a line of `n_bytes` exceeds the length limit. Local."""
+    """Raise `OversizedOrSpecialFileError` if a line of `n_bytes` is too long. Local."""
     if n_bytes > MAX_JSON_BYTES:
         raise OversizedOrSpecialFileError(
             f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so "
@@ -69,7 +69,7 @@ def read_with_size_limit(
     """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_regular_file`.
 
     Raises:
-        RejectedFileError: The file is larger, is not a regular file, or is an empty pipe.
+        OversizedOrSpecialFileError: The file is larger, is not a regular file, or is an empty pipe.
         OSError: The file is missing or cannot be read.
     """
     content = bytearray()

@@ -155,7 +155,8 @@ def request_stop(path: Path) -> str:
         write_atomic(folder.stop_request_file, b"")
     except OSError as error:
         raise make_write_error(folder.stop_request_file, error) from None
-    return f"{escape_to_single_line(path)}: asked to stop; it checkpoints after this step and exits with 75"
+    name = escape_to_single_line(path)
+    return f"{name}: asked to stop; it checkpoints after this step and exits with 75"
 
 
 def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:

@@ -2,16 +2,16 @@
 
 The state machine is identical on all ranks, because it moves only on all-reduced values:
 
-    idle --save()--> writing --all done--> committing --rank 0 done--> idle   (SaveOutcome ok)
+    idle --save()--> writing --all done--> committing --rank 0 done--> idle   (result ok)
                         |                      |
-                        +-- failed on any rank +--> discarding --> idle       (SaveOutcome not ok)
+                        +-- failed on any rank +--> discarding --> idle       (result not ok)
 
 `save()` copies this rank's tensors to host memory, which stalls training, and starts a thread that
 writes its files to a temporary folder, unless the copy contains inf or NaN. To commit, a thread on
 rank 0 writes the manifest, renames the folder and prunes old checkpoints. To discard, it deletes
 the temporary folder; older checkpoints are untouched. The threads make no MPI calls: the loop adds
-`progress_values()` to its control all-reduce (a maximum, which may arrive any number of steps late)
-and passes the result to `advance()`.
+`status_for_allreduce()` to its control all-reduce (a maximum, which may arrive any number of steps
+late) and passes the result to `update_save_state()`.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Checkpointer:
         folder: The run's `checkpoints` folder.
         attempt: The run's attempt number, identical on all ranks.
         saved_step: The step that the run resumed from (already on disk), or None for a new run.
-        refused: The names of the checkpoints that `manifest.find_latest` rejected (rank 0).
+        refused: The names of the checkpoints that `find_latest_checkpoint` rejected (rank 0).
     """
 
     def __init__(
@@ -351,14 +351,15 @@ class Checkpointer:
     def _make_save_error(self, outcome: CheckpointSaveResult) -> HpctrainError:
         if outcome.diverged:
             return NonFinite(
-                f"step {outcome.step} was not saved: {outcome.reason}. {self.last_checkpoint_message}. Lower "
-                "the learning rate, clip the gradients or check the data before you start the run "
-                "again"
+                f"step {outcome.step} was not saved: {outcome.reason}. "
+                f"{self.last_checkpoint_message}. Lower the learning rate, clip the gradients or "
+                "check the data before you start the run again"
             )
         return WriteError(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
-            f"{outcome.reason}. {self.last_checkpoint_message}, and what was trained since is lost. Free space "
-            "or correct the permissions, then run the same command again with --resume auto"
+            f"{outcome.reason}. {self.last_checkpoint_message}, and what was trained since is "
+            "lost. Free space or correct the permissions, then run the same command again with "
+            "--resume auto"
         )
 
 

@@ -38,8 +38,8 @@ class RankConsistencySpec:
 class RankConsistencyCheck:
     """Checks by checksums whether the tensors being checkpointed are identical on all ranks.
 
-    Create it before the snapshot is copied, and call `finish` afterwards. Meanwhile, a thread
-    computes the checksums of the tensors in host memory.
+    Create it before the snapshot is copied, and call `compare_with_rank_0` afterwards. Meanwhile,
+    a thread computes the checksums of the tensors in host memory.
 
     Args:
         comm: The world communicator.

@@ -49,12 +49,12 @@ def load_checkpoint_states(
     in new host memory that is not tied to the files.
 
     Args:
-        folder: A checkpoint that rank 0 has verified (`manifest.find_latest`).
+        folder: A checkpoint that rank 0 has verified (`manifest.find_latest_checkpoint`).
         rank: This rank.
         size: The current world size.
         initial: The components' states before the resume. They give the pieces of flat vectors that
             this rank holds now and, in the counters of "replicas", which ranks form a replica.
-        lazy: The components whose tensors are read only when they are used (`LazyCheckpointTensor`).
+        lazy: The components whose tensors are read only on use (`LazyCheckpointTensor`).
 
     Raises:
         DataError: The old ranks' tensors are inconsistent. The message names the tensor.

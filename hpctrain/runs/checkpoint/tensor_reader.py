@@ -51,7 +51,7 @@ class CheckpointReader:
 
     Args:
         folder: The checkpoint folder.
-        lazy: The components whose tensors `load_placed` returns as `LazyCheckpointTensor`.
+        lazy: The components whose tensors are loaded as `LazyCheckpointTensor`.
     """
 
     def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:

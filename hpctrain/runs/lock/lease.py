@@ -99,7 +99,7 @@ class RunFolderLock:
         Call it before writing to the run folder.
 
         Raises:
-            LeaseLostError: Another job has taken the folder over, or the folder was removed.
+            FolderLockLostError: Another job has taken the folder over, or the folder was removed.
             OSError: The file system cannot be queried at the moment.
         """
         if time.monotonic() - self._renewed_s >= self._timing.valid_s:

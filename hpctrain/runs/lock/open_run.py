@@ -33,7 +33,7 @@ class LockedRunFolder:
     note: str
     checkpoint: manifest.VerifiedCheckpoint | None
     check_lease: Callable[[], None] = lambda: None
-    """`RunFolderLock.raise_if_lost` on rank 0, which raises if the lease is lost. A no-op on other ranks."""
+    """`RunFolderLock.raise_if_lost` on rank 0, and a no-op on other ranks."""
 
     def check_writable(self) -> None:
         """Check that this job still holds the lock on the run folder. Local.

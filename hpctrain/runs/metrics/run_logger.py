@@ -96,7 +96,7 @@ class RunLogger:
         """The newest all-reduced sums, until they have been logged."""
         self._n_steps = 0
         self._totals: dict[str, float] = {}
-        """The totals of the earlier attempts; set on rank 0 by `load_totals`."""
+        """The totals of the earlier attempts; set on rank 0 by `load_totals_before_resume`."""
         self._pending_config = ""
         """A resumed run's configuration text, until the run has taken a step with it."""
         self._changed_settings: Sequence[str] = ()
@@ -379,7 +379,7 @@ class RunLogger:
         resumed run does not produce it again.
 
         Raises:
-            LeaseLostError: Another job has taken the run over.
+            FolderLockLostError: Another job has taken the run over.
             OSError: The best model could not be written.
         """
         best = self._best

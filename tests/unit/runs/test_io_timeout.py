@@ -115,7 +115,9 @@ def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
         return SimpleNamespace(train=[1], test=[], spec=SimpleNamespace(task="own"))
 
     data = SimpleNamespace(
-        load=load, format_summary=lambda: 'kind = "idx"', with_pair_items=lambda: data
+        load=load,
+        format_dataset_summary=lambda: 'kind = "idx"',
+        with_input_target_pairs=lambda: data,
     )
     run = SimpleNamespace(data=data, model=None, seed=0)
     run_threads(1, lambda comm: load_data(run, comm))

@@ -35,7 +35,8 @@ from hpctrain.runs.lock.lease import RunLockedError, FolderLockTimeouts, acquire
 print("ready", flush=True)
 sys.stdin.readline()
 try:
-    lease = acquire_folder_lock(Path(sys.argv[1]), lambda _: None, timing=FolderLockTimeouts(heartbeat_s=0.1))
+    timing = FolderLockTimeouts(heartbeat_s=0.1)
+    lease = acquire_folder_lock(Path(sys.argv[1]), lambda _: None, timing=timing)
 except RunLockedError as error:
     print("refused", error, flush=True)
 else:
