@@ -2,7 +2,7 @@
 
 Each `data.kind` has a configuration class in `config.py`, whose `load(node, seed)` calls a reader
 in `sources/`. A node holds one copy of a dataset. `sampler.GlobalBatchSampler` decides which
-samples each step uses, and `loader.Loader` prefetches them as batches.
+samples each step uses, and `loader.PrefetchingLoader` reads them as batches.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ def iter_eval_batches(
         samples: The validation set.
         parts: The sample indices of each batch.
         device: The device on which the batches are needed.
-        processes: Number of data workers, as for `Loader`.
+        processes: Number of data workers, as for `PrefetchingLoader`.
     """
     if device.type != "cuda":
         yield from map_with_prefetch(partial(samples.batch, epoch=0), parts, processes)

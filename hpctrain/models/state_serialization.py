@@ -126,7 +126,7 @@ def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
 class _SavedObjectPlaceholder:
     """Stands in for a custom Python object while a checkpoint is being deserialized.
 
-    It holds the object's saved state until `_restore_into_live_objects` loads that into the existing object.
+    It holds the object's saved state until that is loaded into the existing object.
     """
 
     kind: str

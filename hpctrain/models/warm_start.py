@@ -40,8 +40,8 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
     if not matched:
         raise ConfigError(
-            f'model.start = "{path}": none of its tensors ({_format_tensor_names(saved)}) has the name '
-            f"and shape of one of this model's ({_format_tensor_names(state)})"
+            f'model.start = "{path}": none of its tensors ({_format_tensor_names(saved)}) has '
+            f"the name and shape of one of this model's ({_format_tensor_names(state)})"
         )
     with torch.no_grad():
         for name in matched:

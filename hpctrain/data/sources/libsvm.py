@@ -205,8 +205,8 @@ def _check_free_memory(path: Path, examples: int, n_features: int, need: int) ->
     free = available_memory_bytes()
     if free is not None and need > free:
         raise DataError(
-            f"{path}: {examples:,} examples with {n_features:,} features need {format_bytes(need)}; "
-            f"this node has {format_bytes(free)} free. Take fewer examples (data.limit_train), "
+            f"{path}: {examples:,} examples with {n_features:,} features need {format_bytes(need)};"
+            f" this node has {format_bytes(free)} free. Take fewer examples (data.limit_train), "
             "or hash the features to fewer"
         )
 

@@ -70,7 +70,7 @@ def parse_table_for_loading(config: NamedColumns) -> ArrayLoadPlan:
 
     Returns the shapes of the arrays to allocate, and a function that fills them.
 
-    Raises the same errors as `load`. Local.
+    Raises the same errors as `load_tabular_dataset`. Local.
     """
     try:
         return _preprocess_table(config)
@@ -126,7 +126,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
                     f"{path}: with a column for each category of {name} there are more than "
                     f"{MAX_COLUMNS:,} inputs, the limit; name some columns in data.leave_out"
                 )
-            texts[name] = f"{_join_first_names(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
+            texts[name] = f"{_join_at_most(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
@@ -248,7 +248,7 @@ def _drop_incomplete_rows(
     if not rows.any():
         return data, ""
     causes = " and ".join(
-        f"{kind} in {_join_first_names([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
+        f"{kind} in {_join_at_most([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
         for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
         if counts.any()
     )
@@ -445,7 +445,7 @@ def _standardize_columns(
     return (values_ND - mean_D) / std_D, stats
 
 
-def _join_first_names(names: list[str], count: int) -> str:
+def _join_at_most(names: list[str], count: int) -> str:
     """Join the first `count` names with commas, and append how many more there are."""
     suffix = f" and {len(names) - count:,} more" if len(names) > count else ""
     return ", ".join(names[:count]) + suffix
@@ -456,8 +456,6 @@ def _summarize_columns(
 ) -> str:
     """Format a one-line summary of the target, input and unused columns."""
     labels = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
-    text = (
-        f"{_join_first_names(targets, _MAX_LISTED)} from {_join_first_names(labels, _MAX_LISTED)}"
-    )
+    text = f"{_join_at_most(targets, _MAX_LISTED)} from {_join_at_most(labels, _MAX_LISTED)}"
     left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

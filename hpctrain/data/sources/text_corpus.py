@@ -61,7 +61,7 @@ class ChunkedTextCorpus:
     def unique_chars_in_range(self, start: int, stop: int) -> set[int]:
         """Return the distinct Unicode code points in a range of the text. Local.
 
-        Call it before `drain_chunks`, which frees the text.
+        Call it before `iter_and_free_chunks`, which frees the text.
         """
         points: set[int] = set()
         position = 0

@@ -207,7 +207,7 @@ def test_damaged_images_end_no_run(folder, tmp_path, caplog):
     shutil.copytree(folder / "train", tmp_path / "train")
     intact = load(tmp_path, test="train", workers=0)
     rows = np.arange(24)
-    images, labels = intact.train.stored(rows, 0)
+    images, labels = intact.train.read_raw_batch(rows, 0)
     names = [intact.train.files[row] for row in intact.train.rows]
     for row in (3, 4, 23):
         Path(names[row]).write_bytes(Path(names[row]).read_bytes()[:60])
@@ -217,7 +217,7 @@ def test_damaged_images_end_no_run(folder, tmp_path, caplog):
         for workers in (0, 1):
             data = load(tmp_path, test="train", workers=workers)
             for part in (order[:4], order):
-                result, same = data.train.stored(part, 0)
+                result, same = data.train.read_raw_batch(part, 0)
                 assert torch.equal(result, expected[part])
                 assert torch.equal(same, labels[part])
             assert data.unreadable == {names[row] for row in (3, 4, 23)}
@@ -248,7 +248,7 @@ def test_a_scan_error_is_raised_on_every_rank_of_a_node(tmp_path):
 def test_sixteen_bits_of_grey_keep_their_shades(ending, held_as, tmp_path):
     shades = np.repeat(np.linspace(0, 65535, 40), 40).reshape(40, 40).astype(held_as)
     data = _one_of_each(tmp_path, ending, shades)
-    pixels = data.train.stored(np.arange(1), 0)[0][0].double()
+    pixels = data.train.read_raw_batch(np.arange(1), 0)[0][0].double()
     assert pixels.mean().item() == pytest.approx(127.5, abs=1)
     assert (pixels[:, 1:] > pixels[:, :-1]).all()
 

@@ -162,8 +162,10 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
 
     class FakeCopier:
         def __init__(self, *_):
-            self.set_thread_device = lambda: None
-            self.start_copy = lambda inputs, targets: sent.append(len(targets)) or SimpleNamespace()
+            self.set_current_cuda_device = lambda: None
+            self.start_copy_to_gpu = lambda inputs, targets: (
+                sent.append(len(targets)) or SimpleNamespace()
+            )
 
     class Counted(InMemoryArrayDataset):
         def read_raw_batch(self, indices, epoch):

@@ -70,7 +70,9 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
 def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
     copier = AsyncGpuCopier.__new__(AsyncGpuCopier)
     copier._device = SECOND
-    loader = SimpleNamespace(_copier=copier, _sampler=SimpleNamespace(rank_indices=lambda _: None))
+    loader = SimpleNamespace(
+        _copier=copier, _sampler=SimpleNamespace(indices_for_this_rank=lambda _: None)
+    )
 
     def make():
         with pytest.raises(AttributeError):  # nothing to read
