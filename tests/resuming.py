@@ -56,7 +56,7 @@ class Script:
 def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
     """Return the script's result, or the step after which it stopped.
 
-    `stop_at` is the step in which a stop is requested, by `request(StopRequest)` or the STOP file.
+    `stop_at` is the step in which a stop is requested, by `request(watcher)` or the STOP file.
     """
     comm = comm.duplicate()  # as in a new process
     samples = torch.randn(2 * batches, 4, generator=torch.Generator().manual_seed(1 + comm.rank))

@@ -353,7 +353,7 @@ def _print_to_real_stderr(rank: int, message: str) -> None:
 
 
 _MPI_COMMANDS = {"train", "run", "calibrate", "diversity", "evaluate", "plan", "doctor", "topology"}
-"""Commands that initialise MPI, and call `unmute_stderr` or `_unmute_output` just before."""
+"""Commands that start MPI, just after `unmute_stderr_on_all_ranks` or `_unmute_output`."""
 _RANK_0_ERROR_GRACE_S = 10.0
 _original_streams = (sys.stdout, sys.stderr)
 

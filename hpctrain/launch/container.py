@@ -41,7 +41,7 @@ def apptainer_exec_argv(
         flags: More flags of `exec`, passed on unchanged.
         gpu: "--nv", "--rocm" or None, see `detect_apptainer_gpu_flag`.
         sharens: Let the ranks of a node share one user namespace, so that shared memory between
-            them works. None: enable it if the program is apptainer; see `supports_shared_namespace`.
+            them works. None: on if the program is apptainer; see `supports_shared_namespace`.
     """
     argv = [program, "exec"]
     if Path(program).name == "apptainer" if sharens is None else sharens:
@@ -63,7 +63,7 @@ def apptainer_build_argv(
     binds: Sequence[str] = (),
     flags: Sequence[str] = (),
 ) -> list[str]:
-    """Return the `apptainer build` command line, to be run in `ContainerBuildContext.folder`. Local, pure.
+    """Return the `apptainer build` command line, to be run in the build's folder. Local, pure.
 
     Args:
         definition: Path of the definition file.

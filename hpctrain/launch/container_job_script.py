@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from hpctrain.launch.container import apptainer_exec_argv
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import shell_join
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 
 _UNPACK_IMAGE_SCRIPT = r"""
 # Preemption sends SIGTERM to every process of the job, which kills Apptainer's shared namespace and
@@ -61,7 +61,7 @@ fi
 
 
 def render_container_launch(
-    job: BatchJob, site: SitE, find_preemptible: Sequence[str]
+    job: BatchJob, site: Site, find_preemptible: Sequence[str]
 ) -> list[str]:
     """Return the lines of a batch job script that make each rank run in an Apptainer container.
 

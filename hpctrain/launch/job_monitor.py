@@ -75,7 +75,8 @@ def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
 
 
 def _format_pending_job(run: Path, queue_state: str) -> str:
-    return f"run    {escape_to_single_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
+    folder = escape_to_single_line(run)
+    return f"run    {folder}\nstate  its job has not begun yet\nqueue: {queue_state}"
 
 
 def stop_run(run: Path) -> str:

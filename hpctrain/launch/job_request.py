@@ -18,7 +18,7 @@ from hpctrain.launch import job_spec
 from hpctrain.launch.hybrid_container_mpi import find_folders_to_mount
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
-from hpctrain.launch.site_profile import SitE, find_site_profile_files, load_site_profile
+from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
 from hpctrain.launch.submit import versioned_file_path
 from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
 from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
@@ -28,7 +28,7 @@ from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import parse_duration_option
 
 
-def build_job_from_request(request: SubmitRequest) -> tuple[SitE, BatchJob]:
+def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     """Build a batch job's specification from the `hpctrain submit` options and cluster defaults.
 
     The defaults come from the cluster's settings file (site profile), which is returned too. Local.
@@ -119,7 +119,7 @@ def script_name(argv: Sequence[str]) -> str:
     return Path(argv[0]).stem
 
 
-def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, SitE]:
+def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, Site]:
     """Load the cluster settings (site profile) that --site, --scheduler and --launcher select.
 
     Returns the profile's name and the profile.
@@ -139,13 +139,13 @@ def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, SitE]:
     if launcher is None:
         return name, site
     try:
-        return name, SitE.model_validate({**site.model_dump(), "launcher": launcher})
+        return name, Site.model_validate({**site.model_dump(), "launcher": launcher})
     except ValidationError as error:
         reason = error.errors()[0]["msg"].removeprefix("Value error, ")
         raise UsageError(f"--launcher {launcher} at --site {name}: {reason}") from None
 
 
-def _resolve_requeue_mode(requested: str | None, site: SitE) -> ResumeMode:
+def _resolve_requeue_mode(requested: str | None, site: Site) -> ResumeMode:
     """Return what a batch job does when training stops early: requeue, submit a new job, or exit.
 
     The value of --after-stop is checked against the cluster's scheduler, which supplies the

@@ -19,7 +19,7 @@ from hpctrain.launch.launcher_args import (
     shell_join,
     uses_open_mpi_mpirun,
 )
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
@@ -77,7 +77,7 @@ class SchedulerBashSnippets:
     """Lines that set `preemptible` to a non-empty value if the job can be preempted."""
 
 
-def assemble_job_script(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> str:
+def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> str:
     """Build a complete batch job script from common sections and SLURM- or PBS-specific lines.
 
     Local.
@@ -101,7 +101,7 @@ def assemble_job_script(job: BatchJob, site: SitE, snippets: SchedulerBashSnippe
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
 
 
-def _render_header_comment(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
+def _render_header_comment(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
     """Return a job script's opening comment: what it trains, and how to submit and stop it."""
     argv = job.user_argv
     subject = f"`{shell_join(argv)}`" if argv else shell_quote(job.config or job.out)
@@ -169,7 +169,7 @@ def _render_array_task_overrides(job: BatchJob, snippets: SchedulerBashSnippets)
     return [f'case "${snippets.array_index_var}" in', *cases, "esac"]
 
 
-def _render_env_setup(job: BatchJob, site: SitE) -> list[str]:
+def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that load modules, put hpctrain on PATH and export user variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
     lines += render_modules_and_setup(job, site)
@@ -185,7 +185,7 @@ def _render_env_setup(job: BatchJob, site: SitE) -> list[str]:
 
 
 def _render_default_exports(
-    job: BatchJob, site: SitE, snippets: SchedulerBashSnippets
+    job: BatchJob, site: Site, snippets: SchedulerBashSnippets
 ) -> list[str]:
     """Return job script lines that set the job id and export defaults such as OMP_NUM_THREADS.
 
@@ -208,7 +208,7 @@ def _render_default_exports(
     ]
 
 
-def _render_launch_command(job: BatchJob, site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
+def _render_launch_command(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
     """Return the job script lines that assemble the MPI launcher command and the training command.
 
     These are stored in the bash arrays `launch` and `train`.
@@ -241,7 +241,7 @@ def _render_launch_command(job: BatchJob, site: SitE, snippets: SchedulerBashSni
     return lines
 
 
-def _render_launch_and_wait(site: SitE) -> list[str]:
+def _render_launch_and_wait(site: Site) -> list[str]:
     """Return job script lines that start the ranks, wait for the launcher, and kill a hung one."""
     return [
         "status_field() { # print a field of status.json, if this attempt has written the file",
@@ -278,7 +278,7 @@ def _render_launch_and_wait(site: SitE) -> list[str]:
     ]
 
 
-def _render_exit_code_lookup(site: SitE, snippets: SchedulerBashSnippets) -> list[str]:
+def _render_exit_code_lookup(site: Site, snippets: SchedulerBashSnippets) -> list[str]:
     """Return job script lines that store the exit code of training in the bash variable `rc`.
 
     The code that training wrote into status.json is preferred, since some MPI launchers hide it.

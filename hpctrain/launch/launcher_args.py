@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.mpirun_session_dir import render_mpirun_sigterm_guard
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 
 
 def render_mpirun_command(
     job: BatchJob,
-    site: SitE,
+    site: Site,
     job_vars: tuple[str, ...],
     host_lines: list[str],
     *,
@@ -40,7 +40,7 @@ def render_mpirun_command(
     return lines + render_mpirun_sigterm_guard(job, remote_shell=remote_shell)
 
 
-def render_launcher_flags(job: BatchJob, site: SitE, default: str) -> list[str]:
+def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
     """Return job script lines that add rank placement and cluster-specific flags to the launcher.
 
     Local.
@@ -66,7 +66,7 @@ def shell_join(texts: Iterable[str]) -> str:
     return " ".join(shell_quote(text) for text in texts)
 
 
-def render_modules_and_setup(job: BatchJob, site: SitE) -> list[str]:
+def render_modules_and_setup(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that run `module load` and the cluster's other setup commands.
 
     Local, pure.
@@ -82,12 +82,12 @@ def render_modules_and_setup(job: BatchJob, site: SitE) -> list[str]:
     return ["old_exports=$(compgen -e)", *lines, collect_exports]
 
 
-def _module_and_setup_commands(job: BatchJob, site: SitE) -> list[str]:
+def _module_and_setup_commands(job: BatchJob, site: Site) -> list[str]:
     modules = [f"module load {shell_join(site.modules)}"] if site.modules else []
     return [*modules, *site.setup, *(site.container_setup if job.container else ())]
 
 
-def uses_open_mpi_mpirun(site: SitE) -> bool:
+def uses_open_mpi_mpirun(site: Site) -> bool:
     """Return True if the cluster is configured to start ranks with Open MPI's mpirun.
 
     Local, pure.
@@ -95,7 +95,7 @@ def uses_open_mpi_mpirun(site: SitE) -> bool:
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
-def render_env_forwarding(job: BatchJob, site: SitE, scheduler_vars: tuple[str, ...]) -> list[str]:
+def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
     """Return script lines that forward environment variables to other nodes with `mpirun -x`.
 
     Local.
@@ -117,7 +117,7 @@ def render_env_forwarding(job: BatchJob, site: SitE, scheduler_vars: tuple[str, 
     ]
 
 
-def env_vars_for_ranks(job: BatchJob, site: SitE) -> dict[str, str]:
+def env_vars_for_ranks(job: BatchJob, site: Site) -> dict[str, str]:
     """Return the environment variables to export to all ranks of a batch job.
 
     They come from the cluster's settings file (site profile) and from --env. Local.

@@ -17,7 +17,7 @@ from hpctrain.errors import UsageError
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """
@@ -31,7 +31,7 @@ trap on_term TERM
 """
 
 
-def render_pbs_script(job: BatchJob, site: SitE) -> str:
+def render_pbs_script(job: BatchJob, site: Site) -> str:
     """Generate the PBS batch script for a job. Local, pure.
 
     Raises:
@@ -81,7 +81,7 @@ def render_pbs_script(job: BatchJob, site: SitE) -> str:
     return assemble_job_script(job, site, snippets)
 
 
-def _qsub_options(job: BatchJob, site: SitE) -> list[str]:
+def _qsub_options(job: BatchJob, site: Site) -> list[str]:
     """Return the options for the script's #PBS lines."""
     chunk = [
         f"{job.nodes}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
@@ -128,7 +128,7 @@ def _render_follow_up_qsub(job: BatchJob) -> list[str]:
     return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
 
 
-def _render_cray_mpiexec_command(job: BatchJob, site: SitE) -> list[str]:
+def _render_cray_mpiexec_command(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that build the command of Cray's MPI launcher (PALS mpiexec).
 
     The command is stored in the bash array `launch`.
@@ -137,7 +137,7 @@ def _render_cray_mpiexec_command(job: BatchJob, site: SitE) -> list[str]:
     return ['launch=(mpiexec -n "$ranks")', *render_launcher_flags(job, site, default)]
 
 
-def _render_mpirun_with_hostfile(job: BatchJob, site: SitE) -> list[str]:
+def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
     """Return PBS job script lines that build the mpirun command.
 
     If the cluster's settings ask for it, they also write a host file from $PBS_NODEFILE.

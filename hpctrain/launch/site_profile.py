@@ -46,7 +46,7 @@ GPU_TYPE_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 """Pattern of a SLURM GPU type, such as a100 or nvidia_h100_80gb."""
 
 
-class SitE(Table, JobResourceOptions):
+class Site(Table, JobResourceOptions):
     """The settings for submitting jobs on one cluster: scheduler, MPI launcher, modules and more.
 
     Such a site profile is read from a TOML file, and also gives defaults for the options of
@@ -109,7 +109,7 @@ class SitE(Table, JobResourceOptions):
     """Extra flags of `apptainer exec`, passed on unchanged."""
 
     @model_validator(mode="after")
-    def _check_launcher_compatible(self) -> SitE:
+    def _check_launcher_compatible(self) -> Site:
         """Check that the launcher is compatible with the scheduler and the MPI family."""
         required_scheduler = {"srun": "slurm", "mpiexec": "pbs"}.get(self.launcher, self.scheduler)
         if required_scheduler != self.scheduler:
@@ -122,7 +122,7 @@ class SitE(Table, JobResourceOptions):
         return self
 
 
-def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.environ) -> SitE:
+def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.environ) -> Site:
     """Load and validate a cluster's job settings (site profile) from TOML, by name or path. Local.
 
     Args:
@@ -164,12 +164,12 @@ def _site_profile_search_path(environment: Mapping[str, str]) -> Iterator[Path]:
     yield _BUILT_IN_SITES_DIR
 
 
-def _read_site_profile_toml(path: Path) -> SitE:
+def _read_site_profile_toml(path: Path) -> Site:
     try:
         tree = resolve_option_aliases(parse_toml(read_config_text(path), str(path)))
     except FileNotFoundError:
         raise ConfigError(f"{path}: no such file") from None
     try:
-        return SitE.model_validate(tree)
+        return Site.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(format_validation_errors(error, SitE, tree, str(path), {})) from None
+        raise ConfigError(format_validation_errors(error, Site, tree, str(path), {})) from None

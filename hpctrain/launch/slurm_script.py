@@ -32,7 +32,7 @@ from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.units import format_hms
 
 _FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
@@ -78,7 +78,7 @@ _RESTART_IN_PLACE_LINES = (
 )
 
 
-def render_slurm_script(job: BatchJob, site: SitE) -> str:
+def render_slurm_script(job: BatchJob, site: Site) -> str:
     """Generate the SLURM batch script for a job. Local, pure.
 
     Raises:
@@ -155,7 +155,7 @@ def render_slurm_script(job: BatchJob, site: SitE) -> str:
     return assemble_job_script(job, site, snippets)
 
 
-def _must_stop_ranks_via_file(job: BatchJob, site: SitE) -> bool:
+def _must_stop_ranks_via_file(job: BatchJob, site: Site) -> bool:
     """Return True if the job script must stop training by creating a file instead of by SIGUSR1.
 
     Training watches for this STOP file in its output folder.
@@ -165,7 +165,7 @@ def _must_stop_ranks_via_file(job: BatchJob, site: SitE) -> bool:
     return bool(job.container) or (site.launcher == "mpirun" and site.mpi == "mpich")
 
 
-def _render_usr1_trap(job: BatchJob, site: SitE) -> list[str]:
+def _render_usr1_trap(job: BatchJob, site: Site) -> list[str]:
     """Return the bash trap that relays SLURM's time-limit warning (SIGUSR1) to the ranks.
 
     It forwards the signal, or creates the STOP file that training watches for.
@@ -178,7 +178,7 @@ def _render_usr1_trap(job: BatchJob, site: SitE) -> list[str]:
     ]
 
 
-def _sbatch_options(job: BatchJob, site: SitE) -> list[str]:
+def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
     """Return the options for the script's #SBATCH lines."""
     batch_only = "" if site.launcher == "srun" and not job.container else "B:"
     options = [
@@ -213,7 +213,7 @@ def _sbatch_options(job: BatchJob, site: SitE) -> list[str]:
     return [*options, *site.directives, *job.directives]
 
 
-def _render_srun_command(job: BatchJob, site: SitE) -> list[str]:
+def _render_srun_command(job: BatchJob, site: Site) -> list[str]:
     """Return the job script lines that build the srun command line in the bash array `launch`."""
     mpi = f" --mpi={shell_quote(site.srun_mpi)}" if site.srun_mpi else ""
     return [
@@ -232,6 +232,6 @@ def _render_srun_command(job: BatchJob, site: SitE) -> list[str]:
     ]
 
 
-def _render_mpirun_command(job: BatchJob, site: SitE) -> list[str]:
+def _render_mpirun_command(job: BatchJob, site: Site) -> list[str]:
     """Return SLURM job script lines that build the mpirun command in the bash array `launch`."""
     return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))

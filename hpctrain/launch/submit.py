@@ -17,7 +17,7 @@ from hpctrain.errors import WriteError
 from hpctrain.launch import pbs_script, slurm_script
 from hpctrain.launch.container_image import check_image_mpi_matches
 from hpctrain.launch.job_spec import BatchJob
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
 from hpctrain.runs.node_hours import read_used_node_seconds
 from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -26,7 +26,7 @@ from hpctrain.units import format_duration, format_node_hours, parse_node_hour_b
 _SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_script.render_pbs_script}
 
 
-def render_job_script(job: BatchJob, site: SitE) -> str:
+def render_job_script(job: BatchJob, site: Site) -> str:
     """Generate the text of the batch job script for the cluster's scheduler, SLURM or PBS.
 
     Local, pure.
@@ -94,7 +94,7 @@ def _read_if_permitted(path: Path) -> bytes | None:
         return None
 
 
-def write_job_files(job: BatchJob, site: SitE) -> Path:
+def write_job_files(job: BatchJob, site: Site) -> Path:
     """Write a snapshot of the job's configuration and its script; return the script's path. Local.
 
     Raises:
@@ -111,7 +111,7 @@ def write_job_files(job: BatchJob, site: SitE) -> Path:
     return write_versioned_file(job.folder, "job.sh", script_for, private=private)
 
 
-def duplicate_job_warning(job: BatchJob, site: SitE) -> str | None:
+def duplicate_job_warning(job: BatchJob, site: Site) -> str | None:
     """Return a warning if a job of the same name is already in the queue, else nothing. Local."""
     scheduler = SCHEDULERS[site.scheduler]
     cluster = scheduler.parse_cluster_name("\n".join([*site.directives, *job.directives]))
@@ -152,7 +152,7 @@ def one_core_per_gpu_warning(job: BatchJob) -> str | None:
     )
 
 
-def check_job_container_mpi(job: BatchJob, site: SitE) -> str | None:
+def check_job_container_mpi(job: BatchJob, site: Site) -> str | None:
     """Check that a batch job's container image has the cluster's kind of MPI: Open MPI or MPICH.
 
     The check is skipped if the image cannot be read on this node. Local.

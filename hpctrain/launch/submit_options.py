@@ -1,7 +1,7 @@
 """Declares the options of `hpctrain submit` once, as annotated dataclass fields.
 
 The command's options and the arguments of `hpctrain.submit` are generated from `SubmitRequest` and
-`JobResourceOptions`. The fields of `JobResourceOptions` are also keys of a site profile, which supply defaults, and
+`JobResourceOptions`. The latter's fields are also site profile keys, which supply defaults, and
 fields of `BatchJob`, from which each scheduler that supports an option writes it into its script.
 """
 

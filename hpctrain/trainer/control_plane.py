@@ -213,7 +213,7 @@ class StepStatsAllreducer:
 
         It also starts the next all-reduce over all ranks if one is due. Collective.
 
-        Call it once per step, after `wait_for_replica`.
+        Call it once per step, after `wait_for_replica_sums`.
 
         Args:
             step: The number of finished steps; identical on all ranks unless they are asynchronous.
@@ -315,7 +315,7 @@ class StepStatsAllreducer:
     def discard_unlogged_sums(self) -> None:
         """Discard the loss and sample sums not yet logged, after a rollback to an earlier step.
 
-        Call `drain` first, so that no all-reduce is in flight. Local.
+        Call `wait_for_allreduces` first, so that no all-reduce is in flight. Local.
         """
         self._in_flight, self._accumulated = SummedStepStats(), SummedStepStats()
         self._poller.reset_poll_interval()

@@ -85,9 +85,9 @@ class StepLogger:
             sums and ctx.device.type == "cuda" and sums.steps_timed >= 100 * ctx.comm.size
         )
         if sums and timed_enough and sums.input_s > 0.1 * sums.step_s:
-            yield f"the GPUs wait for data more than a tenth of the time: {self._suggest_loader_speedups()}"
+            yield f"the GPUs wait for data more than a tenth of the time: {self._dataloader_hint()}"
 
-    def _suggest_loader_speedups(self) -> str:
+    def _dataloader_hint(self) -> str:
         """Return the settings that would make data loading faster."""
         config, workers, remedies = self._ctx.config.data, self._ctx.data.processes, []
         if hasattr(config, "workers"):

@@ -1,6 +1,6 @@
 """Handles requests to stop a run: SIGUSR1, SIGTERM, Ctrl-C, the walltime limit and the STOP file.
 
-A signal handler only sets a flag. `StopRequestWatcher.poll_stop_reason` reads it after each step, the control
+A signal handler only sets a flag. `poll_stop_reason` reads it after each step, the control
 all-reduce (`control_plane.py`) passes it to all ranks, and the training loop (`trainer.py`, or
 `custom_loop/resume/resume_manager.py`) writes a checkpoint and exits with code 75. The handler must
 not do more: it runs between any two instructions, so even printing a line can crash (a buffered

@@ -2,9 +2,9 @@
 
 There are two step runners, because the order of their collectives differs:
 
-- `BlockingStepRunner` (on a CPU, or with sync rules) all-reduces the loss before the optimizer step, and
-  skips the update if any rank found inf or NaN.
-- `NonBlockingGpuStepRunner` (on a GPU) enqueues the optimizer step first, and the GPU itself skips a
+- `BlockingStepRunner` (on a CPU, or with sync rules) all-reduces the loss before the optimizer
+  step, and skips the update if any rank found inf or NaN.
+- `NonBlockingGpuStepRunner` enqueues the optimizer step first, and the GPU itself skips a
   non-finite update. The host reads the loss afterwards, if possible only in the next step.
 """
 
@@ -42,7 +42,7 @@ class StepRunner(ABC):
     """
 
     defers_readback = False
-    """True if `run` returns the control values of the previous step instead of its own."""
+    """True if `run_step` returns the control values of the previous step instead of its own."""
 
     def __init__(self, ctx: TrainingContext) -> None:
         self._ctx, self._step_logger, self._created_s = ctx, StepLogger(ctx), time.monotonic()
@@ -345,8 +345,8 @@ class NonBlockingGpuStepRunner(StepRunner):
 def make_step_runner(ctx: TrainingContext) -> StepRunner:
     """Create the object that executes training steps, without GPU synchronization if possible.
 
-    That is a `NonBlockingGpuStepRunner` where the device and the configuration allow the loss to be read after
-    the optimizer step, and otherwise a `BlockingStepRunner`. Local.
+    That is a `NonBlockingGpuStepRunner` where the device and the configuration allow the loss to be
+    read after the optimizer step, and otherwise a `BlockingStepRunner`. Local.
     """
     can_defer = (
         ctx.device.type == "cuda"

@@ -45,7 +45,7 @@ class Trainer:
             if (
                 evaluator.is_validation_due() or early_stopping.should_stop
             ):  # possibly before a resume
-                self.step_runner.log_pending_step()  # a deferred step is logged before the evaluation
+                self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
                 evaluator.run_validation()
                 if early_stopping.should_stop:
                     text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"

@@ -51,8 +51,8 @@ class StopAtTarget:
     trainer: Trainer
     evaluations: list[Mapping[str, float]] = field(default_factory=list)
 
-    def poll(self, save_s: float, late: int = 0) -> int:
-        """Return the stop reason, like `signals.StopRequest.poll`.
+    def poll_stop_reason(self, save_s: float, late: int = 0) -> int:
+        """Return the stop reason, like `signals.StopRequestWatcher.poll_stop_reason`.
 
         Local, identical on all ranks.
         """

@@ -31,8 +31,8 @@ class StopAtTarget:
 
     HOPELESS: ClassVar[float] = 100.0
 
-    def poll(self, save_s: float, late: int = 0) -> int:
-        """Return the stop reason, like `signals.StopRequest.poll`.
+    def poll_stop_reason(self, save_s: float, late: int = 0) -> int:
+        """Return the stop reason, like `signals.StopRequestWatcher.poll_stop_reason`.
 
         Local, identical on all ranks.
         """

@@ -18,7 +18,7 @@ from hpctrain.cli.main import app
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.job_spec import BatchJob
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit_options import (
     JobResourceOptions,
     iter_option_specs,
@@ -127,7 +127,7 @@ def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
     command = get_command(app).commands["submit"]
     for name in (row.name for row in iter_option_specs(JobResourceOptions)):
         assert name in {member.name for member in command.params}
-        assert name in SitE.model_fields
+        assert name in Site.model_fields
         assert name in {member.name for member in fields(BatchJob)}
 
 

@@ -18,7 +18,7 @@ from hpctrain.config.loader import load_config
 from hpctrain.data.dataset_registry import DATASETS
 from hpctrain.errors import ConfigError
 from hpctrain.launch import hybrid_container_mpi
-from hpctrain.launch.site_profile import SitE, find_site_profile_files, load_site_profile
+from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
 
 ROOT = Path(__file__).resolve().parents[3]
 CONFIG = str(ROOT / "configs" / "digits.toml")
@@ -377,7 +377,7 @@ def test_profiles_are_looked_for_in_three_places(tmp_path):
 
 @pytest.mark.parametrize("name", sorted(find_site_profile_files({})))
 def test_the_shipped_profiles_are_good(name):
-    assert isinstance(load_site_profile(name, {}), SitE)
+    assert isinstance(load_site_profile(name, {}), Site)
     notes = re.findall(r"^# (.+)", find_site_profile_files({})[name].read_text(), re.MULTILINE)
     (source,) = re.findall(r"Source: .+?20\d\d-\d\d-\d\d", " ".join(notes))
     assert len(source) < 250
@@ -454,7 +454,7 @@ def test_a_profile_as_people_save_it(tmp_path):
 
 def test_every_key_of_a_profile_is_documented():
     text = (ROOT / "docs" / "jobs.md").read_text()
-    assert [key for key in SitE.model_fields if f"`{key}`" not in text] == []
+    assert [key for key in Site.model_fields if f"`{key}`" not in text] == []
 
 
 def test_help_is_printed_without_loading_torch_or_mpi():

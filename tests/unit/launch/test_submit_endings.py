@@ -13,12 +13,12 @@ import pytest
 from job_fakes import FakePrograms
 
 from hpctrain.launch.job_spec import BatchJob
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.lease import FolderLockTimeouts, acquire_folder_lock
 from hpctrain.runs.run_folder import RunFolder
 
-SLURM = SitE(scheduler="slurm", launcher="srun")
+SLURM = Site(scheduler="slurm", launcher="srun")
 JOB = BatchJob(
     name="run",
     out="runs/run",
@@ -104,7 +104,7 @@ def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits
 def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
     runs.prepare_status("ended", state, code)
     runs.plan(f"says:ended:{launcher}")
-    script = render_job_script(JOB, SitE(scheduler="slurm", launcher="srun", srun_mpi=mpi))
+    script = render_job_script(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
     assert runs.run(without_sleeps(script), runs.work_dir)[0] == code
     assert runs.recorded_argv("scontrol") == []
 
@@ -123,7 +123,7 @@ def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs
     """Also where a surviving rank took the death of another one for an error of its own."""
     runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
-    script = render_job_script(JOB, SitE(scheduler="slurm", **site))
+    script = render_job_script(JOB, Site(scheduler="slurm", **site))
     assert runs.run(without_sleeps(script), runs.work_dir)[0] == (71 if code == 71 else launcher)
     assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 

@@ -13,7 +13,7 @@ from job_fakes import FakePrograms
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_spec import BatchJob, shell_quote
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from tests.unit.launch.test_submit_scripts import JOB
 
@@ -29,9 +29,9 @@ TEXTS = st.one_of(
     st.lists(st.sampled_from(NASTY), min_size=1, max_size=3).map("".join),
 )
 SITES = {
-    "slurm": SitE(scheduler="slurm", launcher="srun"),
-    "mpirun": SitE(scheduler="slurm", launcher="mpirun"),
-    "pbs": SitE(scheduler="pbs"),
+    "slurm": Site(scheduler="slurm", launcher="srun"),
+    "mpirun": Site(scheduler="slurm", launcher="mpirun"),
+    "pbs": Site(scheduler="pbs"),
 }
 
 

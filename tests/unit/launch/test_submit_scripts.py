@@ -23,10 +23,10 @@ from hpctrain.launch.job_spec import (
     parse_gpu_type_and_count,
     parse_memory_size,
 )
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 
-SLURM = SitE(scheduler="slurm", launcher="srun")
+SLURM = Site(scheduler="slurm", launcher="srun")
 JOB = BatchJob(
     name="run",
     out="runs/run",
@@ -269,13 +269,13 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
 
 def test_what_only_slurm_has_is_refused_elsewhere():
     for site, change in (
-        (SitE(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
+        (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
         (SLURM, {"spare": 1, "after_stop": "exit"}),
-        (SitE(scheduler="pbs"), {"spare": 1}),
-        (SitE(scheduler="pbs"), {"nodes": 3, "min_nodes": 2}),
-        (SitE(scheduler="pbs"), {"qos": "high"}),
-        (SitE(scheduler="pbs"), {"constraint": "a100"}),
-        (SitE(scheduler="pbs"), {"memory": "0"}),
+        (Site(scheduler="pbs"), {"spare": 1}),
+        (Site(scheduler="pbs"), {"nodes": 3, "min_nodes": 2}),
+        (Site(scheduler="pbs"), {"qos": "high"}),
+        (Site(scheduler="pbs"), {"constraint": "a100"}),
+        (Site(scheduler="pbs"), {"memory": "0"}),
     ):
         with pytest.raises(UsageError, match="--"):
             render_job_script(replace(CHAIN, **change), site)
@@ -290,7 +290,7 @@ def test_memory_is_written_as_each_scheduler_reads_it():
     ):
         job = replace(CHAIN, memory=parse_memory_size(value), exclusive=True)
         assert f"#SBATCH --mem={slurm}\n#SBATCH --exclusive\n" in render_job_script(job, SLURM)
-        script = render_job_script(job, SitE(scheduler="pbs"))
+        script = render_job_script(job, Site(scheduler="pbs"))
         assert f":mem={pbs}\n#PBS -l place=scatter:excl\n" in script
 
 
@@ -301,7 +301,7 @@ def test_gpu_type_can_be_requested():
     older = SLURM.model_copy(update={"gpu_request": "gres"})
     assert "#SBATCH --gres=gpu:a100:4\n" in render_job_script(job, older)
     with pytest.raises(UsageError, match="--gpus-per-node a100:4: PBS has no such request"):
-        render_job_script(job, SitE(scheduler="pbs"))
+        render_job_script(job, Site(scheduler="pbs"))
     for wrong in ("-1", "a100", "4:a100", "a100:", ""):
         with pytest.raises(UsageError, match="4, a100:4"):
             parse_gpu_type_and_count(wrong)
@@ -311,8 +311,8 @@ def test_an_array_can_be_kept_from_filling_the_queue():
     """Polaris never starts one of more than 10 that wait in `prod` at a time."""
     job = replace(CHAIN, seeds=tuple(range(20)), at_once=10)
     assert "#SBATCH --array=0-19%10\n" in render_job_script(job, SLURM)
-    assert "#PBS -J 0-19%10\n" in render_job_script(job, SitE(scheduler="pbs"))
-    assert "#PBS -J 0-19\n" in render_job_script(replace(job, at_once=20), SitE(scheduler="pbs"))
+    assert "#PBS -J 0-19%10\n" in render_job_script(job, Site(scheduler="pbs"))
+    assert "#PBS -J 0-19\n" in render_job_script(replace(job, at_once=20), Site(scheduler="pbs"))
 
 
 def test_max_failures_0_and_a_launch_that_never_trained_end_the_job(fakes, tmp_path):
@@ -344,7 +344,7 @@ def test_after_stop_exit_does_nothing(fakes, tmp_path):
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
-    site = SitE(scheduler="slurm", launcher=launcher)
+    site = Site(scheduler="slurm", launcher=launcher)
     script = render_job_script(JOB, site)
     directive = "--signal=USR1@300" if launcher == "srun" else "--signal=B:USR1@300"
     assert f"#SBATCH {directive}\n" in script
@@ -367,7 +367,7 @@ def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
     launcher, mpi, container, fakes, tmp_path
 ):
     """Apptainer's processes before the ranks, and Intel MPI's mpirun, do not survive the signal."""
-    site = SitE(scheduler="slurm", launcher=launcher, mpi=mpi)
+    site = Site(scheduler="slurm", launcher=launcher, mpi=mpi)
     script = render_job_script(replace(JOB, container=container), site)
     assert "#SBATCH --signal=B:USR1@300\n" in script
     fakes.plan("file")
@@ -404,7 +404,7 @@ def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_p
     fakes.add("qsub")
     (fakes.folder / "nodes").write_text("node1\n")
     job = replace(JOB, after_stop={"slurm": "requeue", "pbs": "chain"}[scheduler])
-    site = SLURM if scheduler == "slurm" else SitE(scheduler="pbs", launcher="mpirun")
+    site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
     pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
     script = render_job_script(job, site).replace(f"limit_s={JOB.limit_s} ", "limit_s=1 ")
     process = fakes.start(script, tmp_path, **pbs)
@@ -475,7 +475,7 @@ def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, 
 def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
     fakes.plan(0)
     setup = ['export UCX_TLS="rc,$((1 + 1))"']
-    site = SitE(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
+    site = Site(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
     script = render_job_script(JOB, site)
     assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
     fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
@@ -505,7 +505,7 @@ def left(fakes: FakePrograms, work: Path) -> list[Path]:
 def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path):
     fakes.add("prted", PRTED)
     fakes.plan("wait")
-    process = fakes.start(render_job_script(JOB, SitE(scheduler="slurm")), tmp_path)
+    process = fakes.start(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)
     wait_until(fakes.folder / "training")
     actual = fakes.environment()
     first = Path(actual["PRTE_MCA_prte_tmpdir_base"])
@@ -530,7 +530,7 @@ def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path)
 
 def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
     fakes.plan("kill")
-    assert fakes.run(render_job_script(JOB, SitE(scheduler="slurm")), tmp_path)[0] == 137
+    assert fakes.run(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)[0] == 137
     assert left(fakes, tmp_path) == []
 
 
@@ -542,7 +542,7 @@ def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, t
     (tmp_path / ".prte/mca-params.conf").write_text(text)
     flags = ["--tmpdir", "/local"] if by == "flag" else []
     chosen = {"OMPI_MCA_orte_local_tmpdir_base": "/local"} if by == "variable" else {}
-    script = render_job_script(JOB, SitE(scheduler="slurm", launcher_flags=flags))
+    script = render_job_script(JOB, Site(scheduler="slurm", launcher_flags=flags))
     assert fakes.run(script, tmp_path, HOME=tmp_path, **chosen)[0] == 0
     ours = {name: text for name, text in fakes.environment().items() if name.startswith("PRTE_MCA")}
     assert ours == {"PRTE_MCA_prte_launch_agent": "env --block-signal=TERM prted"}
@@ -560,7 +560,7 @@ def test_user_variables_override_the_defaults(fakes, tmp_path):
 
 def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
     fakes.plan(0)
-    site = SitE(
+    site = Site(
         scheduler="slurm",
         launcher="mpirun",
         placement=["--map-by", "ppr:{ranks_per_node}:node:PE={cpus_per_rank}"],
@@ -568,7 +568,7 @@ def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
     )
     fakes.run(render_job_script(JOB, site), tmp_path)
     assert fakes.recorded_argv("launcher")[2:5] == ["--map-by", "ppr:2:node:PE=3", "--tag output"]
-    hydra = SitE(scheduler="slurm", launcher="mpirun", mpi="mpich")
+    hydra = Site(scheduler="slurm", launcher="mpirun", mpi="mpich")
     fakes.plan(0)
     fakes.run(render_job_script(JOB, hydra), tmp_path)
     assert fakes.recorded_argv("launcher")[:4] == ["-n", "4", "-ppn", "2"]
@@ -580,7 +580,7 @@ def test_ddp_option_is_passed_to_hpctrain_run(scheduler, container, fakes, tmp_p
     fakes.plan(0)
     (fakes.folder / "nodes").write_text("node1\n")
     pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
-    site = SLURM if scheduler == "slurm" else SitE(scheduler="pbs", launcher="mpirun")
+    site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
     argv = ("train.py", "--lr", "0.1")
     job = replace(JOB, user_argv=argv, ddp=True, container=container, after_stop="chain")
     code, output = fakes.run(render_job_script(job, site), tmp_path, **pbs)
@@ -683,7 +683,7 @@ def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
     fakes.add("mpirun", f"#!{sys.executable}\nimport signal\nprint(signal.pthread_sigmask(0, []))")
     if old_env:
         fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
-    _, log = fakes.run(render_job_script(JOB, SitE(scheduler="slurm", agent="ssh")), tmp_path)
+    _, log = fakes.run(render_job_script(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
     assert "{<Signals.SIGTERM: 15>}" in log
     assert ("over ssh, no checkpoint on preemption" in log) == old_env
 
@@ -710,4 +710,4 @@ def test_the_signal_comes_early_enough_and_never_takes_most_of_the_time(limit_s,
 def test_a_day_and_more_are_written_as_each_scheduler_reads_them():
     job = replace(CHAIN, limit_s=90061)
     assert "#SBATCH --time=1-01:01:01\n" in render_job_script(job, SLURM)
-    assert "#PBS -l walltime=25:01:01\n" in render_job_script(job, SitE(scheduler="pbs"))
+    assert "#PBS -l walltime=25:01:01\n" in render_job_script(job, Site(scheduler="pbs"))

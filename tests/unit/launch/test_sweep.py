@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from hpctrain.cli.main import app
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.launch.job_spec import BatchJob
-from hpctrain.launch.site_profile import SitE
+from hpctrain.launch.site_profile import Site
 from hpctrain.launch.slurm_script import render_slurm_script
 from hpctrain.launch.sweep import run_sweep
 from hpctrain.launch.sweep_grid import expand_search_grid
@@ -53,7 +53,7 @@ def test_each_task_of_an_array_has_its_settings(tmp_path):
     fakes = FakePrograms(tmp_path / "fakes")
     fakes.add("scontrol")
     job = replace(JOB, grid=expand_search_grid(["lr.base=0.1,0.2", "name='it is',b"]))
-    script = render_slurm_script(job, SitE(scheduler="slurm", launcher="srun"))
+    script = render_slurm_script(job, Site(scheduler="slurm", launcher="srun"))
     assert "#SBATCH --array=0-3\n" in script
     fakes.plan(0)
     code, output = fakes.run(script, tmp_path, SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=2)

@@ -31,7 +31,7 @@ def test_the_files_of_a_moved_package_can_be_read():
 def test_a_moved_module_can_be_reloaded():
     code = (
         "import importlib, hpctrain.runs.signals as module\n"
-        "before = module.StopRequest\n"
-        "assert importlib.reload(module).StopRequest is not before\n"
+        "before = module.StopRequestWatcher\n"
+        "assert importlib.reload(module).StopRequestWatcher is not before\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

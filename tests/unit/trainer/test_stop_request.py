@@ -26,7 +26,7 @@ import sys, time
 from hpctrain.trainer.stop_request import StopRequestWatcher, describe_stop_reason
 with StopRequestWatcher() as stop:
     print("ready", flush=True)
-    while not (code := stop.poll(0.0)):
+    while not (code := stop.poll_stop_reason(0.0)):
         time.sleep(0.01)
     print(describe_stop_reason(code), flush=True)
     if "wait" in sys.argv:
@@ -66,8 +66,8 @@ import os, signal, sys
 import hpctrain.trainer.stop_request as signals
 signals.catch_early_sigusr1()
 os.kill(os.getpid(), signal.SIGUSR1)
-with signals.StopRequest() as stop:
-    print(signals.describe_stop_reason(stop.poll(0.0)))
+with signals.StopRequestWatcher() as stop:
+    print(signals.describe_stop_reason(stop.poll_stop_reason(0.0)))
 os.kill(os.getpid(), signal.SIGUSR1)
 print("alive")
 """
