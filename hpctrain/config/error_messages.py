@@ -114,10 +114,10 @@ def format_validation_error(
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
             hint = format_did_you_mean(value, expected.split(", "))
-            return f"{origin}: {dotted} = {_format_truncated_value(value)}{hint}"
+            return f"{origin}: {dotted} = {_toml_excerpt(value)}{hint}"
         case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
             first_key = _EXAMPLE_KEYS.get(dotted, "kind = ").partition(" =")[0]
-            literal = _format_truncated_value(value)
+            literal = _toml_excerpt(value)
             return (
                 f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; write "
                 f"{dotted}.{first_key} = {literal}"
@@ -133,12 +133,12 @@ def format_validation_error(
         case "union_tag_invalid":
             tags = str(error["ctx"]["expected_tags"]).replace("'", "").split(", ")
             tag = value["kind"]
-            return f"{origin}: {dotted}.kind = {_format_truncated_value(tag)}{format_did_you_mean(tag, tags)}"
+            return f"{origin}: {dotted}.kind = {_toml_excerpt(tag)}{format_did_you_mean(tag, tags)}"
         case "own":
             return f"{origin}: {message}"
         case "value_error" if isinstance(value, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {_format_truncated_value(value)}: {_invalid_value_hint(error, value, message)}"
+    return f"{origin}: {dotted} = {_toml_excerpt(value)}: {_bad_value_hint(error, value, message)}"
 
 
 def _respell_as_import_path(name: str) -> str:
@@ -230,7 +230,7 @@ def _format_key_source(origin: str, path: KeyPath) -> str:
     return origin
 
 
-def _invalid_value_hint(error: Any, value: Any, message: str) -> str:
+def _bad_value_hint(error: Any, value: Any, message: str) -> str:
     """Return error text that says what a config value must be, with a correction if possible."""
     kind = error["type"]
     rule = _TYPE_ERROR_MESSAGES.get(kind) or message.replace("Input should", "must", 1)
@@ -255,7 +255,8 @@ def _invalid_value_hint(error: Any, value: Any, message: str) -> str:
     return rule if corrected is None else f"{rule}; write {format_toml_value(corrected)}"
 
 
-def _format_truncated_value(value: Any) -> str:
+def _toml_excerpt(value: Any) -> str:
+    """Format a config value as TOML, truncated to fit into an error message."""
     return truncate_for_message(format_toml_value(value))
 
 

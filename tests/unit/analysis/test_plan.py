@@ -68,8 +68,8 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
     monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
     loaded = scaling_planner.make_profiling_config(load_config(None, (METHODS | OTHERS)[name]), 64)
     run_threads(
-        4, lambda comm: scaling_planner.profile_training_steps(loaded, comm, CommunicationTrace()), node_of=[0, 0, 1, 1],
-        only_waits=True,
+        4, lambda comm: scaling_planner.profile_training_steps(loaded, comm, CommunicationTrace()),
+        node_of=[0, 0, 1, 1], only_waits=True,
     )  # fmt: skip
     # From the first step that counts to the last one.
     steps = len(counted[0]) - 1 - scaling_planner.WARMUP_STEPS
