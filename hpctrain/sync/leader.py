@@ -239,7 +239,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         self._score.record_loss(at.loss_sum, at.samples)
         if self.members.size == 1:
             return
-        self._handle_peer_messages(self._mailbox.poll_received(), at)
+        self._handle_peer_messages(self._mailbox.poll(), at)
         if at.step - self._last_election_step >= self._config.period(at.epoch):
             self._last_election_step = at.step
             self._elect_leader(at)
@@ -250,8 +250,8 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         Collective over the group.
         """
         if self.members.size > 1:
-            self._mailbox.wait_for_all_messages()
-            self._mailbox.wait_for_all_messages()
+            self._mailbox.drain()
+            self._mailbox.drain()
             self._pending_leader = None
 
     def tally(self) -> dict[str, float]:
@@ -281,7 +281,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         score = self._score.compute_score() if bool(torch.isfinite(vector_N).all()) else math.inf
         for other in range(self.members.size):
             if other != self.members.rank:
-                self._mailbox.start_send(other, np.array([score, at.step], np.float64))
+                self._mailbox.post(other, np.array([score, at.step], np.float64))
         self._peer_scores[self.members.rank] = _PeerElectionScore(score, at.step)
         oldest = at.step - self._config.expires * self._config.period(at.epoch)
         candidates = [
@@ -292,7 +292,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         leader = min(candidates, default=(math.inf, self.members.rank))[1]
         if leader != self.members.rank and self._pending_leader is None:
             self._pending_leader = leader
-            self._mailbox.start_send(leader, np.zeros(_REQUEST_BYTES, np.uint8))
+            self._mailbox.post(leader, np.zeros(_REQUEST_BYTES, np.uint8))
 
     def _handle_peer_messages(
         self, messages: list[tuple[int, np.ndarray]], at: TrainingStepInfo
@@ -318,7 +318,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         message = np.empty(_SCORE_BYTES + vector.nbytes, np.uint8)
         message[:8] = np.array([at.step], np.int64).view(np.uint8)
         message[_SCORE_BYTES:] = vector
-        self._mailbox.start_send(source, message)
+        self._mailbox.post(source, message)
 
     def _pull_towards_leader(self, payload: np.ndarray, at: TrainingStepInfo) -> None:
         """Move towards the received leader parameters; copy them if ours are not finite."""

@@ -98,7 +98,7 @@ class ShardedParameterServer:
         Returns:
             True if this call completed a fetch; the server's parameters are then in `fetched_N`.
         """
-        return self._handle_messages(self._mailbox.poll_received())
+        return self._handle_messages(self._mailbox.poll())
 
     def drain_messages(self) -> None:
         """Wait for and process all in-flight parameter server messages.
@@ -107,8 +107,8 @@ class ShardedParameterServer:
         the group.
         """
         # Twice: handling a request posts a reply, which must be received too.
-        self._handle_messages(self._mailbox.wait_for_all_messages())
-        self._handle_messages(self._mailbox.wait_for_all_messages())
+        self._handle_messages(self._mailbox.drain())
+        self._handle_messages(self._mailbox.drain())
         self._pending_owners = set()
 
     def gather_shards(self) -> Tensor:
@@ -166,7 +166,7 @@ class ShardedParameterServer:
         message = np.empty(8 + len(body), np.uint8)
         message[:8] = kind
         message[8:] = np.frombuffer(body, np.uint8)
-        self._mailbox.start_send(dest, message)
+        self._mailbox.post(dest, message)
 
 
 class ParameterServerRule(AsyncSyncRule, ABC):

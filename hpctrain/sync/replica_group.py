@@ -86,30 +86,26 @@ class ReplicaMailbox:
     def __init__(self, box: AsyncMailbox | None, inside: Communicator) -> None:
         self._mailbox, self._replica_comm = box, inside
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         """Send a message to replica `dest` without blocking; only the first rank sends it.
 
         All ranks of the replica must pass the same payload.
         """
         if self._mailbox is not None:
-            self._mailbox.start_send(dest, payload)
+            self._mailbox.post(dest, payload)
 
-    def poll_received(self) -> Messages:
+    def poll(self) -> Messages:
         """Return the (source, payload) messages that other replicas have sent so far.
 
         It does not wait for messages that are still in flight.
 
         Collective over the replica.
         """
-        return self._broadcast_messages(
-            [] if self._mailbox is None else self._mailbox.poll_received()
-        )
+        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.poll())
 
-    def wait_for_all_messages(self) -> Messages:
+    def drain(self) -> Messages:
         """Wait for all in-flight messages and return those received. Collective over the group."""
-        return self._broadcast_messages(
-            [] if self._mailbox is None else self._mailbox.wait_for_all_messages()
-        )
+        return self._broadcast_messages([] if self._mailbox is None else self._mailbox.drain())
 
     def _broadcast_messages(self, messages: Messages) -> Messages:
         """Broadcast the first rank's received messages to the other ranks of the replica."""
@@ -326,7 +322,7 @@ class ReplicaGroup:
     def mailbox(self) -> AsyncMailbox:
         """Create a mailbox for asynchronous messages between replicas. Collective over the group.
 
-        Its `poll_received` is collective over each replica.
+        Its `poll` is collective over each replica.
         """
         box = None
         if self.inside.rank == 0:

@@ -91,16 +91,16 @@ class AsyncMailbox(Protocol):
     arrive in the order in which they were sent.
     """
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         """Send a copy of `payload` to rank `dest` without blocking; it arrives as uint8. Local."""
 
-    def poll_received(self) -> list[tuple[int, np.ndarray]]:
+    def poll(self) -> list[tuple[int, np.ndarray]]:
         """Return the messages that have arrived since the last call, without blocking. Local.
 
         Each message is a pair of the source rank and the payload as a uint8 array.
         """
 
-    def wait_for_all_messages(self) -> list[tuple[int, np.ndarray]]:
+    def drain(self) -> list[tuple[int, np.ndarray]]:
         """Wait for all messages that are still on their way to this rank, and return them.
 
         That covers every message that was posted before any rank made this call. Collective.

@@ -331,11 +331,11 @@ class Watchdog:
         )
 
     def _send_heartbeat_message(self, rank: int, payload: bytes) -> None:
-        self._mailbox.start_send(rank, np.frombuffer(payload, np.uint8))
+        self._mailbox.post(rank, np.frombuffer(payload, np.uint8))
 
     def _receive_heartbeats(self) -> None:
         now_s = time.monotonic()
-        for source, payload in self._mailbox.poll_received():
+        for source, payload in self._mailbox.poll():
             message = payload.tobytes()
             if message == _GOODBYE:
                 self._departed.add(source)

@@ -289,20 +289,20 @@ def a_window_is_seen_by_the_whole_node(comm: Communicator) -> None:
 
 def mailboxes_deliver_in_order_without_waiting(comm: Communicator) -> None:
     box = comm.mailbox()
-    assert box.poll_received() == []
+    assert box.poll() == []
     comm.barrier()
     rounds = 5
     for number in range(rounds):
         for dest in range(comm.size):
             payload = np.array([comm.rank, number], np.int64)
-            box.start_send(dest, payload)
+            box.post(dest, payload)
             payload[:] = -1  # the mailbox sends a copy
     received: list[tuple[int, np.ndarray]] = []
     deadline_s = time.monotonic() + 60
     while len(received) < rounds * comm.size:
-        received += box.poll_received()
+        received += box.poll()
         assert time.monotonic() < deadline_s
-    assert box.wait_for_all_messages() == []
+    assert box.drain() == []
     numbers: dict[int, list[int]] = {}
     for source, payload in received:
         assert payload.dtype == np.uint8
@@ -316,15 +316,15 @@ def drain_returns_earlier_posts(comm: Communicator) -> None:
     box = comm.mailbox()
     for dest in range(comm.size):
         for length in (0, 10, 300_000)[: 1 + (comm.rank + dest) % 3]:
-            box.start_send(dest, np.full(length, comm.rank, np.uint8))
-    messages = box.wait_for_all_messages()
+            box.post(dest, np.full(length, comm.rank, np.uint8))
+    messages = box.drain()
     expected = {rank: [0, 10, 300_000][: 1 + (comm.rank + rank) % 3] for rank in range(comm.size)}
     arrived: dict[int, list[int]] = {}
     for source, payload in messages:
         assert (payload == source).all()
         arrived.setdefault(source, []).append(payload.size)
     assert arrived == expected
-    assert box.wait_for_all_messages() == []
+    assert box.drain() == []
 
 
 def byte_counts_match_the_formulas(comm: Communicator) -> None:

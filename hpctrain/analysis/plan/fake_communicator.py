@@ -221,12 +221,12 @@ class _FakeMailbox:
     def __init__(self, comm: FakeCommunicator) -> None:
         self._comm = comm
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         self._comm.isend(payload, dest)
 
-    def poll_received(self) -> list[tuple[int, np.ndarray]]:
+    def poll(self) -> list[tuple[int, np.ndarray]]:
         return []
 
-    def wait_for_all_messages(self) -> list[tuple[int, np.ndarray]]:
+    def drain(self) -> list[tuple[int, np.ndarray]]:
         self._comm.barrier()
         return []

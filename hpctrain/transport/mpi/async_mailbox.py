@@ -35,20 +35,20 @@ class MpiMailbox:
         self._owner, self._channel = owner, _PendingMpiMessages(comm)
         register_for_cleanup(comm, [self], self._channel.close)
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         check_contiguous_array(payload)
         copy = as_uint8_view(payload).copy()
         with time_communication(self._owner.ledger):
-            self._channel.start_send(dest, copy)
+            self._channel.post(dest, copy)
         self._owner.count_p2p_bytes_sent(dest, payload.nbytes)
 
-    def poll_received(self) -> list[_Message]:
+    def poll(self) -> list[_Message]:
         with time_communication(self._owner.ledger):
-            return self._channel.poll_received()
+            return self._channel.poll()
 
-    def wait_for_all_messages(self) -> list[_Message]:
+    def drain(self) -> list[_Message]:
         with time_communication(self._owner.ledger):
-            return self._channel.wait_for_all_messages()
+            return self._channel.drain()
 
 
 class _PendingMpiMessages:
@@ -64,26 +64,26 @@ class _PendingMpiMessages:
         self._n_posted = np.zeros(comm.Get_size(), np.int64)
         self._n_arrived = np.zeros(comm.Get_size(), np.int64)
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         self._sends = [send for send in self._sends if not send[0].Test()]
         self._sends.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
         self._n_posted[dest] += 1
 
-    def poll_received(self) -> list[_Message]:
+    def poll(self) -> list[_Message]:
         self._sends = [send for send in self._sends if not send[0].Test()]
         return self._receive_arrived_messages()
 
-    def wait_for_all_messages(self) -> list[_Message]:
+    def drain(self) -> list[_Message]:
         expected = np.empty_like(self._n_posted)
         self._comm.Alltoall(self._n_posted, expected)
         messages = self._receive_arrived_messages()
         while self._sends or (self._n_arrived < expected).any():
-            messages += self.poll_received()
+            messages += self.poll()
         return messages
 
     def close(self) -> None:
         """Discard all unread messages, and free the communicator. Collective."""
-        self.wait_for_all_messages()
+        self.drain()
         self._comm.Free()
 
     def _receive_arrived_messages(self) -> list[_Message]:

@@ -390,17 +390,17 @@ class ThreadMailbox:
     ) -> None:
         self._comm, self._boxes = comm, boxes
 
-    def start_send(self, dest: int, payload: np.ndarray) -> None:
+    def post(self, dest: int, payload: np.ndarray) -> None:
         self._comm.yield_to_other_ranks(polls=True)
         check_contiguous_array(payload)
         self._comm.count_p2p_bytes_sent(dest, payload.nbytes)
         self._boxes[dest].append((self._comm.rank, as_uint8_view(payload).copy()))
 
-    def poll_received(self) -> list[tuple[int, np.ndarray]]:
+    def poll(self) -> list[tuple[int, np.ndarray]]:
         self._comm.yield_to_other_ranks(polls=True)
         return self._pop_received_messages()
 
-    def wait_for_all_messages(self) -> list[tuple[int, np.ndarray]]:
+    def drain(self) -> list[tuple[int, np.ndarray]]:
         self._comm.simulate_collective("mailbox drain", None, lambda inputs: None)
         return self._pop_received_messages()
 

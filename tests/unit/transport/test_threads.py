@@ -115,7 +115,7 @@ def test_ranks_run_one_at_a_time_and_repeatably() -> None:
                 assert running == [comm.rank]
                 running.clear()
                 steps.append((comm.rank, number))
-                box.start_send((comm.rank + 1) % comm.size, np.zeros(1))
+                box.post((comm.rank + 1) % comm.size, np.zeros(1))
 
         run_threads(3, body)
         return steps
@@ -130,7 +130,7 @@ def test_a_script_decides_the_interleaving() -> None:
         box = comm.mailbox()
         for _ in range(3):
             order.append(comm.rank)
-            box.poll_received()
+            box.poll()
 
     order: list[int] = []
     run_threads(2, partial(body, order=order))
