@@ -1,9 +1,9 @@
 """Protocols for communication between ranks, and a counter of the bytes and time it takes.
 
 `Communicator` (MPI, threads) moves numpy buffers between ranks. `DenseReducer` (MPI, Horovod, NCCL,
-threads) all-reduces gradient buckets while the backward pass still runs. `TwoLevelGpuCollectives` (NCCL)
-moves GPU tensors for exchanges that do their own reduction. Exchanges and synchronization methods
-use only these protocols, and never import MPI or Horovod.
+threads) all-reduces gradient buckets while the backward pass still runs. `TwoLevelGpuCollectives`
+(NCCL) moves GPU tensors for exchanges that do their own reduction. Exchanges and synchronization
+methods use only these protocols, and never import MPI or Horovod.
 
 Buffers are C-contiguous numpy arrays on the host; pass a torch CPU tensor as `tensor.numpy()` (no
 copy). Reductions accept float32, float64, int32, int64 and uint8. Send float16 and bfloat16 as

@@ -100,8 +100,8 @@ class CommunicatorBase(ABC):
     It implements broadcasts, collectives of JSON values and per-node communicators on top of a few
     primitives.
 
-    A subclass provides `send_segment` and `recv_segment`: point-to-point messages that are
-    counted but not timed, and that cannot be confused with the caller's `isend` and `irecv`.
+    A subclass provides `isend_broadcast_chunk` and `irecv_broadcast_chunk`: point-to-point messages
+    that are counted but not timed, and cannot be confused with the caller's `isend` and `irecv`.
     """
 
     rank: int

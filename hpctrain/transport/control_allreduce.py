@@ -54,7 +54,7 @@ class SummedStepStats:
     """Number of steps so far. This and `samples_done` include the current step."""
     samples_done: float = 0.0
     groups: float = 0.0
-    """Number of gradient groups. This and the fields below are this step's `SquaredGradNormSums`."""
+    """Number of gradient groups. This and the fields below are the step's `SquaredGradNormSums`."""
     weighted_sq: float = 0.0
     pieces: float = 0.0
     piece_weighted_sq: float = 0.0

@@ -32,7 +32,7 @@ class MpiReducer:
     """All-reduces gradient buckets over MPI in background threads, during the backward pass.
 
     Implements `DenseReducer`; creating one is collective. Without MPI_THREAD_MULTIPLE, all buckets
-    are reduced in `finish` without overlap, which `algorithm` then states.
+    are reduced in `wait_for_all_buckets` without overlap, which `algorithm` then states.
 
     Args:
         comm: The participating ranks; the reducer works on duplicates.
@@ -65,7 +65,7 @@ class MpiReducer:
             _AllreduceWorker(comm, wire_dtype, scatter, self._progress) for _ in range(count)
         ]
         self._main_tasks: list[tuple[int, HostStagedBucket]] = []
-        """Buckets that the calling thread reduces in `finish`."""
+        """Buckets that the calling thread reduces in `wait_for_all_buckets`."""
         for worker in self._workers:
             worker.start_thread()
         if not comm.any_thread:
@@ -173,7 +173,7 @@ class _AllreduceWorker:
         while (task := self.tasks.get()) is not None:
             try:
                 self.reduce_bucket(*task)
-            except BaseException as error:  # finish() raises it in the main thread
+            except BaseException as error:  # wait_for_all_buckets() raises it in the main thread
                 self.error = error
             with self._progress:
                 self.n_done += self.error is None

@@ -87,7 +87,7 @@ class NcclReducer:
         self._wires: dict[int, torch.Tensor] = {}
         self._started: list[tuple[dist.Work, torch.Tensor, torch.Tensor]] = []
         self._works: list[dist.Work] = []
-        """Work handles of the last step, which may still be queued on the GPU after `finish`."""
+        """Work handles of the last step, which may still be queued on the GPU after the wait."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
         self._timeout_s = timeout_s
         self._group = _acquire_process_group(backend, comm, timeout_s)
@@ -208,8 +208,8 @@ class NcclReducer:
 class NcclTwoLevelCollectives:
     """NCCL collectives for a hierarchical reduction: within groups of ranks, and across them.
 
-    Implements `TwoLevelGpuCollectives`. torch.distributed must be initialized. Creating one is collective
-    over all ranks.
+    Implements `TwoLevelGpuCollectives`. torch.distributed must be initialized. Creating one is
+    collective over all ranks.
 
     Args:
         rank: This rank.

@@ -20,8 +20,8 @@ behind that node's other traffic: milliseconds per ring step on a loaded link. R
 Open MPI keeps intra-node messages and shared windows in /dev/shm files with predictable names, and
 reuses a file that already exists. They are moved to a directory that only this user can open. Its
 mpirun has the same weakness with a directory in /tmp. Where hpctrain writes the command, it names
-another one (`launch/mpirun_session_dir.py`); where the user does, `check_session_dir_owner` can only
-refuse to run.
+another one (`launch/mpirun_session_dir.py`); where the user does, `check_session_dir_owner` can
+only refuse to run.
 """
 
 from __future__ import annotations

@@ -156,9 +156,10 @@ def _describe_missing_rank(
     status = beat.status
     if status is None:
         return f"{label} has not answered since the start, {beat.age_s:.0f} s ago"
+    where = status.phase_and_step_text
     if silent:
-        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {status.phase_and_step_text}"
-    return f"{label} {status.phase_and_step_text} for {beat.seconds_since_progress:.0f} s, at {status.at}"
+        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {where}"
+    return f"{label} {where} for {beat.seconds_since_progress:.0f} s, at {status.at}"
 
 
 def _format_bucket_label(bucket: int, names: Sequence[str]) -> str:

@@ -2,7 +2,7 @@
 
 In Python 3.11, creating the frame object of another thread can start a garbage collection. A
 finalizer may then release the GIL, the other thread returns from that frame, and the new object
-points into freed memory (CPython issue 106883). Read foreign stacks through `get_all_thread_stacks` only.
+points into freed memory (CPython issue 106883). Always use `get_all_thread_stacks` to read them.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class Topology:
         if self.node_of != labels_to_dense_ids(self.node_of):
             raise ValueError(
                 f"nodes are numbered 0, 1, ... by first appearance; got {self.node_of}; "
-                "Topology.from_labels numbers any labels"
+                "Topology.from_node_labels numbers any labels"
             )
 
     @staticmethod
@@ -96,7 +96,8 @@ class Topology:
         counts = [str(len(ranks)) for ranks in self.ranks_by_node]
         shown = counts if len(counts) <= 8 else [*counts[:7], "..."]
         detail = f" ({'+'.join(shown)})" if self.n_nodes > 1 else ""
-        return f"{format_count_with_noun(self.size, 'rank')} on {format_count_with_noun(self.n_nodes, 'node')}{detail}"
+        nodes = format_count_with_noun(self.n_nodes, "node")
+        return f"{format_count_with_noun(self.size, 'rank')} on {nodes}{detail}"
 
     def broadcast_chain_neighbors(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
         """Return the rank that `rank` receives a broadcast from, and the ranks it forwards it to.

@@ -175,8 +175,8 @@ class Watchdog:
     def close(self) -> None:
         """Stop the watchdog thread, and receive the heartbeats that are still in flight.
 
-        Collective, but waits only briefly for ranks that do not call it. After `stop_locally` it is
-        local.
+        Collective, but waits only briefly for ranks that do not call it. It is local after
+        `stop_without_waiting`.
         """
         if self._thread is not None:
             stopped = self._stop.is_set()

@@ -106,8 +106,8 @@ socket.gethostname = lambda: "127.0.1.1"
 comm = mpi.start()
 reducer = NcclReducer(comm, names=["a"], backend="gloo")
 bucket = torch.ones(1)
-reducer.start(0, bucket)
-reducer.finish()
+reducer.start_bucket_reduce(0, bucket)
+reducer.wait_for_all_buckets()
 reducer.close()
 print("sum", bucket.item(), "lost nodes:", mpi.get_mpi_info()["lost_node"])
 """

@@ -34,10 +34,10 @@ FAILURES = {
         "from hpctrain.transport.mpi_reducer import MpiReducer\n"
         "reducer = MpiReducer(comm, names=['a', 'b'])\n"
         "try:\n"
-        "  reducer.start(0, torch.ones(5))\n"
+        "  reducer.start_bucket_reduce(0, torch.ones(5))\n"
         "  if comm.rank == 1: raise ValueError('boom')\n"
-        "  reducer.start(1, torch.ones(5))\n"
-        "  reducer.finish()\n"
+        "  reducer.start_bucket_reduce(1, torch.ones(5))\n"
+        "  reducer.wait_for_all_buckets()\n"
         "finally:\n"
         "  reducer.close()",
         70,

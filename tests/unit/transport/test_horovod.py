@@ -12,8 +12,8 @@ from hpctrain.transport.horovod_reducer import HorovodReducer
 for value in (1.0, 2.0):
     reducer = HorovodReducer(mpi.start(), names=["a"])
     bucket = torch.full((3,), value)
-    reducer.start(0, bucket)
-    reducer.finish()
+    reducer.start_bucket_reduce(0, bucket)
+    reducer.wait_for_all_buckets()
     reducer.close()
     print(bucket.sum().item())
 """
@@ -33,7 +33,7 @@ from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology
 
 world = mpi.start()
-world.topology = Topology.from_labels([0, 0, 1])  # on several nodes Horovod can be restarted
+world.topology = Topology.from_node_labels([0, 0, 1])  # Horovod can restart on several nodes
 
 
 def mean_gradient(exchange, comm):
@@ -59,8 +59,8 @@ for labels, totals in (((0, 0, 1), (1, 1, 2)), ((0, 1, 1), (0, 3, 3)), ((0, 0, 0
     inside, bucket = world.split_by(labels), torch.tensor([float(world.rank)])
     if inside.size > 1:
         reducer = HorovodReducer(inside, names=["a"])
-        reducer.start(0, bucket)
-        reducer.finish()
+        reducer.start_bucket_reduce(0, bucket)
+        reducer.wait_for_all_buckets()
         reducer.close()
     assert bucket.item() == totals[world.rank]
     world.barrier()

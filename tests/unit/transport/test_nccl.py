@@ -29,11 +29,11 @@ def one_sum(reducer, comm, elsewhere=lambda: None):
     """Rank 1 starts it later than rank 0, and does something else before."""
     bucket = torch.ones(3, device="cuda")
     if comm.rank == 0:
-        reducer.start(0, bucket)
+        reducer.start_bucket_reduce(0, bucket)
     elsewhere()
     if comm.rank:
-        reducer.start(0, bucket)
-    reducer.finish()
+        reducer.start_bucket_reduce(0, bucket)
+    reducer.wait_for_all_buckets()
     return bucket.tolist()
 
 
@@ -86,7 +86,7 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(gpu):
 
 
 def test_a_bucket_still_in_flight_on_the_gpu_is_reported(gpu, monkeypatch):
-    """`finish` returns at once, and the host waits elsewhere."""
+    """`wait_for_all_buckets` returns at once, and the host waits elsewhere."""
 
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"])

@@ -150,7 +150,7 @@ def test_a_status_survives_serialization() -> None:
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
-    """Return the result of `locate_thread` for a thread that is blocked in `wait`."""
+    """Return the result of `get_thread_wait_and_line` for a thread that is blocked in `wait`."""
     release = threading.Event()
 
     def step_of_the_loop() -> None:

@@ -64,7 +64,7 @@ def test_reducer_contract(check: Callable[..., None], node_of: list[int]) -> Non
 
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
 def test_reducer_contract_without_worker_threads(check: Callable[..., None]) -> None:
-    """`MpiReducer` where MPI lacks MPI_THREAD_MULTIPLE: sums run in `finish`."""
+    """`MpiReducer` where MPI lacks MPI_THREAD_MULTIPLE: sums run in `wait_for_all_buckets`."""
     run_threads(3, lambda comm: check(comm, MpiReducer), node_of=[0, 1, 0])
 
 
