@@ -20,7 +20,10 @@ from hpctrain.sync import Average, Leader
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.fake_gpu import one_gpu
 
-pytestmark = pytest.mark.ranks(4)
+pytestmark = [
+    pytest.mark.ranks(4),
+    pytest.mark.skipif(torch.__version__ < "2.6", reason="fully_shard is public from torch 2.6 on"),
+]
 SAMPLES = 12
 
 
