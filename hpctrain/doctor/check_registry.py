@@ -4,14 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from hpctrain.doctor import (
-    container_checks,
-    job_allocation,
-    node_checks,
-    software_checks,
-    topology_checks,
-)
+from hpctrain.doctor import container_checks, node_checks, software_checks, topology_checks
 from hpctrain.doctor.check_result import Finding
+from hpctrain.doctor.job_allocation import check_remaining_walltime
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import Topology, format_ranks
 
@@ -44,7 +39,7 @@ def run_system_info_checks(ranks: Sequence[Facts], topology: Topology) -> list[F
         *container_checks.check_container_image(ranks),
         *container_checks.check_user_namespaces(ranks, topology),
         *container_checks.check_user_site_packages(ranks),
-        *job_allocation.check_remaining_walltime(ranks),
+        *check_remaining_walltime(ranks),
         *report_missing_system_info(ranks),
     ]
 

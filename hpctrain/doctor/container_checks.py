@@ -41,13 +41,10 @@ def check_container_image(ranks: Sequence[Facts]) -> Iterator[Finding]:
     yield Finding("container", "ok", f"{info.kind}, {image}", values=values)
     family, mpi = info.labels.get(_LABEL_MPI), ranks[0].mpi
     if family and mpi and detect_mpi_family(mpi.library) not in (family, None):
-        yield Finding(
-            "container",
-            "note",
-            f"the image was made for {family}, and the library in use is {mpi.library}: a bound "
-            "host MPI of another family does not fit what was compiled in the image",
-            "use the image of the host's MPI family (docs/containers.md)",
-        )
+        text = f"the image was made for {family}, and the library in use is {mpi.library}: a bound "
+        text += "host MPI of another family does not fit what was compiled in the image"
+        fix = "use the image of the host's MPI family (docs/containers.md)"
+        yield Finding("container", "note", text, fix)
 
 
 def check_user_namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
@@ -77,8 +74,7 @@ def check_user_namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterato
 
 def check_user_site_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Warn if Python in a container reads packages from ~/.local, which shadow the image's."""
-    leaking = [rank.rank for rank in ranks if rank.container and rank.user_site]
-    if leaking:
+    if leaking := [rank.rank for rank in ranks if rank.container and rank.user_site]:
         folder = ranks[leaking[0]].user_site
         text = f"{format_ranks(leaking)}: Python in the container also reads {folder}"
         fix = "set PYTHONNOUSERSITE=1"

@@ -59,10 +59,9 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
 
     try:
         device = choose_device("auto", comm)
-        if (
-            device.type == "cpu"
-            or choose_allreduce_backend("nccl", comm, device, "native")[0] != "nccl"
-        ):
+        if device.type == "cpu":
+            return []
+        if choose_allreduce_backend("nccl", comm, device, "native")[0] != "nccl":
             return []
     except BackendError:
         return []  # another check reports it
@@ -153,45 +152,35 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     typical = f"{rate:.3g} TFLOP/s, steps of a transformer layer in {step:.3g} ms"
     if slow:
         worst = max(slow, key=lambda gpu: gpu.step_ms / step + rate / gpu.tflops)
-        yield Finding(
-            "gpu_speed",
-            "warning",
-            f"{format_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
-            f"{worst.tflops:.3g} TFLOP/s and steps in {worst.step_ms:.3g} ms, where the GPUs have "
-            f"{typical}: all ranks wait for the slowest",
-            "look for other programs, heat and power limits there (nvidia-smi -q -d PERFORMANCE), "
-            "for cores far from the GPU (the finding gpus), or leave the node out (--exclude)",
-            values,
-        )
+        text = f"{format_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
+        text += f"{worst.tflops:.3g} TFLOP/s and steps in {worst.step_ms:.3g} ms, where the GPUs "
+        text += f"have {typical}: all ranks wait for the slowest"
+        fix = "look for other programs, heat and power limits there (nvidia-smi -q -d PERFORMANCE)"
+        fix += ", for cores far from the GPU (the finding gpus), or leave the node out (--exclude)"
+        yield Finding("gpu_speed", "warning", text, fix, values)
     else:
         text = f"{models}, bfloat16: matrix products at {typical}, or near it"
         yield Finding("gpu_speed", "ok", text, values=values)
-    yield from _report_gpu_allreduce_speed(speeds, ranks)
+    yield from _report_allreduce(speeds, ranks)
 
 
-def _report_gpu_allreduce_speed(
-    speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]
-) -> Iterator[Finding]:
+def _report_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Report the lowest GPU all-reduce bandwidth measured within nodes and between nodes.
 
     Adds a hint if NCCL has fallen back to TCP between nodes.
     """
-    network, parts = speeds[0].network, []
+    network, parts, rates = speeds[0].network, [], {}
     for scope, title in _TITLES.items():
-        in_scope = [gpu for gpu in speeds if scope in gpu.bus_gb_per_s]
-        if in_scope:
+        if in_scope := [gpu for gpu in speeds if scope in gpu.bus_gb_per_s]:
             least = min(in_scope, key=lambda gpu: gpu.bus_gb_per_s[scope])
             over = f" over {network}" if network and scope == "cross" else ""
-            rate = least.bus_gb_per_s[scope]
-            parts.append(f"{title}{over} {rate:.3g} GB/s (slowest: {least.host})")
+            rates[scope] = least.bus_gb_per_s[scope]
+            parts.append(f"{title}{over} {rates[scope]:.3g} GB/s (slowest: {least.host})")
     if parts:
         settings = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
         variables = join_truncated([f"{name}={value}" for name, value in settings.items()], 6)
         text = f"{'; '.join(parts)}; {variables or 'no NCCL variable is set'}"
-        slowest = {
-            s: min(o.bus_gb_per_s[s] for o in speeds if s in o.bus_gb_per_s)
-            for s in speeds[0].bus_gb_per_s
-        }
+        slowest = {scope: rates[scope] for scope in speeds[0].bus_gb_per_s}
         values = {"gb_per_s": slowest, "network": network, "settings": settings}
         if network == nccl_network.TCP:
             yield Finding("gpu_sums", "note", text, nccl_network.TCP_HINT, values)

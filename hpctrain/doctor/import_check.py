@@ -34,15 +34,11 @@ def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
     command = [sys.executable, "-m", "hpctrain.doctor.import_check", *stages]
     package = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), package)))
+    # PYTHONSAFEPATH (Python 3.11) keeps the working directory off the import path.
+    env = {**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
     try:
         result = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=_TIMEOUT_S,
-            # PYTHONSAFEPATH (Python 3.11) keeps the working directory off the import path.
-            env={**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"},
-            check=False,
+            command, capture_output=True, text=True, timeout=_TIMEOUT_S, env=env, check=False
         )
         output, code, errors = result.stdout, result.returncode, result.stderr
     except subprocess.TimeoutExpired as error:

@@ -87,18 +87,13 @@ def check_allreduce_bandwidth(
         in_scope = [sample for sample in samples if sample.scope == scope]
         if not in_scope:
             continue
-        slowest = {
-            n: max((m for m in in_scope if m.n_bytes == n), key=lambda m: m.seconds)
-            for n in SIZES_BYTES
-        }
+        by_size = {n: [sample for sample in in_scope if sample.n_bytes == n] for n in SIZES_BYTES}
+        slowest = {n: max(timings, key=lambda m: m.seconds) for n, timings in by_size.items()}
         small, big = slowest[SIZES_BYTES[0]], slowest[SIZES_BYTES[-1]]
         groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
-        speeds = ", ".join(
-            f"{format_memory(n)} {_format_bandwidth(sample.bus_bandwidth_mb_s)}"
-            for n, sample in slowest.items()
-            if n > 8
-        )
+        rates = {n: sample.bus_bandwidth_mb_s for n, sample in slowest.items() if n > 8}
+        speeds = ", ".join(f"{format_memory(n)} {_format_bandwidth(rates[n])}" for n in rates)
         text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {format_duration(small.seconds)}"
         values = {
             "scope": scope,
@@ -123,14 +118,12 @@ def report_mpi_transport(
     big = [sample for sample in samples if sample.n_bytes == SIZES_BYTES[-1]]
     parts = []
     for scope in ("node", "cross"):
-        in_scope = [sample for sample in big if sample.scope == scope]
-        if in_scope:
+        if in_scope := [sample for sample in big if sample.scope == scope]:
             parts.append(f"{_TITLES[scope]} {_describe_mpi_transport(scope, in_scope[0])}")
     settings = [f"{name}={value}" for name, value in first.settings.items()]
     unset = "no transport set in the environment"
     parts.append(f"set: {join_truncated(settings, 6)}" if settings else unset)
-    libraries = first.mpi.transports
-    if libraries:
+    if libraries := first.mpi.transports:
         parts.append(f"in memory: {', '.join(libraries)}")
     values = {"settings": first.settings, "libraries": libraries, "fabric": first.fabric}
     yield Finding("transport", "ok", "; ".join(parts), values=values)
@@ -159,11 +152,8 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
         median_s = np.array([median(calls_s)])
         comm.allreduce(median_s, "max")
         sent = repeats * 2 * (comm.size - 1) / comm.size * buffer.nbytes
-        shares = {
-            name: round((after[name] - before[name]) / sent, 3)
-            for name in after
-            if name in before and after[name] - before[name] > 0.05 * sent
-        }
+        carried = {name: after[name] - before[name] for name in after if name in before}
+        shares = {name: round(n / sent, 3) for name, n in carried.items() if n > 0.05 * sent}
         host, seconds = comm.topology.hosts[0], float(median_s[0])
         sample = AllreduceTiming(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
         samples.append(sample)

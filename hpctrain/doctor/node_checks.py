@@ -41,10 +41,8 @@ def check_rank_placement(ranks: Sequence[Facts], topology: Topology) -> Iterator
         leaders = [members[0] for members in by_node if topology.hosts[members[0]] == host]
         kernels = {ranks[leader].boot_id for leader in leaders}
         if len(kernels) == 1 and None not in kernels:
-            text = (
-                f"{format_ranks(leaders)} run on one machine ({host}), but MPI sees {len(leaders)} "
-                "nodes: their containers do not share memory"
-            )
+            text = f"{format_ranks(leaders)} run on one machine ({host}), but MPI sees "
+            text += f"{len(leaders)} nodes: their containers do not share memory"
             fix = "start the containers of a node with one namespace: apptainer exec --sharens"
         else:
             text = f"{len(leaders)} nodes have the host name {host}"
@@ -100,10 +98,8 @@ def _find_cpu_oversubscription(members: Sequence[Facts]) -> Finding | None:
     if threads <= len(cpus):
         return None
     counts = _format_min_max([member.omp_threads or 1 for member in members])
-    text = (
-        f"{len(members)} rank{'s' * (len(members) > 1)} x {counts} thread(s) on the {len(cpus)} "
-        f"core{'s' * (len(cpus) > 1)} of {host}: they slow each other down"
-    )
+    text = f"{len(members)} rank{'s' * (len(members) > 1)} x {counts} thread(s) on the {len(cpus)} "
+    text += f"core{'s' * (len(cpus) > 1)} of {host}: they slow each other down"
     values = {"host": host, "cores": sorted(cpus), "threads": threads}
     return Finding("cores", "warning", text, _OVERSUBSCRIPTION_HINT, values)
 
@@ -131,8 +127,7 @@ def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterat
         text = "none: no device file of NVIDIA or AMD on any node"
         yield Finding("gpus", "note", text, values={"devices": 0})
         return
-    unusable = [r for r in with_gpus if r.gpus and not r.gpus.torch_count]
-    if unusable:
+    if unusable := [r for r in with_gpus if r.gpus and not r.gpus.torch_count]:
         names = format_ranks([r.rank for r in unusable])
         text = f"{names}: device files are there, torch sees no GPU"
         fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
@@ -140,33 +135,27 @@ def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterat
             fix = "use apptainer exec --nv (or --rocm)"
         yield Finding("gpus", "warning", text, fix)
         return
-    lacking = [rank.rank for rank in ranks if rank not in with_gpus]
-    if lacking:
+    if lacking := [rank.rank for rank in ranks if rank not in with_gpus]:
         fix = 'request GPUs on every node, or set train.device = "cpu"'
         yield Finding("gpus", "fault", f"{format_ranks(lacking)} see no GPU, the others do", fix)
     visible = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
-    gpuless = [
-        member
-        for members in topology.ranks_by_node
-        for member, index in zip(
-            members, gpu_assignment.assign_gpus_to_ranks([visible[m] for m in members]), strict=True
-        )
-        if index is None and member not in lacking
-    ]
+    assigned: dict[int, int | None] = {}
+    for members in topology.ranks_by_node:
+        indices = gpu_assignment.assign_gpus_to_ranks([visible[member] for member in members])
+        assigned.update(zip(members, indices, strict=True))
+    gpuless = [rank for rank, index in assigned.items() if index is None and rank not in lacking]
     if gpuless:
         first = ranks[gpuless[0]]
         members = topology.ranks_on_node(topology.node_of[first.rank])
         shown = {gpu for member in members for gpu in visible[member]}
-        yield Finding(
-            "gpus",
-            "fault",
-            f"{format_ranks(gpuless)} would have no GPU of their own ({first.host}: {len(members)} "
-            f'ranks, {len(shown)} GPU(s) shown to them): train.device = "auto" refuses this',
-            "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
-            '--gpus-per-task=1); or set train.device = "cpu"',
-            {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)},
-        )
-    yield from _check_gpu_cpu_affinity(ranks, topology, visible)
+        text = f"{format_ranks(gpuless)} would have no GPU of their own "
+        text += f"({first.host}: {len(members)} ranks, {len(shown)} GPU(s) shown to them): "
+        text += 'train.device = "auto" refuses this'
+        fix = "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
+        fix += '--gpus-per-task=1); or set train.device = "cpu"'
+        values = {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)}
+        yield Finding("gpus", "fault", text, fix, values)
+    yield from _check_gpu_cpu_affinity(ranks, assigned)
     if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
         text = f"one for each rank ({join_truncated(settings, 3)})"
@@ -174,46 +163,36 @@ def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterat
 
 
 def _check_gpu_cpu_affinity(
-    ranks: Sequence[Facts], topology: Topology, visible: Mapping[int, Sequence[str]]
+    ranks: Sequence[Facts], assigned: Mapping[int, int | None]
 ) -> Iterator[Finding]:
     """Warn about ranks whose GPU is attached to CPU cores that the rank may not use."""
     far = []
-    for members in topology.ranks_by_node:
-        assigned = gpu_assignment.assign_gpus_to_ranks([visible[member] for member in members])
-        for member, index in zip(members, assigned, strict=True):
-            rank = ranks[member]
-            if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
-                continue
-            near = rank.gpus.near[index]
-            if near and rank.cores and not set(near) & set(rank.cores):
-                far.append((member, near))
+    for member, index in assigned.items():
+        rank = ranks[member]
+        if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
+            continue
+        near = rank.gpus.near[index]
+        if near and rank.cores and not set(near) & set(rank.cores):
+            far.append((member, near))
     if far:
         first, near = far[0]
-        yield Finding(
-            "gpus",
-            "warning",
-            f"{format_ranks([member for member, _ in far])}: the GPU is attached to other cores "
-            f"than the rank may use (rank {first} on {ranks[first].host}: cores "
-            f"{format_int_ranges(ranks[first].cores or [])}, GPU at {format_int_ranges(near)})",
-            "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none",
-            {"ranks": [member for member, _ in far]},
-        )
+        affected = [member for member, _ in far]
+        text = f"{format_ranks(affected)}: the GPU is attached to other cores "
+        text += f"than the rank may use (rank {first} on {ranks[first].host}: cores "
+        text += f"{format_int_ranges(ranks[first].cores or [])}, GPU at {format_int_ranges(near)})"
+        fix = "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none"
+        yield Finding("gpus", "warning", text, fix, {"ranks": affected})
 
 
 def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check the limits on locked memory, which RDMA needs, and on open files."""
-    tight = [r for r in ranks if r.fabric and r.memlock_bytes not in (None, -1)]
-    if tight:
+    if tight := [r for r in ranks if r.fabric and r.memlock_bytes not in (None, -1)]:
         least = min(rank.memlock_bytes or 0 for rank in tight)
-        yield Finding(
-            "limits",
-            "warning",
-            f"{format_ranks([r.rank for r in tight])}: at most {format_memory(least)} of locked "
-            f"memory, and there is {tight[0].fabric[0]}, which needs it for RDMA",
-            "ulimit -l unlimited in the job script, and with PALS mpiexec --rlimits "
-            "CORE,CPU,MEMLOCK; where that is refused, the site must allow it",
-            {"memlock_bytes": least},
-        )
+        text = f"{format_ranks([r.rank for r in tight])}: at most {format_memory(least)} of locked "
+        text += f"memory, and there is {tight[0].fabric[0]}, which needs it for RDMA"
+        fix = "ulimit -l unlimited in the job script, and with PALS mpiexec --rlimits "
+        fix += "CORE,CPU,MEMLOCK; where that is refused, the site must allow it"
+        yield Finding("limits", "warning", text, fix, {"memlock_bytes": least})
     few = [r for r in ranks if r.open_files is not None and 0 <= r.open_files < _MIN_OPEN_FILES]
     if few:
         least = min(rank.open_files or 0 for rank in few)
@@ -276,10 +255,8 @@ def _format_free_space(spaces: Sequence[FilesystemInfo]) -> str:
     least = min(spaces, key=lambda space: space.free_bytes)
     in_memory = least.type in MEMORY_FILESYSTEMS and least.folder != "/dev/shm"
     at_least = "at least " if len(spaces) > 1 else ""
-    return (
-        f"{least.folder}: {least.type or 'unknown type'}{' (in memory)' * in_memory}, {at_least}"
-        f"{format_memory(least.free_bytes)} free"
-    )
+    kind = f"{least.type or 'unknown type'}{' (in memory)' * in_memory}"
+    return f"{least.folder}: {kind}, {at_least}{format_memory(least.free_bytes)} free"
 
 
 def _format_min_max(numbers: Sequence[int]) -> str:

@@ -87,14 +87,12 @@ def check_output_filesystem(storage: StorageTestResult) -> Iterator[Finding]:
         text = f"{storage.folder}: {storage.problem}"
         yield Finding("run_folder", "fault", text, _OUT_HINT, values)
         return
-    shared = ""
-    if storage.n_nodes > 1 and not storage.blind:
-        shared = f", seen by all {storage.n_nodes} nodes"
-    text = (
-        f"{storage.folder}: {storage.type or 'unknown type'}, {format_memory(storage.free_bytes)} "
-        f"free{shared}; write + fsync + rename: 4 KiB {format_duration(storage.small_s)}, 4 MiB "
-        f"{format_duration(storage.big_s)}"
-    )
+    is_shared = storage.n_nodes > 1 and not storage.blind
+    shared = f", seen by all {storage.n_nodes} nodes" if is_shared else ""
+    small, big = format_duration(storage.small_s), format_duration(storage.big_s)
+    text = f"{storage.folder}: {storage.type or 'unknown type'}, "
+    text += f"{format_memory(storage.free_bytes)} free{shared}; "
+    text += f"write + fsync + rename: 4 KiB {small}, 4 MiB {big}"
     if storage.blind:
         text += f"; not seen on {join_truncated(storage.blind)}"
         fix = "runs need a folder that all nodes share; " + _OUT_HINT

@@ -37,9 +37,8 @@ def report_groups_and_switches(ranks: Sequence[Facts], topology: Topology) -> It
     slurm = allocation is not None and allocation.scheduler == "SLURM"
     if topology.n_nodes == 1 or not (slurm or any(rank.topology for rank in ranks)):
         return
-    info = resolve_switch_paths(
-        [SlurmTopologyAddress.from_env(rank.host, rank.topology) for rank in ranks], topology
-    )
+    addresses = [SlurmTopologyAddress.from_env(rank.host, rank.topology) for rank in ranks]
+    info = resolve_switch_paths(addresses, topology)
     if info.paths is None:
         yield Finding("switches", "note", f"unknown: {info.reason}", values={"above": None})
     elif info.reason:
@@ -94,17 +93,13 @@ def explain_missing_topology(topology: Topology, switches: NetworkSwitchPaths) -
 
 
 def _add_nodes_to_tree(
-    tree: Tree,
-    nodes: Sequence[int],
-    hierarchy: HardwareHierarchy,
-    groups: Sequence[int],
-    full: bool,
+    tree: Tree, nodes: Sequence[int], hardware: HardwareHierarchy, groups: Sequence[int], full: bool
 ) -> None:
     """Add each compute node, with its ranks and NUMA domains, to a printable tree.
 
     Of a long list of nodes, only the first and last few are shown, unless `full` is True.
     """
-    topology = hierarchy.topology
+    topology = hardware.topology
     shown = list(nodes)
     n_hidden = 0
     if not full and len(nodes) > _MAX_DRAWN_NODES:
@@ -121,10 +116,9 @@ def _add_nodes_to_tree(
             tree.add(f"... {n_hidden} more nodes, {format_ranks(ranks)} (--full draws them)")
         in_groups = _format_rank_groups(topology.ranks_on_node(node), groups)
         branch = tree.add(f"{hosts[node]:<{width}}  {labels[node]:<{ranks_width}}  {in_groups}")
-        for domain, ranks in _ranks_by_numa_domain(node, hierarchy).items():
-            branch.add(
-                f"numa {domain}  {format_ranks(ranks)}  {_format_rank_groups(ranks, groups)}"
-            )
+        for domain, ranks in _ranks_by_numa_domain(node, hardware).items():
+            in_groups = _format_rank_groups(ranks, groups)
+            branch.add(f"numa {domain}  {format_ranks(ranks)}  {in_groups}")
 
 
 def _ranks_by_numa_domain(node: int, hierarchy: HardwareHierarchy) -> dict[int, list[int]]:
@@ -148,6 +142,5 @@ def _format_rank_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
         by_group.setdefault(groups[rank], []).append(rank)
     if len(by_group) == 1:
         return f"group {groups[ranks[0]]}"
-    return "; ".join(
-        f"{format_int_ranges(part)} in group {group}" for group, part in by_group.items()
-    )
+    labels = [f"{format_int_ranges(part)} in group {group}" for group, part in by_group.items()]
+    return "; ".join(labels)

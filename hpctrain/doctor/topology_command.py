@@ -83,9 +83,8 @@ def single_process_hardware_layout() -> HardwareHierarchy:
     """Return the network switches, node and NUMA domain of a process run without MPI. Local."""
     topology = Topology.from_node_labels([0], [socket.gethostname()])
     address = SlurmTopologyAddress.from_env(topology.hosts[0], os.environ)
-    return HardwareHierarchy(
-        topology, resolve_switch_paths([address], topology), (current_numa_domain(),)
-    )
+    switches = resolve_switch_paths([address], topology)
+    return HardwareHierarchy(topology, switches, (current_numa_domain(),))
 
 
 def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> int:
@@ -108,6 +107,5 @@ def run_topology_command(rule: str, show: Callable[[TopologyReport], int]) -> in
     context = init_mpi(launch)
     with context.guard.abort_on_error():
         report = gather_topology(context.comm, os.environ, rule)
-        return print_and_share_exit_code(
-            context.comm, report if context.comm.rank == 0 else None, show
-        )
+        to_print = report if context.comm.rank == 0 else None
+        return print_and_share_exit_code(context.comm, to_print, show)

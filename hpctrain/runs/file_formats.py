@@ -52,9 +52,8 @@ def _read_format_version(path: Path, name: str) -> object:
         if name.endswith(".toml"):
             return parse_version_header(read_with_size_limit(path).decode("utf-8-sig"))
         if name.endswith(".jsonl"):
-            text = next(
-                (line for _, line in read_lines_reversed(path) if line.endswith(b"\n")), b"{}"
-            )
+            complete = (line for _, line in read_lines_reversed(path) if line.endswith(b"\n"))
+            text = next(complete, b"{}")
         else:
             text = read_with_size_limit(path)
         return json.loads(text).get("format")

@@ -72,9 +72,8 @@ def expand_run_folder_patterns(
             skipped += [] if runs or folder.suffix == ".job" or not folder.is_dir() else [folder]
     if not resolved:
         missing = ", ".join(map(escape_to_single_line, skipped)) or "nothing given"
-        raise UsageError(
-            f"{missing}: no run with a metrics.jsonl; {suggest_nearby_runs(Path(missing))}"
-        )
+        hint = suggest_nearby_runs(Path(missing))
+        raise UsageError(f"{missing}: no run with a metrics.jsonl; {hint}")
     return list({path.resolve(): path for path in resolved}.values()), skipped
 
 
@@ -94,10 +93,8 @@ def suggest_nearby_runs(path: Path) -> str:
     folders = dict.fromkeys([path, path.parent, Path("runs")])
     files = [p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")]
     newest = sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)
-    runs = list(dict.fromkeys(escape_to_single_line(file.parent) for file in newest))[
-        :_MAX_SUGGESTIONS
-    ]
-    return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
+    runs = list(dict.fromkeys(escape_to_single_line(file.parent) for file in newest))
+    return f"runs nearby: {', '.join(runs[:_MAX_SUGGESTIONS])}" if runs else "no runs are nearby"
 
 
 def unique_run_names(runs: Sequence[Path]) -> list[str]:

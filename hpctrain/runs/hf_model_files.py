@@ -74,10 +74,9 @@ def copy_hf_config_and_tokenizer(run_folder: Path, out: Path) -> None:
     """
     if not has_hf_config(run_folder):
         return
-    if (out / _CONFIG_FILE).is_file() and b'"model_type"' not in (out / _CONFIG_FILE).read_bytes():
-        raise UsageError(
-            f"{out / _CONFIG_FILE} is not a model's and would be overwritten; name another folder"
-        )
+    config = out / _CONFIG_FILE
+    if config.is_file() and b'"model_type"' not in config.read_bytes():
+        raise UsageError(f"{config} is not a model's and would be overwritten; name another folder")
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
         if file.is_file():
             target, content = out / file.relative_to(run_folder / PRETRAINED_DIR), file.read_bytes()

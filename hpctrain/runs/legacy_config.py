@@ -23,9 +23,8 @@ def drop_legacy_config_defaults(path: Path, text: str, tree: dict[str, Any]) -> 
     exchange = tree.get("exchange")
     if not isinstance(exchange, dict) or exchange.get("dense_backend") != "horovod":
         return
-    if not any(line.startswith("#") for line in text.splitlines()) and _was_written_by_release(
-        path, "0.1.0"
-    ):
+    has_comment = any(line.startswith("#") for line in text.splitlines())
+    if not has_comment and _was_written_by_release(path, "0.1.0"):
         del exchange["dense_backend"]
 
 

@@ -125,9 +125,8 @@ class ProgressDisplay:
             self._bar.update(self._bar.task_ids[0], completed=fraction, description=text)
         elif self._line and now - self._last_print_s >= self._every_s:
             self._last_print_s = now
-            self.print_lines(
-                [format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)]
-            )
+            text = format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)
+            self.print_lines([text])
             self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
     def print_summary(self, summary: RunSummary) -> None:

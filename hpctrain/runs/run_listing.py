@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.errors import HpctrainError
@@ -44,13 +45,11 @@ def format_run_table(root: Path) -> str:
     queue = scheduler.list_user_jobs() if scheduler else []
     runs = find_run_folders(root, *_RUN_MARKERS)
     lines = [line for run in runs if (line := _build_run_table_row(run, queue))]
-    lines += _rows_for_queued_jobs(root, queue, runs)
+    lines += _queued_job_rows(root, queue, runs)
     if not lines:
         return ""
-    rows = [
-        _COLUMNS,
-        *(tuple(map(escape_to_single_line, cells)) for _, cells in sorted(lines, reverse=True)),
-    ]
+    lines.sort(reverse=True)
+    rows = [_COLUMNS, *(tuple(map(escape_to_single_line, cells)) for _, cells in lines)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(_align_table_row(cells, widths) for cells in rows)
 
@@ -101,21 +100,17 @@ def _infer_run_state(status: RunStatus, job: QueuedJob | None) -> str:
 def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
     """Return the last training and validation loss, if they are near the end of metrics.jsonl."""
     losses: dict[str, str] = {}
-    try:
+    with suppress(OSError):  # killed before its first line
         for _, raw in read_lines_reversed(metrics_path, b'"loss"', _TAIL_BYTES):
             line = drop_mistyped_fields(parse_json_line(raw)) or {}
             if line.get("loss") is not None:
                 losses.setdefault(line["kind"], f"{line['loss']:.4g}")
             if len(losses) == 2:
                 break
-    except OSError:
-        pass  # killed before its first line
     return losses.get("step", UNKNOWN), losses.get("eval", UNKNOWN)
 
 
-def _rows_for_queued_jobs(
-    root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]
-) -> list[_Row]:
+def _queued_job_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]) -> list[_Row]:
     """Return rows of the `hpctrain status` table for queued batch jobs that have not started.
 
     Only jobs that will start a new training run in `root` count; they have a NAME.job folder there.

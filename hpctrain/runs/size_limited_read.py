@@ -37,9 +37,8 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         os.set_blocking(descriptor, True)
         return open(descriptor, "rb")
     if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
-        raise OversizedOrSpecialFileError(
-            f"{path}: is a device, pipe or socket; it must be a regular file"
-        )
+        message = f"{path}: is a device, pipe or socket; it must be a regular file"
+        raise OversizedOrSpecialFileError(message)
     return open(path, "rb")
 
 
@@ -79,9 +78,8 @@ def read_with_size_limit(
             if chunk := file.read(_CHUNK_BYTES):
                 content += chunk
             elif not content and stat.S_ISFIFO(info.st_mode):
-                raise OversizedOrSpecialFileError(
-                    f"{path}: is a pipe that nothing writes to; give a regular file"
-                )
+                message = f"{path}: is a pipe that nothing writes to; give a regular file"
+                raise OversizedOrSpecialFileError(message)
             else:
                 return bytes(content)
     raise OversizedOrSpecialFileError(

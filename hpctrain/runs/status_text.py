@@ -10,6 +10,7 @@ import sys
 import textwrap
 import time
 from collections import deque
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from shlex import quote
@@ -28,11 +29,7 @@ from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields, format_metr
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
-from hpctrain.runs.size_limited_read import (
-    OversizedOrSpecialFileError,
-    open_regular_file,
-    read_lines,
-)
+from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_lines
 from hpctrain.runs.status import RunStatus, describe_status_errors, is_running, read_status
 from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import format_bytes, format_duration
@@ -65,14 +62,10 @@ def format_status(path: Path) -> str:
     status = _read_status_or_raise(path)
     check_file_format_version(path / "metrics.jsonl", "metrics.jsonl")
     line = read_last_metrics_record(path / "metrics.jsonl", "step")
-    rows = [
-        ("run", str(path)),
-        ("state", _format_run_state(path, status)),
-        _format_progress_row(status, line),
-    ]
+    rows = [("run", str(path)), ("state", _format_run_state(path, status))]
+    rows.append(_format_progress_row(status, line))
     rows += _format_metrics_rows(path / "metrics.jsonl", line)
-    saved = manifest.list_checkpoints(path / "checkpoints")
-    if saved:
+    if saved := manifest.list_checkpoints(path / "checkpoints"):
         age = format_age(saved[0].stat().st_mtime)
         rows.append(("checkpoint", f"{saved[0].name} ({age} ago), {len(saved)} kept"))
     else:
@@ -85,10 +78,8 @@ def format_status(path: Path) -> str:
         rows.append(("job", status.job_id))
     rows += [("warning", text) for _, text in read_resume_warnings(path)]
     width = max(len(name) for name, _ in rows)
-    return "\n".join(
-        f"{name:<{width}}  {_wrap_to_terminal(escape_to_single_line(text), width + 2)}"
-        for name, text in rows
-    )
+    rows = [(name, escape_to_single_line(text)) for name, text in rows]
+    return "\n".join(f"{name:<{width}}  {_wrap_to_terminal(t, width + 2)}" for name, t in rows)
 
 
 def _explain_exit_code(path: Path, exit_code: int) -> str:
@@ -167,7 +158,7 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
     """
     file = rank_log_file(path, rank)
     try:
-        with open_regular_file(file) as log:
+        with size_limited_read.open_regular_file(file) as log:
             text = b"".join(deque(read_lines(log), lines)).decode("utf-8", "replace")
         return re.sub(r"\r\n?", "\n", text).rstrip("\n")
     except OversizedOrSpecialFileError:
@@ -268,10 +259,8 @@ def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[st
     Lines for the bytes sent per step and for settings changed on resume follow.
     """
     rows = []
-    for line, name in (
-        (step, "training"),
-        (read_last_metrics_record(metrics_path, "eval"), "evaluation"),
-    ):
+    evaluation = read_last_metrics_record(metrics_path, "eval")
+    for line, name in ((step, "training"), (evaluation, "evaluation")):
         if line:
             rows.append((name, f"{', '.join(_format_metrics(line))} (step {line['step']:,})"))
     if step and step.get("bytes_sent_intra") is not None:
@@ -319,13 +308,11 @@ def read_last_metrics_record(
         up_to: Lines of later steps are ignored.
         word: A substring that the raw line must contain; by default the quoted kind.
     """
-    try:
+    with suppress(OSError):  # a run that was killed before its first line
         for _, raw in read_lines_reversed(path, (word or f'"{kind}"').encode(), _MAX_SEARCH_BYTES):
             line = drop_mistyped_fields(parse_json_line(raw))
             if line and line.get("kind") == kind and line.get("step", 0) <= up_to:
                 return line
-    except OSError:
-        pass  # a run that was killed before its first line
     return None
 
 

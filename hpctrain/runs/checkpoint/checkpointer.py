@@ -204,7 +204,7 @@ class Checkpointer:
         self._overdue = False
         self._last_save_s = self._started_s
         self._failure, self._diverged, self._diverged_key = "", False, None
-        self._start_save_phase("writing", lambda: self._write_snapshot(snapshot))
+        self._start_phase("writing", lambda: self._write_snapshot(snapshot))
         self._stall_s = time.monotonic() - self._started_s
         return self._stall_s
 
@@ -271,18 +271,14 @@ class Checkpointer:
             where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
             self._failure, self._diverged = f"inf or NaN in the state ({where})", True
         if self._failure:
-            self._start_save_phase(
-                "discarding", self._discard_checkpoint if self.rank == 0 else None
-            )
+            self._start_phase("discarding", self._discard_checkpoint if self.rank == 0 else None)
             return None
         if self.phase == "writing":
-            self._start_save_phase(
-                "committing", self._commit_checkpoint if self.rank == 0 else None
-            )
+            self._start_phase("committing", self._commit_checkpoint if self.rank == 0 else None)
             return None
         return self._finish_save(ok=True)
 
-    def _start_save_phase(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
+    def _start_phase(self, phase: SavePhase, work: Callable[[], None] | None) -> None:
         self.phase = phase
         self._tasks.start_task(f"{phase} the checkpoint of step {self._step}", work)
 

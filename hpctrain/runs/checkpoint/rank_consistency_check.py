@@ -57,9 +57,7 @@ class RankConsistencyCheck:
     ) -> None:
         self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
         self._checksums: dict[str, dict[str, str]] = {part: {} for part in expected}
-        self._thread = threading.Thread(
-            target=self._checksum_in_background, name="checksums", daemon=True
-        )
+        self._thread = threading.Thread(target=self._checksum_host, name="checksums", daemon=True)
         self._is_host_done = False
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             self._thread.start()
@@ -106,9 +104,8 @@ class RankConsistencyCheck:
         wrong = {rank: [n for n in names if n in equal] for rank, names in differing.items()}
         if wrong := {rank: names for rank, names in wrong.items() if names}:
             name = next(iter(wrong.values()))[0]
-            self._report(
-                f"{self._describe_differing_ranks(part, name)} ({name.removeprefix('param.')})"
-            )
+            description = self._describe_differing_ranks(part, name)
+            self._report(f"{description} ({name.removeprefix('param.')})")
         others = (name for names in differing.values() for name in names if name not in equal)
         shards = (name for name in others if not name.startswith(("buffer.", f"{EXTRA}.")))
         return next(shards, "") if expected.sharded else ""
@@ -125,7 +122,7 @@ class RankConsistencyCheck:
         outliers = ", ".join(ranks[:4]) + suffix
         return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"
 
-    def _checksum_in_background(self) -> None:
+    def _checksum_host(self) -> None:
         with suppress(Exception):
             self._compute_checksums(on_host=True)
             self._is_host_done = True

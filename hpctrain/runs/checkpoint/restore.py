@@ -66,7 +66,7 @@ def load_checkpoint_states(
     same_size = size == state["size"]
     parts = {p: _load_replicated_state(files, p, c, same_size) for p, c in state["parts"].items()}
     if not same_size:
-        _check_can_change_world_size(folder, parts, state["size"], size)
+        _check_resizable(folder, parts, state["size"], size)
     initial = initial or {}
     if missing := sorted(initial.keys() - parts.keys()):
         raise ConfigError(
@@ -89,15 +89,10 @@ def load_checkpoint_states(
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return {
-        part: _strip_wrappers_from_keys(_apply_rank_overrides(state))
-        for part, state in parts.items()
-    }
+    return {part: _strip_wrappers(_apply_rank_overrides(state)) for part, state in parts.items()}
 
 
-def _check_can_change_world_size(
-    folder: Path, parts: Mapping[str, State], before: int, now: int
-) -> None:
+def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
     """Raise `ConfigError` if the checkpoint cannot be resumed at a different world size.
 
     That is so if a component saved per-rank state that cannot be redistributed, as with FSDP1 or
@@ -180,7 +175,7 @@ def load_unsharded_component(folder: Path, part: str) -> State:
             assert full is not None
             full = full.to(getattr(torch, entry["dtype"]))
             state.tensors[key] = Placed(full.reshape(lengths))
-    return _strip_wrappers_from_keys(state)
+    return _strip_wrappers(state)
 
 
 def load_model_from_checkpoint(folder: Path) -> State:
@@ -206,7 +201,7 @@ def load_model_from_checkpoint(folder: Path) -> State:
     return state
 
 
-def _strip_wrappers_from_keys(state: State) -> State:
+def _strip_wrappers(state: State) -> State:
     """Remove wrapper prefixes, such as torch.compile's "_orig_mod.", from checkpointed names.
 
     Earlier releases saved the names with these prefixes.
@@ -220,9 +215,8 @@ def _strip_wrappers_from_keys(state: State) -> State:
         else v
         for name, v in state.counters.items()
     }
-    return State(
-        {strip_wrapper_prefixes(name): placed for name, placed in state.tensors.items()}, counters
-    )
+    tensors = {strip_wrapper_prefixes(name): placed for name, placed in state.tensors.items()}
+    return State(tensors, counters)
 
 
 def _load_replicated_state(
@@ -359,9 +353,8 @@ def _reshard_tensors(
     `only` restricts the result to one placement, and `part` to one component.
     """
     tables = [files.tensor_metadata(old) for old in range(old_size)]
-    keys = dict.fromkeys(key for table in tables for key in table)
     result = {}
-    for key in keys:
+    for key in dict.fromkeys(key for table in tables for key in table):
         entries = {old: table[key] for old, table in enumerate(tables) if key in table}
         entry = next(iter(entries.values()))
         if entry["resize"] == "reset" or entry["placement"] == "pieces":

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from hpctrain.errors import DataError, check_format_version
 from hpctrain.runs.checkpoint import manifest
@@ -24,20 +25,17 @@ class LazyCheckpointTensor(Placed):
     """
 
     is_read_anew = True
-    _read: Callable[[], torch.Tensor]
+    _read: Callable[[], Tensor]
     _shape: torch.Size
 
     def __init__(
-        self,
-        read: Callable[[], torch.Tensor],
-        entry: dict[str, Any],
-        pieces: FlatVectorLayout | None,
+        self, read: Callable[[], Tensor], entry: dict[str, Any], pieces: FlatVectorLayout | None
     ) -> None:
         fields = {name: entry.get(name) for name in ("placement", "resize", "owner")}
         vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
 
     @property
-    def tensor(self) -> torch.Tensor:
+    def tensor(self) -> Tensor:
         """The tensor's values, read from the checkpoint file on every access. Local."""
         return self._read()
 
@@ -69,7 +67,7 @@ class CheckpointReader:
             self._entries_by_rank[rank] = index["tensors"]
         return self._entries_by_rank[rank]
 
-    def read_tensor(self, rank: int, key: str) -> torch.Tensor:
+    def read_tensor(self, rank: int, key: str) -> Tensor:
         """Read one tensor from the safetensors file of the given rank."""
         return self._read_from_file(rank, key, self.tensor_metadata(rank)[key])
 
@@ -90,7 +88,7 @@ class CheckpointReader:
             return LazyCheckpointTensor(read, entry, pieces)
         return Placed(read(), entry["placement"], entry["resize"], pieces, entry.get("owner"))
 
-    def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
+    def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> Tensor:
         # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
         # reading one after the checkpoint has been deleted on NFS ends the process.
         name = manifest.REPLICATED_FILE

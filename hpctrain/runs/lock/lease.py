@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hpctrain.errors import UsageError, WriteError
@@ -135,9 +135,8 @@ class RunFolderLock:
                 self._write_heartbeat()
             except OSError as error:
                 if not warned:
-                    log.warning(
-                        "%s: the lease is not renewed: %s", self.run, format_os_error(error)
-                    )
+                    reason = format_os_error(error)
+                    log.warning("%s: the lease is not renewed: %s", self.run, reason)
                 warned = True
             self._released.wait(self._timing.heartbeat_s)
 
@@ -257,9 +256,8 @@ def _revoke_stale_lock(
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
     may_be_alive = owner.is_alive() is not False and not _is_lock_of_copied_folder(folder, owner)
     if may_be_alive and not owner.is_continued_by_job(me, environment):
-        _wait_for_lock_release(
-            run, folder, owner, notify, timing, timing.wait_s if me.job_id else 0.0
-        )
+        timeouts = timing if me.job_id else replace(timing, wait_s=0.0)
+        _wait_for_lock_release(run, folder, owner, notify, timeouts)
     if _read_heartbeat(folder) is None:
         return folder.is_dir()
     with suppress(FileNotFoundError):
@@ -285,19 +283,14 @@ def _is_lock_of_copied_folder(folder: Path, owner: LockOwner) -> bool:
 
 
 def _wait_for_lock_release(
-    run: Path,
-    folder: Path,
-    owner: LockOwner,
-    notify: Notify,
-    timing: FolderLockTimeouts,
-    wait_s: float,
+    run: Path, folder: Path, owner: LockOwner, notify: Notify, timing: FolderLockTimeouts
 ) -> None:
     """Wait until another job's lock on the output folder is released or has expired.
 
     The lock's heartbeat file is polled. The wait also ends if the owner is known to be dead.
 
     Raises:
-        RunLockedError: The owner is still running after `wait_s`.
+        RunLockedError: The owner is still running after `timing.wait_s`.
         UsageError: The user stopped the run meanwhile, which also stops this job.
     """
     stop_file = RunFolder(run).stop_request_file
@@ -307,7 +300,7 @@ def _wait_for_lock_release(
     while last is not None and owner.is_alive() is not False:
         # The first change may be an old write that became visible on this node late.
         is_alive = owner.is_alive() or (changes >= 2 and silent_s <= 2 * timing.heartbeat_s)
-        if is_alive and time.monotonic() - start_s >= wait_s:
+        if is_alive and time.monotonic() - start_s >= timing.wait_s:
             raise RunLockedError(
                 f"{run}: this run is still running ({owner}); stop it with `hpctrain stop {run}`, "
                 "or give another folder with --out"

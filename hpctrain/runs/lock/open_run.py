@@ -80,11 +80,8 @@ def open_and_lock_run_folder(
             manifest.remove_partial_checkpoints(choice.folder.checkpoints)
             for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                 leftover.unlink(missing_ok=True)
-            checkpoint = (
-                manifest.find_latest_checkpoint(choice.folder.checkpoints)
-                if choice.resumes
-                else None
-            )
+            if choice.resumes:
+                checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints)
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
         path, attempt, note = comm.broadcast_json(payload)
         folder = RunFolder(Path(path).absolute(), attempt)
@@ -160,9 +157,8 @@ def _select_and_lock_folder(
         try:
             if out is not None or choice.resumes:
                 choice = select_run_folder(name, path, resume)
-            choice.folder.stop_request_file.unlink(
-                missing_ok=True
-            )  # it was meant for an earlier attempt
+            # A stop request that is already there was meant for an earlier attempt.
+            choice.folder.stop_request_file.unlink(missing_ok=True)
         except BaseException:
             lease.release()
             raise

@@ -179,7 +179,7 @@ class RunLogger:
 
     def log_custom_loop_step(self, clock: TrainingProgress, **fields: object) -> None:
         """Log one step's metrics to metrics.jsonl, for a training loop written by the user."""
-        self._log_metrics_record("step", clock, **fields)
+        self._log_record("step", clock, **fields)
 
     def log_final_step(
         self, clock: TrainingProgress, sums: SummedStepStats | None, noise: NoiseFn
@@ -200,7 +200,7 @@ class RunLogger:
         """
         sums, self._unlogged_sums = self._unlogged_sums, None
         if self._recorder and sums and sums.samples:
-            self._log_metrics_record(
+            self._log_record(
                 "step",
                 clock,
                 loss=sums.loss / sums.samples,
@@ -232,7 +232,7 @@ class RunLogger:
     ) -> None:
         """Log an evaluation's results, with user-defined metrics and the best value so far."""
         fields = {"eval_s": eval_s, "metrics": metrics or None}
-        self._log_metrics_record("eval", clock, **results, **fields, **best or {})
+        self._log_record("eval", clock, **results, **fields, **best or {})
 
     def save_best_model(self, tensors: Mapping[str, Tensor]) -> None:
         """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
@@ -261,7 +261,7 @@ class RunLogger:
     def log_checkpoint(self, clock: TrainingProgress, outcome: CheckpointSaveResult | None) -> None:
         """Log the outcome of a finished checkpoint to metrics.jsonl. Does nothing for None."""
         if outcome is not None:
-            self._log_metrics_record(
+            self._log_record(
                 "checkpoint",
                 clock,
                 ok=outcome.ok,
@@ -274,7 +274,7 @@ class RunLogger:
 
     def log_message(self, clock: TrainingProgress, text: str) -> None:
         """Write a text message to metrics.jsonl, the log file and the progress display."""
-        self._log_metrics_record("note", clock, text=text)
+        self._log_record("note", clock, text=text)
         log.info("%s", text)
 
     def warn(self, clock: TrainingProgress, text: str) -> None:
@@ -290,9 +290,7 @@ class RunLogger:
         self._pending_config = ""
         if self._changed_settings:
             text = f"{', '.join(self._changed_settings)} from step {clock.step}"
-            self._log_metrics_record(
-                "note", clock, text=text, settings=list(self._changed_settings)
-            )
+            self._log_record("note", clock, text=text, settings=list(self._changed_settings))
             log.info("%s", text)
 
     def print_lines(self, lines: Sequence[str]) -> None:
@@ -327,34 +325,31 @@ class RunLogger:
         if self._recorder and self._n_steps:
             progress = {"samples": clock.samples, "epoch": clock.epoch}
             self._recorder.write("totals", clock.step, **progress, **totals)
-        self._progress.print_summary(
-            RunSummary(
-                results=results,
-                steps=clock.step,
-                samples=clock.samples - int(totals["after_samples"]),
-                duration_s=totals["step_s"],
-                compute_s=totals["compute_s"],
-                exchange_s=totals["exchange_s"],
-                sync_s=totals["sync_s"],
-                input_s=totals["input_s"],
-                bytes_sent_intra=int(totals["bytes_sent_intra"]),
-                bytes_sent_inter=int(totals["bytes_sent_inter"]),
-                bytes_source=source,
-                folder=str(self.folder),
-                next_steps=next_steps,
-                after_step=int(totals["after_step"]),
-            )
+        summary = RunSummary(
+            results=results,
+            steps=clock.step,
+            samples=clock.samples - int(totals["after_samples"]),
+            duration_s=totals["step_s"],
+            compute_s=totals["compute_s"],
+            exchange_s=totals["exchange_s"],
+            sync_s=totals["sync_s"],
+            input_s=totals["input_s"],
+            bytes_sent_intra=int(totals["bytes_sent_intra"]),
+            bytes_sent_inter=int(totals["bytes_sent_inter"]),
+            bytes_source=source,
+            folder=str(self.folder),
+            next_steps=next_steps,
+            after_step=int(totals["after_step"]),
         )
+        self._progress.print_summary(summary)
 
     def log_exit(self, clock: TrainingProgress, exit_code: int) -> None:
         """Write the final state to status.json: complete, stopped or failed, by the exit code."""
         self._ended = True
-        if self._recorder and self._run_folder:
+        if self._recorder and (folder := self._run_folder):
             states: dict[int, FinalState] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
             state = states.get(exit_code, "failed")
-            self._run_folder.write_final_status(
-                state, clock.step, clock.samples, clock.epoch, exit_code
-            )
+            folder.write_final_status(state, clock.step, clock.samples, clock.epoch, exit_code)
 
     def log_abort(self, clock: TrainingProgress, exit_code: int) -> None:
         """Record in status.json that this rank is about to abort the job.
@@ -405,9 +400,8 @@ class RunLogger:
         try:
             self.flush()
         except OSError as error:
-            raise WriteError(
-                f"{self.folder}/{BEST_MODEL_FILE} is not written: {format_os_error(error)}"
-            ) from None
+            reason = format_os_error(error)
+            raise WriteError(f"{self.folder}/{BEST_MODEL_FILE} is not written: {reason}") from None
         for lines in (self._recorder, self._plan):
             if lines:
                 lines.close()
@@ -427,9 +421,7 @@ class RunLogger:
         means["samples_per_s"] = samples / step_s if step_s else None
         return means
 
-    def _log_metrics_record(
-        self, kind: LineKind, clock: TrainingProgress, **values: object
-    ) -> None:
+    def _log_record(self, kind: LineKind, clock: TrainingProgress, **values: object) -> None:
         if self._recorder is None:
             return
         samples = clock.samples if clock.samples or not clock.step else None  # without a loader

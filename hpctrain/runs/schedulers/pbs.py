@@ -15,12 +15,7 @@ from typing import Any
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import (
-    check_output,
-    run_command,
-    run_submit_command,
-    try_query_scheduler,
-)
+from hpctrain.runs.schedulers.commands import check_output, run_command, try_query_scheduler
 from hpctrain.units import parse_duration_s
 
 _NEVER_RUNS_COMMENT = "Can Never Run"
@@ -41,7 +36,7 @@ class PbsScheduler:
         return None  # PBS has no dry run
 
     def submit(self, script: Path) -> tuple[str, str]:
-        return run_submit_command(("qsub",), script), ""
+        return commands.run_submit_command(("qsub",), script), ""
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Return advice if PBS marks the job "Can Never Run", else None.
@@ -80,21 +75,17 @@ class PbsScheduler:
             entry = _query_job_attributes(job_id)
             begun = any(job.get("job_state") == _ARRAY_BEGUN for job in entry.values())
             jobs |= _query_job_attributes(job_id, "-t") if begun else entry
-        return [
-            QueuedJob(
-                job_id,
-                str(job.get("Job_Name", "")),
-                "running" if job.get("job_state") in ("R", "E") else "waiting",
-            )
-            for job_id, job in jobs.items()
-            if job.get("job_state") not in (_ARRAY_BEGUN, _SUBJOB_FINISHED)
-        ]
+        queued = []
+        for job_id, job in jobs.items():
+            if job.get("job_state") not in (_ARRAY_BEGUN, _SUBJOB_FINISHED):
+                state: JobState = "running" if job.get("job_state") in ("R", "E") else "waiting"
+                queued.append(QueuedJob(job_id, str(job.get("Job_Name", "")), state))
+        return queued
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         pending = []
-        for job_id in (
-            try_query_scheduler("qselect", *_qselect_args_for_name(name), "-s", "HQW") or ()
-        ):
+        job_ids = try_query_scheduler("qselect", *_qselect_args_for_name(name), "-s", "HQW")
+        for job_id in job_ids or ():
             for job in _query_job_attributes(job_id).values():
                 argv = str(job.get("Submit_arguments", "")).split()
                 folder = dict(job.get("Variable_List", {})).get("PBS_O_WORKDIR")
@@ -148,9 +139,8 @@ def _query_job_attributes(job_id: str, *options: str) -> dict[str, dict[str, Any
     The result is empty if the job has ended, or if this PBS has no JSON.
     """
     try:
-        listed = json.loads(
-            "".join(try_query_scheduler("qstat", *options, "-f", "-F", "json", job_id) or ())
-        )
+        lines = try_query_scheduler("qstat", *options, "-f", "-F", "json", job_id)
+        listed = json.loads("".join(lines or ()))
         return {name: dict(job) for name, job in listed["Jobs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return {}

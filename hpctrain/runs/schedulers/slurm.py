@@ -11,12 +11,7 @@ from pathlib import Path
 from hpctrain.errors import BackendError
 from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.base import JobState, MpiFamily, PendingJob, QueuedJob, ResumeMode
-from hpctrain.runs.schedulers.commands import (
-    check_output,
-    run_command,
-    run_submit_command,
-    try_query_scheduler,
-)
+from hpctrain.runs.schedulers.commands import check_output, run_command, try_query_scheduler
 from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
@@ -55,7 +50,8 @@ class SlurmScheduler:
         return output
 
     def submit(self, script: Path) -> tuple[str, str]:
-        job_id, _, cluster = run_submit_command(("sbatch", "--parsable"), script).partition(";")
+        output = commands.run_submit_command(("sbatch", "--parsable"), script)
+        job_id, _, cluster = output.partition(";")
         return job_id, cluster
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
@@ -66,9 +62,7 @@ class SlurmScheduler:
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
         columns = "--format=%A %i %T, start %S, %r"
-        lines = try_query_scheduler(
-            "squeue", "--noheader", *filters, *_cluster_args(cluster), columns
-        )
+        lines = _query_squeue(*filters, *_cluster_args(cluster), columns)
         if lines is None:
             return None
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the
@@ -85,7 +79,7 @@ class SlurmScheduler:
         return "waiting" if states.strip() else None
 
     def list_user_jobs(self) -> list[QueuedJob]:
-        lines = try_query_scheduler("squeue", "--noheader", "--me", "--format=%A %T %j") or []
+        lines = _query_squeue("--me", "--format=%A %T %j") or []
         rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
         active = ("RUNNING", "COMPLETING")
         return [QueuedJob(i, name, "running" if s in active else "waiting") for i, s, name in rows]
@@ -93,9 +87,7 @@ class SlurmScheduler:
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         filters = ["--me", f"--name={name}", "--states=PENDING", *_cluster_args(cluster)]
         pending = []
-        for line in (
-            try_query_scheduler("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ()
-        ):
+        for line in _query_squeue(*filters, "--format=%i|%Z|%o") or ():
             if line.startswith("CLUSTER: "):  # the heading of the following jobs
                 cluster = line.partition(" ")[2]
                 continue
@@ -164,6 +156,10 @@ def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
     return plugin if plugin in plugins else None
 
 
+def _query_squeue(*args: str) -> list[str] | None:
+    return try_query_scheduler("squeue", "--noheader", *args)
+
+
 def _cluster_args(cluster: str) -> list[str]:
     return [f"--clusters={cluster}"] if cluster else []
 
@@ -175,9 +171,7 @@ def _explain_pending_reason(queued: str, cluster: str) -> str:
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued
     job = f"--jobs={queued.split()[0]}"
-    request = try_query_scheduler(
-        "squeue", "--noheader", job, *_cluster_args(cluster), "--format=%D %P"
-    )
+    request = _query_squeue(job, *_cluster_args(cluster), "--format=%D %P")
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
     filters = [f"--partition={partition}", *_cluster_args(cluster)]
     counts = try_query_scheduler("sinfo", "--noheader", *filters, "--format=%D")
