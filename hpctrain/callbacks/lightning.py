@@ -67,21 +67,19 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             return
         _check_trainer_supported(trainer)
         # A Tuner calls `fit` and leaves it before training starts.
-        self._lock = lock = self._lock or RunDirectoryLock(
-            communicator_or_world(self._comm), self._out
-        )
+        comm = communicator_or_world(self._comm)
+        self._lock = lock = self._lock or RunDirectoryLock(comm, self._out)
         self._state = state = LightningTrainerState(trainer)
         if lock.run.checkpoint is None:
             return
-        path, comm = lock.run.checkpoint.path, communicator_or_world(self._comm)
+        path = lock.run.checkpoint.path
         names = restore.load_checkpoint_scalars(path).keys()
         if COMPONENT_NAME not in names:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            state.call_load_hooks(
-                restore.load_checkpoint_states(path, comm.rank, comm.size, lazy=names)
-            )
+            parts = restore.load_checkpoint_states(path, comm.rank, comm.size, lazy=names)
+            state.call_load_hooks(parts)
 
         def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
             self._schedulers = _get_lr_schedulers(trainer)
@@ -107,12 +105,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         optimizer, *others = self._optimizers = list(trainer.optimizers)
         self._schedulers = _get_lr_schedulers(trainer) or self._schedulers
         state.restore_pruning_masks()
-        objects = {
-            COMPONENT_NAME: state,
-            **{f"loader.{n}": loader for n, loader in enumerate(loaders)},
-            **{f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)},
-            **{f"another.{n}": other for n, other in enumerate(others)},
-        }
+        objects: dict[str, Any] = {COMPONENT_NAME: state}
+        objects |= {f"loader.{n}": loader for n, loader in enumerate(loaders)}
+        objects |= {f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)}
+        objects |= {f"another.{n}": other for n, other in enumerate(others)}
         is_accumulating = partial(_is_accumulating_gradients, trainer)
         self._tracker = tracker = FrameworkCheckpointer(
             pl_module, optimizer, self._comm, is_accumulating, out=lock, **objects, **self._options
@@ -221,9 +217,7 @@ def _start_data_fetcher(
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
         for callback in trainer.callbacks:
-            _patch_callback_for_resume(
-                callback, trainer, repeats_epoch_start=state.resumes_mid_epoch
-            )
+            _patch_for_resume(callback, trainer, repeats_epoch_start=state.resumes_mid_epoch)
     if state.resumes_mid_epoch:
         # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
         _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
@@ -233,7 +227,7 @@ def _start_data_fetcher(
     iter(fetcher)
 
 
-def _patch_callback_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
+def _patch_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.

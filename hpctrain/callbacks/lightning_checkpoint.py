@@ -36,9 +36,8 @@ def run_save_hooks(trainer: Any) -> dict[str, Any]:
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
     if not overrides_on_load_checkpoint(trainer):  # nothing would read what the save hooks add
         return checkpoint
-    context = _standard_checkpoint_entries(
-        trainer, optim_and_scheduler_states(trainer), trainer.fit_loop.state_dict()
-    )
+    states = optim_and_scheduler_states(trainer)
+    context = _standard_entries(trainer, states, trainer.fit_loop.state_dict())
     checkpoint |= context | {"state_dict": module.state_dict()}
     trainer.precision_plugin.on_save_checkpoint(checkpoint)
     for callback in trainer.callbacks:
@@ -63,7 +62,7 @@ def run_load_hooks(
         states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
-    checkpoint = _standard_checkpoint_entries(trainer, states, state["loops"])
+    checkpoint = _standard_entries(trainer, states, state["loops"])
     checkpoint |= replace_names_with_tensors(state["told"], tensors)
     if "state_dict" not in checkpoint:
         checkpoint["state_dict"] = module.state_dict()
@@ -95,9 +94,7 @@ def optim_and_scheduler_states(trainer: Any) -> dict[str, Any]:
     }
 
 
-def _standard_checkpoint_entries(
-    trainer: Any, states: dict[str, Any], fit_loop: Any
-) -> dict[str, Any]:
+def _standard_entries(trainer: Any, states: dict[str, Any], fit_loop: Any) -> dict[str, Any]:
     """Return Lightning's standard checkpoint entries, which hooks may read but are not stored."""
     context = states | {"pytorch-lightning_version": lightning.__version__}
     context["loops"] = {"fit_loop": fit_loop}
@@ -112,11 +109,8 @@ def named_params_and_buffers(module: nn.Module) -> dict[str, Tensor]:
     persistent = module.state_dict().keys()
     tensors: list[tuple[str, str, Tensor]] = [("param", n, p) for n, p in module.named_parameters()]
     tensors += [("buffer", n, b) for n, b in module.named_buffers() if n in persistent]
-    return {
-        f"{kind}.{strip_wrapper_prefixes(n)}": t.detach()
-        for kind, n, t in tensors
-        if not is_lazy(t)
-    }
+    initialized = [(kind, n, t) for kind, n, t in tensors if not is_lazy(t)]
+    return {f"{kind}.{strip_wrapper_prefixes(n)}": t.detach() for kind, n, t in initialized}
 
 
 def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
@@ -124,10 +118,8 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
 
     This keeps a checkpoint from storing those tensors twice.
     """
-    names = {
-        _tensor_memory_key(tensor): name
-        for name, tensor in named_params_and_buffers(module).items()
-    }
+    tensors = named_params_and_buffers(module)
+    names = {_tensor_memory_key(tensor): name for name, tensor in tensors.items()}
     names.pop(None, None)
 
     def replace_entry(entry: Any) -> Any:

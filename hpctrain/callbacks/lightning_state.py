@@ -63,12 +63,10 @@ class LightningTrainerState:
                 callback.dirpath = folder
 
         def state_dicts(*prefixes: str) -> list[Any]:
+            if not checkpoint.overrides_on_load_checkpoint(trainer):
+                return []
             names = [name for prefix in prefixes for name in parts if name.startswith(prefix)]
-            return [
-                deserialize_state_dict(parts[n])
-                for n in names
-                if checkpoint.overrides_on_load_checkpoint(trainer)
-            ]
+            return [deserialize_state_dict(parts[name]) for name in names]
 
         states = {
             "optimizer_states": state_dicts("optimizer.", "another."),
@@ -97,14 +95,12 @@ class LightningTrainerState:
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
         has_hook = _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
         ignore = vars(lightning.LightningModule()).keys() - {"training"}
-        attributes.watch_object_attributes(
-            "the LightningModule", module, None if has_hook else remedy, ignore
-        )
+        module_remedy = None if has_hook else remedy
+        attributes.watch_object_attributes("the LightningModule", module, module_remedy, ignore)
         remedy = "give the callback state_dict() and load_state_dict()"
         for i, callback in enumerate(filter(_is_callback_without_state_dict, trainer.callbacks)):
-            attributes.watch_object_attributes(
-                f"callback {i} ({type(callback).__name__})", callback, remedy
-            )
+            name = f"callback {i} ({type(callback).__name__})"
+            attributes.watch_object_attributes(name, callback, remedy)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
@@ -171,9 +167,8 @@ class LightningTrainerState:
         """
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.named_params_and_buffers(trainer.lightning_module).__getitem__
-        checkpoint.run_load_hooks(
-            trainer, state, tensors, checkpoint.optim_and_scheduler_states(trainer)
-        )
+        states = checkpoint.optim_and_scheduler_states(trainer)
+        checkpoint.run_load_hooks(trainer, state, tensors, states)
         attributes.load_state_dict(state.get("attributes", {}))
         lottery = checkpoint.replace_names_with_tensors(state.get("lottery", []), tensors)
         for weight, saved in zip(checkpoint.lottery_ticket_weights(trainer), lottery, strict=False):

@@ -138,7 +138,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             **self._options,
         )
         self._tracker.register_ddp_wrapper(self._trainer.model_wrapped)
-        self._attributes = self._snapshot_attributes(kwargs["model"], self._tracker)
+        self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
             self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new: do not undo it
@@ -150,9 +150,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             run_epoch = self._trainer._run_epoch
             self._trainer._run_epoch = partial(_resume_iterable_dataset_epoch, run_epoch, tracked)
 
-    def _snapshot_attributes(
-        self, model: Any, tracker: FrameworkCheckpointer
-    ) -> AttributeCheckpointer:
+    def _snapshot_attrs(self, model: Any, tracker: FrameworkCheckpointer) -> AttributeCheckpointer:
         attributes = AttributeCheckpointer(model, tracker.warn)
         attributes.watch_scalar_attributes("model", model)
         remedy = "give the callback state_dict() and load_state_dict()"
@@ -182,16 +180,12 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         """Return the state of the Trainer, its loss scaler and its other callbacks. Local."""
         callbacks, scaler = self._other_callbacks().items(), self._trainer.accelerator.scaler
         exportable = _transformers.trainer_callback.ExportableState
+        exported = [(n, c) for n, c in callbacks if isinstance(c, exportable)]
+        stateful = [(n, c) for n, c in callbacks if hasattr(c, "load_state_dict")]
         return {
             "state": asdict(self._trainer.state),
-            "callbacks": {
-                name: callback.state().get("attributes", {})
-                for name, callback in callbacks
-                if isinstance(callback, exportable)
-            },
-            "state_dicts": {
-                n: c.state_dict() for n, c in callbacks if hasattr(c, "load_state_dict")
-            },
+            "callbacks": {n: callback.state().get("attributes", {}) for n, callback in exported},
+            "state_dicts": {name: callback.state_dict() for name, callback in stateful},
             "attributes": self._attributes.state_dict() if self._attributes else {},
             "scaler": None if scaler is None else scaler.state_dict(),
             "stopped_early": self._stopped_early,
@@ -230,9 +224,5 @@ def _resume_iterable_dataset_epoch(
 
     Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.
     """
-    position = {
-        "epoch": loader.num_passes,
-        "epochs_trained": loader.num_passes,
-        "steps_trained_in_current_epoch": loader.batch,
-    }
-    run_epoch(**arguments | position)
+    epochs = {"epoch": loader.num_passes, "epochs_trained": loader.num_passes}
+    run_epoch(**arguments | epochs | {"steps_trained_in_current_epoch": loader.batch})

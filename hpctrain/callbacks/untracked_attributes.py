@@ -36,7 +36,7 @@ _STATE_SUFFIX = ".state"
 
 
 @dataclass
-class _ObjectWithSavedAttrs:
+class _WatchedObject:
     """A module or callback whose Python attributes are checkpointed if training changes them.
 
     It also holds the limits on what is saved: attributes to ignore, and a maximum size.
@@ -85,7 +85,7 @@ class AttributeCheckpointer:
 
     def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
         self._model, self._warn = model, warn
-        self._watched: dict[str, _ObjectWithSavedAttrs] = {}
+        self._watched: dict[str, _WatchedObject] = {}
         self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
         """Each attribute's initial fingerprint, and its value, kept so that its id is not reused.
         """
@@ -93,9 +93,7 @@ class AttributeCheckpointer:
             if path and not _is_torchmetrics_metric(module):
                 of_torch = type(module).__module__.startswith("torch.")
                 limit = 0 if of_torch else _MAX_SUBMODULE_BYTES
-                self._record_initial_attributes(
-                    f"model.{path}", _ObjectWithSavedAttrs(module, _MODULE_INTERNALS, limit, None)
-                )
+                self._watch(f"model.{path}", _WatchedObject(module, _MODULE_INTERNALS, limit, None))
 
     def watch_object_attributes(
         self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()
@@ -111,21 +109,19 @@ class AttributeCheckpointer:
             remedy: What the warning advises if an attribute cannot be saved; None for no warning.
             ignored: Attributes that belong to the library.
         """
-        watched = _ObjectWithSavedAttrs(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        watched = _WatchedObject(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
         attributes = watched.read_attributes()
         watched.stateful = [key for key, item in attributes.items() if _is_stateful_object(item)]
-        self._record_initial_attributes(name, watched)
+        self._watch(name, watched)
         package = _top_level_package(value)
         for attribute, member in watched.read_attributes().items():
             is_helper = _top_level_package(member) == package and hasattr(member, "__dict__")
             if is_helper and not isinstance(member, (nn.Module, Dataset)):
-                self._record_initial_attributes(
-                    f"{name}.{attribute}", _ObjectWithSavedAttrs(member, (), _MAX_BYTES, remedy)
-                )
+                self._watch(f"{name}.{attribute}", _WatchedObject(member, (), _MAX_BYTES, remedy))
 
     def watch_scalar_attributes(self, name: str, value: Any) -> None:
         """Snapshot an object's public numbers, flags and strings, to checkpoint their changes."""
-        self._record_initial_attributes(name, _ObjectWithSavedAttrs(value, (), 0, None))
+        self._watch(name, _WatchedObject(value, (), 0, None))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that training has changed, by object, for a checkpoint.
@@ -169,7 +165,7 @@ class AttributeCheckpointer:
         for metric in metrics.values():
             metric._computed = None
 
-    def _record_initial_attributes(self, name: str, watched: _ObjectWithSavedAttrs) -> None:
+    def _watch(self, name: str, watched: _WatchedObject) -> None:
         """Record a checksum of each of an object's attributes, to detect later changes to them."""
         weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
         self._watched[name] = watched
@@ -197,7 +193,7 @@ class AttributeCheckpointer:
         return {t.data_ptr() for t in saved} - {0}
 
     def _attribute_checksum(
-        self, value: Any, watched: _ObjectWithSavedAttrs, weights: set[int], depth: int = 0
+        self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
     ) -> Any:
         """Return a checksum-like key of an attribute's value, to detect changes during training.
 
@@ -291,9 +287,8 @@ def _is_dense_tensor(value: Any) -> bool:
 
 def _is_stateful_object(value: Any) -> bool:
     """Return True for a non-framework object with restorable state, such as an RNG."""
-    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_excluded_from_checkpoint(
-        value
-    ):
+    is_excluded = stateful_objects.is_excluded_from_checkpoint
+    if isinstance(value, (nn.Module, Iterable)) or is_excluded(value):
         return False
     is_of_library = _top_level_package(value) in ("lightning", "pytorch_lightning", "transformers")
     return not is_of_library and stateful_objects.get_object_state(value) is not None

@@ -104,12 +104,9 @@ def attach(
     config = _choose_grad_exchange_config(model, optimizer, exchange)
     layout = None
     if any(map(is_dtensor, model.parameters())):
-        from hpctrain.custom_loop.grad_sync.fsdp import (
-            FsdpGradientReducer,
-            build_fsdp_communicators,
-        )
+        from hpctrain.custom_loop.grad_sync import fsdp
 
-        layout = build_fsdp_communicators(model, comm)
+        layout = fsdp.build_fsdp_communicators(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
     if coordinator is None:
@@ -123,7 +120,7 @@ def attach(
     if layout is None:
         reducer = GradientReducer(model, optimizer, config, comm, coordinator, scale)
     else:
-        reducer = FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
+        reducer = fsdp.FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
     reducer.manual_updates = manual_updates
     reducer.broadcast_model_state(0)
     coordinator.reducers.append(reducer)

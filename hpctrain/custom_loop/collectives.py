@@ -49,9 +49,8 @@ def allreduce_tensor(comm: Communicator, values: Tensor) -> Tensor:
     half precision, and otherwise has the dtype of `values`.
     """
     is_integer = not (values.is_floating_point() or values.is_complex())
-    total = to_contiguous_cpu(view_as_real_if_complex(values)).to(
-        torch.int64 if is_integer else torch.float64, copy=True
-    )
+    dtype = torch.int64 if is_integer else torch.float64
+    total = to_contiguous_cpu(view_as_real_if_complex(values)).to(dtype, copy=True)
     comm.allreduce(total.view(-1).numpy())
     if is_integer:
         return total.to(values.device)

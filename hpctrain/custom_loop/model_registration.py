@@ -56,9 +56,7 @@ class UnappliedGradDetector:
             return False
         if not any(p.grad is not None for p in self._sampled):
             self._sampled = evenly_spaced_parameters(self._optimizer)
-        pending = (
-            p for p in self._sampled if p.grad is not None and _is_unapplied_gradient(p.grad)
-        )
+        pending = (p for p in self._sampled if p.grad is not None and _is_unapplied_grad(p.grad))
         self._marked = next(pending, None)
         if self._marked is not None:
             self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
@@ -102,7 +100,7 @@ def evenly_spaced_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parame
     return params[:: max(1, len(params) // _NUM_SAMPLED_PARAMS)]
 
 
-def _is_unapplied_gradient(gradient: Tensor) -> bool:
+def _is_unapplied_grad(gradient: Tensor) -> bool:
     """Return True if the gradient is nonzero and was modified since the last optimizer step."""
     if getattr(gradient, "_hpctrain_used", None) == torch_compat.tensor_version(gradient):
         return False
@@ -115,9 +113,8 @@ def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if isinstance(module, getattr(fsdp, "FSDPModule", ())):
         return [module]
-    return (
-        [root for child in module.children() for root in _fsdp2_root_modules(child)] if fsdp else []
-    )
+    children = module.children() if fsdp else ()
+    return [root for child in children for root in _fsdp2_root_modules(child)]
 
 
 class CheckpointedModel:
@@ -149,9 +146,8 @@ class CheckpointedModel:
     ) -> None:
         self.user_model, self.optimizer, self.ddp = user_model, optimizer, ddp
         self._is_accumulating = is_accumulating
-        self._detectors = [
-            UnappliedGradDetector(o, user_model) for o in unwrap_optimizers(optimizer)
-        ]
+        optimizers = unwrap_optimizers(optimizer)
+        self._detectors = [UnappliedGradDetector(member, user_model) for member in optimizers]
 
     def step_metrics(self) -> dict[str, Any]:
         """Return this model's communication statistics for a row of metrics.jsonl. Local.

@@ -35,11 +35,7 @@ from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import (
-    prefix_keys_with_shard_id,
-    reshard_fsdp2_parameters,
-    select_shard_state,
-)
+from hpctrain.models import dtensor
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import NoOpOptimiser
 from hpctrain.state import State
@@ -94,7 +90,7 @@ def reconcile(
             "Average(every=8)). Replace manual parameter updates by an optimizer, such as "
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
-    reshard_fsdp2_parameters(model)
+    dtensor.reshard_fsdp2_parameters(model)
     optimizer_step_checks.check_model_and_optimizer(model, optimizer)
     for rule in rules:
         _check_sync_options_supported(rule)
@@ -132,7 +128,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
     ) -> None:
         layout = build_fsdp_communicators(model, comm)
         self._shard_comm, peers = layout.shard_comm, layout.replica_comm
-        self._shards = LocalShardModule(model)
+        self._shards = shards = LocalShardModule(model)
         self._synced_params = {p for p in model.parameters() if p.requires_grad}
         self._flat = FlatModel(self._shards.module)
         for parameter in self._flat.parameters:
@@ -159,9 +155,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
         self.algorithm = ", ".join(self._rules.sync_rule_names)
-        self._payload = FlatParameterPacker(
-            self._flat, {}, replicas.replica_comm, sharded=self._shards
-        )
+        self._payload = FlatParameterPacker(self._flat, {}, replicas.replica_comm, sharded=shards)
         replica_of_rank, one_group = replicas.replica_of_rank, (0,) * peers.size
         self._all_replicas = ReplicaGroup(peers, replica_of_rank, one_group, self._payload.size)
         self._elects_by_loss = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
@@ -201,7 +195,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
         rules = self._rules.state()
         rules.counters["own_loop.step"] = self._step
         if self._shards.sharded_params:
-            rules = prefix_keys_with_shard_id(rules, self._shard_comm.rank)
+            rules = dtensor.prefix_keys_with_shard_id(rules, self._shard_comm.rank)
         parts = super().checkpoint_states(name)
         parts[f"model.{name}"].counters |= self._flat.layout
         return parts | {f"sync.{name}": rules}
@@ -215,7 +209,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
         super().load_checkpoint_states(name, parts)
         rules = parts[f"sync.{name}"]
         if self._shards.sharded_params:
-            rules = select_shard_state(rules, self._shard_comm.rank)
+            rules = dtensor.select_shard_state(rules, self._shard_comm.rank)
         self._step = int(rules.counters.get("own_loop.step") or 0)
         self._rules.load_state(rules)
 

@@ -17,7 +17,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop import multi_optimizer
+from hpctrain.custom_loop import model_registration, multi_optimizer
 from hpctrain.custom_loop.base_loop_handle import (
     LoopHandle,
     finish_previous_training,
@@ -25,11 +25,6 @@ from hpctrain.custom_loop.base_loop_handle import (
 )
 from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_idle_cores
 from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.custom_loop.model_registration import (
-    CheckpointedModel,
-    find_ddp_wrapper,
-    unwrap_model,
-)
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
@@ -92,9 +87,8 @@ def track(
     if scaler is not None and not any(value is scaler for value in objects.values()):
         objects["accelerate.scaler"] = scaler
     for index, member in enumerate(optimizers):
-        *wrappers, inner = (
-            o for o in _optimizer_wrapper_chain(member) if not _is_accelerate_wrapper(o)
-        )
+        chain = _optimizer_wrapper_chain(member)
+        *wrappers, inner = (o for o in chain if not _is_accelerate_wrapper(o))
         if wrappers and hasattr(wrappers[0], "load_state_dict"):
             from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapperState
 
@@ -134,21 +128,20 @@ def get_or_create_loop_handle(
         UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
     ranks = finish_previous_training(comm)
-    inner = unwrap_model(model)
+    inner = model_registration.unwrap_model(model)
     reshard_fsdp2_parameters(inner)
     for handle in get_training_services(ranks).handles:
-        if unwrap_model(handle.model.user_model) is inner:
+        if model_registration.unwrap_model(handle.model.user_model) is inner:
             return handle
     if comm is None:
         _check_process_group(ranks)
-    members = [
-        _optimizer_wrapper_chain(o)[-1] for o in multi_optimizer.unwrap_optimizers(optimizer)
-    ]
+    optimizers = multi_optimizer.unwrap_optimizers(optimizer)
+    members = [_optimizer_wrapper_chain(member)[-1] for member in optimizers]
     plain = multi_optimizer.as_single_optimizer(members)
     _check_optimizer_updates_model(inner, plain)
-    handle = LoopHandle(
-        ranks, CheckpointedModel(inner, plain, is_accumulating, find_ddp_wrapper(model))
-    )
+    ddp = model_registration.find_ddp_wrapper(model)
+    checkpointed = model_registration.CheckpointedModel(inner, plain, is_accumulating, ddp)
+    handle = LoopHandle(ranks, checkpointed)
     warn_about_idle_cores(ranks)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         handle.watchdog.adopt_process_group_timeout()

@@ -44,7 +44,7 @@ class GradSyncHandle(LoopHandle):
         super().__init__(comm, reducer)
         self._coordinator, self._reducer, self._optimizer = coordinator, reducer, reducer.optimizer
         self._updates = 0
-        self._optimizers = unwrap_optimizers(reducer.optimizer)
+        self._optimizers = optimizers = unwrap_optimizers(reducer.optimizer)
         self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in self._optimizers})
         """The parameters that each optimizer had at its last step, by id."""
         self._synced_params = {id(p): p for p in reducer.user_model.parameters()}
@@ -52,18 +52,11 @@ class GradSyncHandle(LoopHandle):
         self._finite_guard = optimizer_step_checks.NonFiniteGradGuard(reducer)
         self.cleanup = ExitStack()
         """Removes the hooks from the model and its optimizers when closed."""
-        for hook in (
-            register_optimizer_step_pre_hook(self._register_new_parameters),
-            *(
-                o.register_step_pre_hook(self._check_before_optimizer_step)
-                for o in self._optimizers
-            ),
-            *(
-                o.register_step_post_hook(self._finite_guard.clear_found_inf)
-                for o in self._optimizers
-            ),
-            self._optimizers[-1].register_step_post_hook(self._check_params_in_sync),
-        ):
+        hooks = [register_optimizer_step_pre_hook(self._register_new_parameters)]
+        hooks += [o.register_step_pre_hook(self._check_before_optimizer_step) for o in optimizers]
+        hooks += [o.register_step_post_hook(self._finite_guard.clear_found_inf) for o in optimizers]
+        hooks.append(optimizers[-1].register_step_post_hook(self._check_params_in_sync))
+        for hook in hooks:
             self.cleanup.callback(hook.remove)
         self.cleanup.enter_context(forbid_ddp_wrapping(reducer.user_model, self._optimizers[-1]))
 
@@ -215,15 +208,13 @@ class GradSyncHandle(LoopHandle):
         """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
-            return (args[0],), {
-                "closure": lambda: self._run_closure_and_reduce_loss(optimizer, closure)
-            }
+            return (args[0],), {"closure": lambda: self._evaluate_closure(optimizer, closure)}
         optimizer_step_checks.check_grads_synced(self._reducer, self._coordinator)
         self._finite_guard.before_step(optimizer)
         self._reducer.mark_grads_applied(optimizer)
         return None
 
-    def _run_closure_and_reduce_loss(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
+    def _evaluate_closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
         """Run an optimizer's closure and return the global loss, so that line searches agree."""
         with torch.enable_grad():
             loss = closure()
@@ -239,14 +230,11 @@ class GradSyncHandle(LoopHandle):
         if not periodic and (self._updates > _MAX_CHECK_INTERVAL or self._updates.bit_count() > 1):
             return
         comm = self._reducer.comm
-        if (
-            self._coordinator.sync_ranks_at(SyncPoint.PARAM_CHECK)[SyncPoint.PARAM_CHECK]
-            < comm.size
-        ):
+        arrivals = self._coordinator.sync_ranks_at(SyncPoint.PARAM_CHECK)
+        if arrivals[SyncPoint.PARAM_CHECK] < comm.size:
             return  # some have left their loop
-        if not equal_on_all_ranks(
-            comm, combined_tensor_checksum(self._reducer.trainable_tensors())
-        ):
+        checksum = combined_tensor_checksum(self._reducer.trainable_tensors())
+        if not equal_on_all_ranks(comm, checksum):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
                 f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "

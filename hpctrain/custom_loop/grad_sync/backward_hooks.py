@@ -145,9 +145,8 @@ class BackwardCoordinator:
                 warn_user(warning)
             queue_post_backward_callback(self._reduce_after_backward)
         if torch.is_grad_enabled():  # only with create_graph=True
-            second_order_gradients.accumulate_grad_with_graph(
-                self._graph_grads, gradient * self.grad_scale
-            )
+            scaled = gradient * self.grad_scale
+            second_order_gradients.accumulate_grad_with_graph(self._graph_grads, scaled)
         return self.grad_scale
 
     @property
@@ -215,9 +214,8 @@ class BackwardCoordinator:
             message[_WEIGHTED_SLOT], message[_SAMPLES_SLOT] = 1, self._samples
         if self._shared_rng is not None:
             message[_RNG_SLOT:_FLAGS_SLOT] = self._shared_rng.checksums_to_allreduce()
-        message = np.concatenate(
-            [message, *(reducer.has_grad_flags() for reducer in self.reducers)]
-        )
+        flags = [reducer.has_grad_flags() for reducer in self.reducers]
+        message = np.concatenate([message, *flags])
         self._comm.allreduce(message)
         self._check_ranks_at_same_point(point, message)
         checksums, rng = message[_RNG_SLOT:_FLAGS_SLOT].tolist(), self._shared_rng
@@ -236,7 +234,7 @@ class BackwardCoordinator:
         if arrivals[SyncPoint.BACKWARD]:
             ranks = 1 if self.sums_grads else arrivals[SyncPoint.BACKWARD]
             totals = ranks, int(message[_SAMPLES_SLOT])
-            self._reduce_grads_of_all_models(totals, local_counts, message[_FLAGS_SLOT:].tolist())
+            self._reduce_all_models(totals, local_counts, message[_FLAGS_SLOT:].tolist())
             self.num_reductions += 1
             self._warn_if_same_batches(int(message[_HASH_SLOT]), int(message[_HASH_SQ_SLOT]))
         self._heartbeat(self.num_reductions, "the loop")
@@ -278,9 +276,7 @@ class BackwardCoordinator:
         self.in_backward = False
         self.sync_ranks_at(SyncPoint.BACKWARD)
 
-    def _reduce_grads_of_all_models(
-        self, totals: Counts, local_counts: Counts, flags: list[int]
-    ) -> None:
+    def _reduce_all_models(self, totals: Counts, local_counts: Counts, flags: list[int]) -> None:
         """Average the gradients of every model that the pass reached on any rank. Collective.
 
         `flags` holds the sums over ranks of the reducers' `has_grad_flags`, concatenated.
@@ -293,12 +289,11 @@ class BackwardCoordinator:
                 reducer.reduce_gradients(totals, local_counts, ranks)
                 reached += [p for p in reducer.flat.parameters if p.grad is not None]
         graph, self._graph_grads = self._graph_grads, {}
-        if graph:
-            divisor = max(1, totals[1] or totals[0])
-            hook = partial(self._before_double_backward, accumulated)
-            second_order_gradients.make_grads_differentiable(
-                graph, reached, divisor, self._comm, hook
-            )
+        if not graph:
+            return
+        divisor = max(1, totals[1] or totals[0])
+        hook = partial(self._before_double_backward, accumulated)
+        second_order_gradients.make_grads_differentiable(graph, reached, divisor, self._comm, hook)
 
     def _before_double_backward(self, accumulated: bool) -> None:
         """Wait for all ranks before a second derivative of the averaged gradients is taken.

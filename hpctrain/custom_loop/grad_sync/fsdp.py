@@ -101,14 +101,12 @@ class LocalShardModule:
         self.module = nn.Module()
         for name, sharded in model.named_parameters():
             mirror = nn.Parameter(dtensor.local_shard(sharded).clone(), sharded.requires_grad)
-            _get_or_add_parent_module(self.module, name).register_parameter(
-                name.rpartition(".")[2], mirror
-            )
+            parent = _get_or_add_parent_module(self.module, name)
+            parent.register_parameter(name.rpartition(".")[2], mirror)
             self.sharded_params[mirror] = sharded
         for name, layer in model.named_modules():  # includes buffers assigned later
-            torch_compat.share_module_buffers(
-                layer, _get_or_add_parent_module(self.module, f"{name}.".lstrip("."))
-            )
+            mirror_layer = _get_or_add_parent_module(self.module, f"{name}.".lstrip("."))
+            torch_compat.share_module_buffers(layer, mirror_layer)
 
     @torch.no_grad()
     def copy_params_from_fsdp(self) -> None:
@@ -197,9 +195,8 @@ class FsdpGradientReducer(GradientReducer):
 
         This error-feedback residual is keyed by the index of this rank's FSDP shard.
         """
-        return dtensor.prefix_keys_with_shard_id(
-            super()._error_feedback_state(), self.shard_comm.rank
-        )
+        state = super()._error_feedback_state()
+        return dtensor.prefix_keys_with_shard_id(state, self.shard_comm.rank)
 
     def _load_error_feedback_state(self, state: State) -> None:
         """Restore this FSDP shard's error-feedback residual from a checkpoint. Local.

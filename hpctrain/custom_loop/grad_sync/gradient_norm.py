@@ -26,9 +26,8 @@ class GradientNormTracker:
         """Squared norm after the last backward pass since `reset`, on the gradient's device."""
         self._queued_pass_id: int | None = None
         """Autograd's id of the backward pass for which a measurement is queued."""
-        self._hooks = [
-            p.register_post_accumulate_grad_hook(self._queue_norm_measurement) for p in self._params
-        ]
+        hook = self._queue_norm_measurement
+        self._hooks = [p.register_post_accumulate_grad_hook(hook) for p in self._params]
 
     def squared_norm(self) -> float:
         """Return the squared gradient norm as measured after the last backward pass.

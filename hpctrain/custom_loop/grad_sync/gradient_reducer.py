@@ -172,12 +172,10 @@ class GradientReducer:
     @property
     def has_pending_grads(self) -> bool:
         """True if no optimizer step or manual update has applied the averaged gradients. Local."""
-        may_be_applied = self.grads_averaged and self.manual_updates
-        if (
-            may_be_applied
-            and combined_tensor_checksum(self.trainable_tensors()) != self._param_checksum
-        ):
-            self.mark_grads_applied()
+        if self.grads_averaged and self.manual_updates:
+            checksum = combined_tensor_checksum(self.trainable_tensors())
+            if checksum != self._param_checksum:
+                self.mark_grads_applied()
         return self.grads_averaged
 
     @property
@@ -229,7 +227,7 @@ class GradientReducer:
         self._divisor = divisor = self._grad_mean_divisor(*totals)
         reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
-        unfrozen = self._allreduce_unbucketed_grads(reached, divisor)
+        unfrozen = self._average_unbucketed(reached, divisor)
         if not self.exchange.starts_early:
             self.flat.adopt_gradients()
             self.flat.grads_P.div_(divisor)
@@ -401,30 +399,24 @@ class GradientReducer:
 
         Complex parameters and those with sparse gradients are left out of the vector. Collective.
         """
-        config = self._config
-        self._sparse_params = {
-            layer.weight
-            for layer in self.module.modules()
-            if isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and layer.sparse
-        }
+        config, comm = self._config, self.comm
+        kinds = (nn.Embedding, nn.EmbeddingBag)
+        embeddings = [layer for layer in self.module.modules() if isinstance(layer, kinds)]
+        self._sparse_params = {layer.weight for layer in embeddings if layer.sparse}
         real = [p for p in params if not p.is_complex() and p not in self._sparse_params]
         self.flat = FlatModel(self.module, config.comes_last, real)
         self.flat.agree_on_layout(self._aux_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
         device, warn_s = self.flat.params_P.device, WatchdogConfig().warn_s
-        reducers = partial(
-            make_gradient_reducer, comm=self.comm, device=device, stall_check_s=warn_s
-        )
+        reducers = partial(make_gradient_reducer, comm=comm, device=device, stall_check_s=warn_s)
         with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
             if not config.exact:  # only compression has kernels
                 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 
                 prints = self.shard_comm is None or self.shard_comm.rank == 0
                 stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
-            context = ExchangeContext(
-                self.flat, self.comm, reducers, divisor=self._await_grad_mean_divisor
-            )
+            context = ExchangeContext(self.flat, comm, reducers, divisor=self._await_divisor)
             self.exchange: Exchange = config.build(context)
         self._bucketed = set(self.flat.parameters)
         self._unbucketed = [p for p in self.parameters if p not in self._bucketed]
@@ -482,9 +474,7 @@ class GradientReducer:
                 present = set(self.module.parameters())
                 grads = {p: gradient for p, gradient in grads.items() if p in present}
             # zero_grad(set_to_none=False) leaves zero tensors in place of None.
-            cleared = modified and not any(
-                bool(grad_as_dense_real(g).any()) for g in grads.values()
-            )
+            cleared = modified and not any(grad_as_dense_real(g).any() for g in grads.values())
             self.adds_to_grads = bool(grads) and not cleared
             self._stash = {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
             for parameter in self.parameters:
@@ -510,7 +500,7 @@ class GradientReducer:
         self._counts[:] = local_counts
         self._count_request = self._count_comm.iallreduce(self._counts)
 
-    def _await_grad_mean_divisor(self) -> Generator[AsyncOpHandle, None, int]:
+    def _await_divisor(self) -> Generator[AsyncOpHandle, None, int]:
         """Wait for the number by which the summed gradients are divided to get their mean.
 
         This generator yields the handle of the all-reduce of rank and sample counts for the caller
@@ -550,9 +540,7 @@ class GradientReducer:
         if parameter in self._bucketed:
             self.flat.adopt_gradient(parameter)
 
-    def _allreduce_unbucketed_grads(
-        self, reached: set[nn.Parameter], divisor: int
-    ) -> list[nn.Parameter]:
+    def _average_unbucketed(self, reached: set[nn.Parameter], divisor: int) -> list[nn.Parameter]:
         """All-reduce, one by one, the gradients that are not part of the flat gradient vector.
 
         They belong to complex, sparse or newly unfrozen parameters. Collective.

@@ -50,9 +50,8 @@ def detect_unsplittable_loss(thread: int, ranks: int) -> str | None:
 def is_sum_over_batch(loss: Tensor) -> bool:
     """Return True if every term of the loss appears to be a sum over the batch. Local."""
     through = _SUM_PRESERVING_OPS | {"MulBackward0"}  # multiplication by a scalar
-    terms = [
-        node for node in _walk_autograd_graph([loss.grad_fn], through) if node.name() not in through
-    ]
+    nodes = _walk_autograd_graph([loss.grad_fn], through)
+    terms = [node for node in nodes if node.name() not in through]
     return bool(terms) and all(map(_is_batch_sum_node, terms))
 
 
@@ -79,10 +78,9 @@ def _is_contrastive_loss_node(node: Any) -> bool:
 
     The pattern is a log-softmax over a square matrix product of two activations.
     """
-    if (
-        node.name() != "LogSoftmaxBackward0"
-        or len(set(torch_compat.autograd_node_output_shape(node))) != 1
-    ):
+    if node.name() != "LogSoftmaxBackward0":
+        return False
+    if len(set(torch_compat.autograd_node_output_shape(node))) != 1:
         return False
     product = _skip_autograd_nodes(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
     if product is None or product.name() != "MmBackward0":

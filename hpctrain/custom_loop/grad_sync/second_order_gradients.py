@@ -60,9 +60,8 @@ def make_grads_differentiable(
 
     def averaged_hvp(directions: _PerParameter) -> list[Tensor]:
         rendezvous()
-        if not equal_on_all_ranks(
-            comm, combined_tensor_checksum(v for v in directions if v is not None)
-        ):
+        checksum = combined_tensor_checksum(v for v in directions if v is not None)
+        if not equal_on_all_ranks(comm, checksum):
             raise UsageError(
                 "the ranks differentiate their gradients in different directions, which gives "
                 "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"
@@ -86,11 +85,8 @@ def _hessian_vector_products(
 
     It is the derivative of sum(gradient . direction); an unused parameter gets zeros.
     """
-    pairs = [
-        (gradient, v)
-        for gradient, v in zip(gradients, directions, strict=True)
-        if gradient is not None and gradient.requires_grad and v is not None
-    ]
+    candidates = zip(gradients, directions, strict=True)
+    pairs = [(g, v) for g, v in candidates if g is not None and g.requires_grad and v is not None]
     hvps: _PerParameter = [None] * len(parameters)
     if pairs:
         grads, vectors = zip(*pairs, strict=True)

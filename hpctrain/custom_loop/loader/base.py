@@ -77,9 +77,8 @@ class PositionTrackingLoader(ABC):
 
         Subclasses call it in `__init__`.
         """
-        self._fingerprint = LoaderChangeDetector(
-            loader, self._wrapped_loader_length(), ranks, self._warn
-        )
+        length = self._wrapped_loader_length()
+        self._fingerprint = LoaderChangeDetector(loader, length, ranks, self._warn)
         self._epochs = SamplerEpochTracker(loader, self._warn)
 
     def _wrapped_loader_length(self) -> int | None:
@@ -272,6 +271,5 @@ class PositionTrackingLoader(ABC):
         If the batch size has changed, the saved position in the epoch is converted to the new one.
         """
         if "fingerprint" in state:  # older checkpoints have none
-            self._consumed = self._fingerprint.batches_to_skip_on_resume(
-                state["fingerprint"], self._consumed
-            )
+            saved = state["fingerprint"]
+            self._consumed = self._fingerprint.batches_to_skip_on_resume(saved, self._consumed)

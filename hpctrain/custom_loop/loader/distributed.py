@@ -98,16 +98,14 @@ class DistributedLoader(PositionTrackingLoader):
         self._on_start, self._loss_weight = on_start, 1.0
         self._batches_per_step = comm.size if per_rank else 1
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
-        self._rank_sampler = per_rank_loader.RankBatchSampler()
+        self._rank_sampler = sampler = per_rank_loader.RankBatchSampler()
         self._overrides_iter = per_rank_loader.has_custom_iter_method(loader)
         if self._overrides_iter and self.length is None:
             raise UsageError(
                 f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = per_rank_loader.make_per_rank_dataloader(
-            loader, self._rank_sampler, self._seed
-        )
+        self._loader = per_rank_loader.make_per_rank_dataloader(loader, sampler, self._seed)
         self._init_resume_checks(loader, comm.size)
 
     def __len__(self) -> int:
@@ -262,9 +260,8 @@ class DistributedLoader(PositionTrackingLoader):
         """
         steps = _BROADCAST_BATCHES if training else max(_BROADCAST_BATCHES, (self.length or 0) + 1)
         size, is_last = steps * self._batches_per_step, False
-        blocks = draw_batches_in_seeded_chunks(
-            self._draw_batch_indices(), size, self._seed, self.num_passes
-        )
+        batches = self._draw_batch_indices()
+        blocks = draw_batches_in_seeded_chunks(batches, size, self._seed, self.num_passes)
         while not is_last:
             block = [] if self._comm.rank else next(blocks)
             message = [len(block) < size, block]

@@ -98,20 +98,17 @@ class LoaderChangeDetector:
         The last batch consumed before the checkpoint is compared with its saved sample indices.
         """
         last = self.last_batch
-        return batches if last is None else self._iter_and_compare_indices(batches, *last)
+        return batches if last is None else self._check_order(batches, *last)
 
-    def _iter_and_compare_indices(
-        self, batches: Iterator[Any], at: int, saved: Sequence[Any]
-    ) -> Iterator[Any]:
+    def _check_order(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
         """Yield a sampler's batches, and warn if the sample order has changed after a resume.
 
         Batch number `at` must start with the sample indices `saved` from the checkpoint.
         """
         for number, batch in enumerate(batches, 1):
             if number == at:
-                indices = _first_sample_indices(
-                    batch if isinstance(batch, (list, tuple)) else [batch]
-                )
+                samples = batch if isinstance(batch, (list, tuple)) else [batch]
+                indices = _first_sample_indices(samples)
                 if indices != (expected := _first_sample_indices(saved)):
                     self._warn_order_changed(
                         f"batch {at} of the epoch began with the samples {expected} and "

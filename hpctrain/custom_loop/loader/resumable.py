@@ -105,9 +105,7 @@ class ResumableLoader(PositionTrackingLoader):
             iter_members["batch"] = property(lambda _: self.batch)
         fetch_members = {
             torch_compat.INDEX_SAMPLER: property(lambda _: self._sampler_proxy),
-            torch_compat.GET_ITERATOR: lambda obj: self._create_dataloader_iterator(
-                partial(get_iter, obj)
-            ),
+            torch_compat.GET_ITERATOR: lambda obj: self._create_iterator(partial(get_iter, obj)),
         }
         if self._loader is self._source:
             self._undo = [_patch_instance_class(self._loader, iter_members | fetch_members)]
@@ -202,7 +200,7 @@ class ResumableLoader(PositionTrackingLoader):
             "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
 
-    def _create_dataloader_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    def _create_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Create torch's `DataLoader` iterator, with workers that ignore the job's stop signals.
 
         `start` is the function that creates it.
@@ -258,9 +256,8 @@ class ResumableLoader(PositionTrackingLoader):
         The estimate uses the position that rank 0 saved.
         """
         attributes = state["began"]["numbers"].items()
-        self._attributes.restore_attributes(
-            {k: value for k, value in attributes if type(value) in _SCALAR_TYPES}
-        )
+        scalars = {name: value for name, value in attributes if type(value) in _SCALAR_TYPES}
+        self._attributes.restore_attributes(scalars)
         before, now = state["length"], self.length
         if self._stateful:
             self._consumed = 0
@@ -300,12 +297,9 @@ class _SamplerProxy:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        active = self.active_pass
-        return (
-            iter(self._sampler)
-            if active is None
-            else active.start_at_resume_position(self._sampler)
-        )
+        if (active := self.active_pass) is None:
+            return iter(self._sampler)
+        return active.start_at_resume_position(self._sampler)
 
 
 def _patched_dataloader_iter(loader: DataLoader[Any], tracked: ResumableLoader) -> Iterator[Any]:

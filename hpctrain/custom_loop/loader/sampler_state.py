@@ -55,15 +55,14 @@ class SamplerAttributeState:
 
         They are keyed by dotted path, and are scalars, lists, arrays and RNG states.
         """
-        return _diff_attribute_snapshots(self._snapshot_attributes(), self._initial)
+        digests = {key: digest for key, (_, digest) in self._initial.items()}
+        current = self._snapshot_attributes().items()
+        return {key: value for key, (value, digest) in current if digest != digests.get(key)}
 
     def restore_attributes(self, changed: dict[str, Any]) -> None:
         """Set the loader's and samplers' attributes to saved values, and reset all the others."""
         initial = {key: value for key, (value, _) in self._initial.items()}
-        unsaved = (
-            _diff_attribute_snapshots(self._snapshot_attributes(), self._initial).keys()
-            - changed.keys()
-        )
+        unsaved = self.changed_attributes().keys() - changed.keys()
         for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
             path, _, name = key.rpartition(".")
             owner = self._owners[path]
@@ -96,15 +95,6 @@ class SamplerAttributeState:
                         continue
                     snapshot[key] = value, hash_tensors(tensors, text)
         return snapshot
-
-
-def _diff_attribute_snapshots(values: _Snapshot, others: _Snapshot) -> dict[str, Any]:
-    """Return the sampler attributes in the first snapshot that differ from those in the second.
-
-    Attributes are compared by hash; those that the second snapshot lacks count as different.
-    """
-    digests = {key: digest for key, (_, digest) in others.items()}
-    return {key: value for key, (value, digest) in values.items() if digest != digests.get(key)}
 
 
 def _copy_attribute(value: Any) -> Any:

@@ -21,11 +21,8 @@ class SamplerEpochTracker:
 
     def __init__(self, loader: Any, warn: Callable[[str, str], None]) -> None:
         batches = loader.batch_sampler
-        candidates = {
-            "sampler": getattr(batches, "sampler", loader.sampler),
-            "batch_sampler": batches,
-            "dataset": loader.dataset,
-        }
+        sampler = getattr(batches, "sampler", loader.sampler)
+        candidates = {"sampler": sampler, "batch_sampler": batches, "dataset": loader.dataset}
         self._owners = {name: obj for name, obj in candidates.items() if hasattr(obj, "set_epoch")}
         self._warn = warn
         self._initial = self._read_epoch_attributes()

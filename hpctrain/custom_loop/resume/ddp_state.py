@@ -19,13 +19,12 @@ from hpctrain.state import strip_wrapper_prefixes
 
 def comm_hook_states(ddp: Any) -> list[Any]:
     """Return the state objects of DDP's communication hooks, such as PowerSGD's. Local."""
-    states = [state for _, state in torch_compat.ddp_comm_hooks(ddp)]
-    return [
-        state
-        for state in states
-        if not isinstance(state, dist.ProcessGroup)
-        and (isinstance(state, dict) or hasattr(state, "__dict__") or hasattr(state, "__slots__"))
-    ]
+    return [state for _, state in torch_compat.ddp_comm_hooks(ddp) if _can_hold_state(state)]
+
+
+def _can_hold_state(value: Any) -> bool:
+    has_attributes = hasattr(value, "__dict__") or hasattr(value, "__slots__")
+    return not isinstance(value, dist.ProcessGroup) and (isinstance(value, dict) or has_attributes)
 
 
 def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
@@ -33,10 +32,8 @@ def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
     is_local_sgd = any(hasattr(state, "start_localSGD_iter") for state in comm_hook_states(ddp))
     if is_local_sgd or ddp.process_group.size() != world_size:
         return []
-    named = ddp.module.named_parameters()
-    return [
-        f"param.{strip_wrapper_prefixes(n)}" for n, _ in named if n not in ddp.parameters_to_ignore
-    ]
+    names = [n for n, _ in ddp.module.named_parameters() if n not in ddp.parameters_to_ignore]
+    return [f"param.{strip_wrapper_prefixes(name)}" for name in names]
 
 
 def gradient_bucket_order(ddp: Any) -> list[int]:

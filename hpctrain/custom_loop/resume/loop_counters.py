@@ -65,9 +65,8 @@ class ResumableLoopCounters:
 
     def state(self) -> State:
         """Return the current index of each epoch or step loop, for a checkpoint."""
-        state = State(
-            counters={"numbers": " ".join(map(str, self._indices)), "done": self.n_iterations}
-        )
+        numbers = " ".join(map(str, self._indices))
+        state = State(counters={"numbers": numbers, "done": self.n_iterations})
         if self.n_idle_epochs:
             state.counters |= {"idle": self.n_idle_epochs, "was_idle": self.last_epoch_was_idle}
         return state
@@ -75,10 +74,8 @@ class ResumableLoopCounters:
     def load_state(self, state: State) -> None:
         """Restore the loop counters from a checkpoint; the loaders must be restored first."""
         counters = state.counters
-        self.n_idle_epochs, self.last_epoch_was_idle = (
-            int(counters.get("idle") or 0),
-            bool(counters.get("was_idle")),
-        )
+        self.n_idle_epochs = int(counters.get("idle") or 0)
+        self.last_epoch_was_idle = bool(counters.get("was_idle"))
         if "numbers" in counters:
             indices = [int(text) for text in str(counters["numbers"]).split()]
             self.n_iterations = int(counters["done"] or 0)

@@ -127,13 +127,11 @@ def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
         return None
     if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    problems = (_describe_restarting_counter(target, call, loop) for target, call in header)
+    problems = (_describe_restart(target, call, loop) for target, call in header)
     return next(filter(None, problems), None)
 
 
-def _describe_restarting_counter(
-    target: ast.expr | None, call: ast.Call, loop: ast.For
-) -> str | None:
+def _describe_restart(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
     """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
     name, text = _callee_name(call), ast.unparse(call)
     if name == "enumerate" and isinstance(target, ast.Tuple):
@@ -296,9 +294,8 @@ def _lookup_variable_in_frame(node: ast.expr, frame: FrameType, default: object)
     if isinstance(node, ast.Name):
         return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
     if isinstance(node, ast.Attribute):
-        return inspect.getattr_static(
-            _lookup_variable_in_frame(node.value, frame, None), node.attr, default
-        )
+        owner = _lookup_variable_in_frame(node.value, frame, None)
+        return inspect.getattr_static(owner, node.attr, default)
     return default
 
 

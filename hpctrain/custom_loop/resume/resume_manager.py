@@ -112,9 +112,8 @@ class ResumeManager:
         self._watchdog = watchdog
         self._replicas, self._optimizers = state.replicas, state.optimizers
         self._control_message = StepStatsAllreduce(comm.duplicate())
-        self._poller = StopRequestAllreducer(
-            self._control_message, synchronous=self._replicas is None
-        )
+        synchronous = self._replicas is None
+        self._poller = StopRequestAllreducer(self._control_message, synchronous=synchronous)
         self._n_boundaries, self._start_s = 0, time.monotonic()
         self._stop_reason = stop_request.NONE
         self.loaders = state.loaders
@@ -217,10 +216,8 @@ class ResumeManager:
             self._after_first_optimizer_step()
         begins_step = loader is None or self._next_batch_begins_step(loader)
         self._n_boundaries += 1
-        delay_steps, update_s = (
-            self._poller.steps_until_all_ranks_know,
-            self._accumulation.optimizer_step_interval_s,
-        )
+        delay_steps = self._poller.steps_until_all_ranks_know
+        update_s = self._accumulation.optimizer_step_interval_s
         code, saves = self._run_manager.poll_stop_and_save_status(delay_steps, update_s)
         local = MaxReducedFlags(code, saves, time.monotonic() - self._start_s)
         reduced = self._poller.allreduce_if_due(self._n_boundaries, local)
@@ -254,10 +251,7 @@ class ResumeManager:
 
     def _communication_metrics(self) -> dict[str, Any]:
         """Return the models' communication statistics for a row of the metrics file. Local."""
-        fields: dict[str, Any] = {}
-        for model in reversed(self._models):
-            fields |= model.step_metrics()
-        return fields
+        return {k: v for model in reversed(self._models) for k, v in model.step_metrics().items()}
 
     def is_harmless_rerun_error(self, error: BaseException) -> bool:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
@@ -298,10 +292,8 @@ class ResumeManager:
         """
         self._has_warmed_up = True
         self.untracked_check.warn_of_unsaved_lr_and_hooks()
-        if self._run_manager.checkpointer.phase == "idle":
-            self._run_manager.checkpointer.preallocate_host_buffers(
-                self._state.module_and_optimizer_states()
-            )
+        if (checkpointer := self._run_manager.checkpointer).phase == "idle":
+            checkpointer.preallocate_host_buffers(self._state.module_and_optimizer_states())
 
     def _can_checkpoint_now(self, begins_step: bool) -> bool:
         """Return True if all ranks are at a point where a checkpoint can be taken. Collective.
@@ -312,11 +304,10 @@ class ResumeManager:
         Args:
             begins_step: True if this rank's loop is about to begin a step.
         """
-        accumulation, stop, reason = self._accumulation, self._run_manager.stop, self._stop_reason
+        accumulation, manager, reason = self._accumulation, self._run_manager, self._stop_reason
         accumulates = begins_step and accumulation.is_accumulating()
-        is_urgent = accumulation.must_checkpoint_now(
-            reason, stop, self._run_manager.checkpointer.save_s
-        )
+        save_s = manager.checkpointer.save_s
+        is_urgent = accumulation.must_checkpoint_now(reason, manager.stop, save_s)
         by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
         begins, waits, urgent = zip(*by_rank, strict=True)
         if not all(begins) or (any(waits) and not any(urgent)):
@@ -430,13 +421,10 @@ class ResumeManager:
         self.warnings.load_earlier_warnings(run.folder.path)
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
-        current = (
-            self._collect_checkpoint_state()
-        )  # also refuses at once what could not be saved later
+        current = self._collect_checkpoint_state()  # also refuses now what could not be saved later
         may_recover = any(model.may_recover for model in self._models)
-        manager.reject_non_finite_checkpoints(
-            current, self._state.model_and_optim_names, may_recover=may_recover
-        )
+        names = self._state.model_and_optim_names
+        manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if checkpoint := manager.resume_checkpoint:
             stored = restore.load_checkpoint_scalars(checkpoint.path)
             template = self._state.checkpoint_parts_to_load(checkpoint.path, stored, current)
@@ -453,22 +441,16 @@ class ResumeManager:
             display = ProgressDisplay(None, "none")
             manager.start_metrics_logger(RecordConfig(), display, self.step, plans=False)
             facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
-            run.folder.write_startup_files(
-                None, environment_info.collect_environment_info(comm.topology, facts)
-            )
+            environment = environment_info.collect_environment_info(comm.topology, facts)
+            run.folder.write_startup_files(None, environment)
             if checkpoint:
                 manager.logger.log_resume(self, checkpoint, "", ())
         synchronous, logger = self._replicas is None, manager.logger
         every = RecordConfig().every_steps if synchronous else REDUCE_EVERY_STEPS
         on_gpu = any(comm.allgather_json(self._state.gpu is not None))
+        extra_fields = self._communication_metrics
         self.metrics = MetricLogger(
-            comm,
-            logger,
-            every,
-            self._communication_metrics,
-            self,
-            synchronous=synchronous,
-            on_gpu=on_gpu,
+            comm, logger, every, extra_fields, self, synchronous=synchronous, on_gpu=on_gpu
         )
         self._print_on_rank_zero(f"{run.note}{f' after step {self.step}' if checkpoint else ''}")
 
@@ -500,14 +482,11 @@ class ResumeManager:
 
     def _start_checkpoint(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = (
-            self._collect_checkpoint_state()
-        )  # first: it ends the epochs that the loop broke out of
+        parts = self._collect_checkpoint_state()  # first: it ends epochs that the loop broke out of
         parts["loop"].counters["after_loop"] = after_loop
         self._saved_position, self._updated = self._training_position, False
-        self._run_manager.start_checkpoint(
-            progress, parts, self._state.cross_rank_equality_specs(parts)
-        )
+        specs = self._state.cross_rank_equality_specs(parts)
+        self._run_manager.start_checkpoint(progress, parts, specs)
 
     def checkpoint_at_loop_end(self) -> None:
         """Write a final checkpoint when the training loop or the script ends. Collective.

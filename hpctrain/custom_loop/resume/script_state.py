@@ -81,21 +81,15 @@ class ScriptCheckpointState:
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
-        saved = {
-            n: self._wrap_with_state_dict(n, obj, comm, rng) for n, obj in self.objects.items()
-        }
+        saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
-        self.loaders = {
-            name: obj for name, obj in saved.items() if isinstance(obj, PositionTrackingLoader)
-        }
-        self.adapters = {n: self._build_checkpointer(n, obj, sharded) for n, obj in saved.items()}
+        self.loaders = {n: o for n, o in saved.items() if isinstance(o, PositionTrackingLoader)}
+        self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
 
-    def _wrap_with_state_dict(
-        self, name: str, value: Any, comm: Communicator, rng: LoopRngState
-    ) -> Any:
+    def _as_stateful(self, name: str, value: Any, comm: Communicator, rng: LoopRngState) -> Any:
         """Return the object itself if it has `state_dict()`, or else a wrapper that adds one."""
         if isinstance(value, dict):
             return state_adapters.DictAsStateful(value)
@@ -112,9 +106,7 @@ class ScriptCheckpointState:
             "your own into a dictionary, and a loader into a DataLoader of torch"
         )
 
-    def _build_checkpointer(
-        self, name: str, value: Any, sharded: list[Any]
-    ) -> StateDictCheckpointer:
+    def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictCheckpointer:
         """Return the helper that saves and restores an optimizer, a module or another object."""
         if hasattr(value, "param_groups"):
             return OptimizerCheckpointer(name, value, sharded, self.gpu, self.named_parameters)
@@ -223,9 +215,7 @@ class ScriptCheckpointState:
         current = {name: part for name, part in current.items() if name in stored}
         if self._shard_replica:
             adapters = ((name, a) for name, a in self.adapters.items() if name in stored)
-            shards = {
-                name: adapter.local_shards_to_load(stored[name]) for name, adapter in adapters
-            }
+            shards = {name: a.local_shards_to_load(stored[name]) for name, a in adapters}
             current |= self._tag_tensors_with_replica(shards)
         return current
 
@@ -265,10 +255,8 @@ class ScriptCheckpointState:
         There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
         communication hook is checkpointed.
         """
-        orders = [
-            self._is_comm_hook_saved(w) and ddp_state.gradient_bucket_order(w)
-            for w in self.ddp_wrappers
-        ]
+        is_saved = self._is_comm_hook_saved
+        orders = [is_saved(w) and ddp_state.gradient_bucket_order(w) for w in self.ddp_wrappers]
         return json.dumps(orders)
 
     def restore_ddp_buckets(self, orders: str) -> None:
@@ -294,9 +282,7 @@ class ScriptCheckpointState:
                         pieces = replace(placed.pieces, party=index, parties=count)
                         part.tensors[name] = replace(placed, pieces=pieces)
         if self.replicas is not None:
-            parts = {
-                name: self.replicas.mark_state_per_replica(part) for name, part in parts.items()
-            }
+            parts = {n: self.replicas.mark_state_per_replica(part) for n, part in parts.items()}
         return parts
 
 

@@ -69,11 +69,8 @@ class InitialSettingsSnapshot:
         stored: Hyperparameters = json.loads(str(counters.get("setup", "{}")))
         for name, now in self._hyperparameters.items():
             before = stored.get(name, {})
-            differences = [
-                f"{path} was {value} and is now {now[path]}"
-                for path, value in before.items()
-                if path in now and str(now[path]) != str(value)
-            ]
+            changed = [key for key in before if key in now and str(now[key]) != str(before[key])]
+            differences = [f"{key} was {before[key]} and is now {now[key]}" for key in changed]
             if differences:
                 rest = len(differences) - _MAX_SHOWN
                 self._warnings.warn(

@@ -115,10 +115,8 @@ class StateDictCheckpointer:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""
         current, text = self.state_dict(), str(state.counters[CONTENT])
         _, live = serialize(current, self.name, objects=True)
-        count, shapes = (
-            sum(name.isdigit() for name in state.tensors),
-            serialized_dtensor_shapes(text),
-        )
+        count = sum(name.isdigit() for name in state.tensors)
+        shapes = serialized_dtensor_shapes(text)
         on_gpu = str(state.counters.get("on_gpu", "")).split()
         tensors: list[Tensor] = []
         for index in range(count):
@@ -128,9 +126,8 @@ class StateDictCheckpointer:
             device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
             if (like := old if sharded is None else sharded) is not None and not like.is_cpu:
                 device = like.device
-            tensor = _copy_checkpoint_tensor(
-                stored, device, old if self._restore_in_place else None
-            )
+            target = old if self._restore_in_place else None
+            tensor = _copy_checkpoint_tensor(stored, device, target)
             tensors.append(tensor if sharded is None else dtensor_like(sharded, tensor))
         self.load_state_dict(deserialize(text, tensors, current))
 

@@ -70,16 +70,15 @@ class UnsavedStateChecker:
             # Scripts that compute the learning rate themselves set initial_lr too.
             has_initial_lr = any("initial_lr" in group for group in optimizer.param_groups)
             has_scheduler = torch_compat.has_lr_scheduler(optimizer) and has_initial_lr
-            is_tracked = any(
-                id(optimizer) in _nested_stateful_objects([s.optimizer]) for s in schedulers
-            )
+            scheduled = (_nested_stateful_objects([s.optimizer]) for s in schedulers)
+            is_tracked = any(id(optimizer) in objects for objects in scheduled)
             if has_scheduler and not is_tracked and optimizer not in self._scheduler_checked:
                 self._warn_untracked_scheduler("a learning rate scheduler", optimizer)
         for state in self._state.comm_hook_states():
             if id(state) not in reachable:
                 subject = f"the {type(state).__name__} of DDP's communication hook"
                 text = f"{subject} is not saved, so it starts afresh after a resume"
-                self._warn_not_checkpointed("hook", text, "hook=state")
+                self._warn_unsaved("hook", text, "hook=state")
 
     def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Warn if the learning rate scheduler that is about to step is not checkpointed."""
@@ -96,13 +95,13 @@ class UnsavedStateChecker:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
         if scaler.is_enabled() and self._is_new_unsaved_object(scaler):
             text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
-            self._warn_not_checkpointed("scaler", text, "scaler=scaler")
+            self._warn_unsaved("scaler", text, "scaler=scaler")
 
     def on_averaged_model_update(self, averaged: Any, *_: Any, **__: Any) -> None:
         """Warn if the `AveragedModel` that is about to be updated is not checkpointed."""
         if self._is_new_unsaved_object(averaged):
             text = "the AveragedModel is not saved, so the average starts afresh after a resume"
-            self._warn_not_checkpointed("average", text, "ema=averaged_model")
+            self._warn_unsaved("average", text, "ema=averaged_model")
 
     def on_unsaved_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
         """Warn if an optimizer that is not checkpointed has state that a resume would lose.
@@ -123,12 +122,10 @@ class UnsavedStateChecker:
         kind = type(optimizer).__name__
         if any(id(p) not in saved for group in optimizer.param_groups for p in group["params"]):
             text = f"an optimizer, {kind}, and the parameters that it trains are not saved"
-            self._warn_not_checkpointed(
-                "optimizer", text, "other_model=module, other_optimizer=optimizer"
-            )
+            self._warn_unsaved("optimizer", text, "other_model=module, other_optimizer=optimizer")
         elif optimizer.state and not self._is_optimizer_state_saved(optimizer):
             text = f"an optimizer of the model, {kind}, is not saved, so a resume loses its state"
-            self._warn_not_checkpointed("optimizer", text, "another=optimizer")
+            self._warn_unsaved("optimizer", text, "another=optimizer")
 
     def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
         """Return True if a checkpointed object, such as a wrapper, holds this optimizer's state."""
@@ -142,9 +139,7 @@ class UnsavedStateChecker:
         """Return True if an object is missing from checkpoints and has not been checked before."""
         if value in self._checked:
             return False
-        self._checked |= [
-            obj for obj in _nested_stateful_objects([value]).values() if _is_scheduler(obj)
-        ]
+        self._checked |= list(filter(_is_scheduler, _nested_stateful_objects([value]).values()))
         self._checked.add(value)
         roots = [*self._state.objects.values(), *self._state.modules.values()]
         return id(value) not in _nested_stateful_objects(roots)
@@ -152,9 +147,9 @@ class UnsavedStateChecker:
     def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
         self._scheduler_checked.add(optimizer)
         text = f"{description} is not saved, so the schedule starts afresh after a resume"
-        self._warn_not_checkpointed("scheduler", text, "schedule=scheduler")
+        self._warn_unsaved("scheduler", text, "schedule=scheduler")
 
-    def _warn_not_checkpointed(self, category: str, problem: str, argument: str) -> None:
+    def _warn_unsaved(self, category: str, problem: str, argument: str) -> None:
         if category not in self.ignored_categories:
             self._warn(category, f"{problem}. Give it to track: track(..., {argument})")
 
