@@ -121,7 +121,7 @@ def dtensor_like(template: Any, local: Tensor) -> Any:
     Local.
     """
     return type(template.data).from_local(
-        local.reshape(template.to_local_indices().shape),
+        local.reshape(template.to_local().shape),
         template.device_mesh,
         template.placements,
         run_check=False,
