@@ -112,7 +112,7 @@ class LocalShardModule:
     def copy_params_from_fsdp(self) -> None:
         """Copy this rank's shards of the FSDP2 parameters into their plain-tensor copies."""
         for mirror, sharded in self.sharded_params.items():
-            mirror.copy_(sharded.to_local_indices())
+            mirror.copy_(sharded.to_local())
 
     @torch.no_grad()
     def copy_params_to_fsdp(self) -> None:
@@ -120,14 +120,14 @@ class LocalShardModule:
         if self.sharded_params:
             dtensor.reshard_fsdp2_parameters(self._model)
         for mirror, sharded in self.sharded_params.items():
-            sharded.to_local_indices().copy_(mirror)
+            sharded.to_local().copy_(mirror)
 
     @torch.no_grad()
     def take_grads_from_fsdp(self) -> None:
         """Point each plain parameter copy's `.grad` at the local shard of the FSDP2 gradient."""
         for mirror, sharded in self.sharded_params.items():
             mirror.requires_grad_(sharded.requires_grad)  # the loop may freeze and unfreeze
-            mirror.grad = None if sharded.grad is None else sharded.grad.to_local_indices()
+            mirror.grad = None if sharded.grad is None else sharded.grad.to_local()
 
     def assign_grads_to_fsdp(self) -> None:
         """Assign the plain-tensor copies' gradients to the FSDP2 parameters, as DTensors."""
